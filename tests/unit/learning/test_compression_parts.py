@@ -1,4 +1,4 @@
-"""The values of compression by plain calls: what stays bounded, and what a hostile sender cannot do."""
+"""The state that compression keeps: it stays bounded, even with a hostile sender."""
 
 from __future__ import annotations
 
@@ -30,9 +30,7 @@ def advance(reference: ReferenceModel, size_bytes: int) -> None:
 
 
 @pytest.mark.parametrize(("size_bytes", "kept"), [(1, MAX_KEPT_CHANGES), (300, 3), (5000, 1)])
-def test_a_receiver_gets_the_changes_that_it_lacks_while_they_are_few_and_smaller_than_the_model(
-    size_bytes: int, kept: int
-):
+def test_a_receiver_gets_deltas_only_while_they_are_few_and_smaller_than_the_model(size_bytes: int, kept: int):
     reference = ReferenceModel.begin(Scheme("ternary", 0.1), *FIRST)
     for _ in range(99):
         advance(reference, size_bytes)
@@ -42,7 +40,7 @@ def test_a_receiver_gets_the_changes_that_it_lacks_while_they_are_few_and_smalle
     assert reference.delivery_since(99 - kept) == reference.delivery_since(0) == ModelDelivery(100, (), Handle("w100"))
 
 
-def test_a_follower_chains_a_whole_model_with_the_casts_that_overtook_it():
+def test_a_follower_chains_a_full_model_with_the_broadcasts_that_overtook_it():
     follower, changes = ModelFollower(), [Blob(f"~d{digest}", 1) for digest in (8, 9)]
     follower.on_first_model(*FIRST)
     follower.record_delivery(ModelDelivery(9, ((8, changes[1]),)))
@@ -54,7 +52,7 @@ def test_a_follower_chains_a_whole_model_with_the_casts_that_overtook_it():
     assert run.refs == {"reference": Handle("w7"), "change0": changes[0], "change1": changes[1]}
 
 
-def test_changes_in_a_circle_or_without_end_cost_a_follower_nothing():
+def test_circular_or_endless_changes_keep_a_followers_memory_bounded():
     follower = ModelFollower()
     follower.on_first_model(*FIRST)
     for digest in range(2, 500):
@@ -63,25 +61,25 @@ def test_changes_in_a_circle_or_without_end_cost_a_follower_nothing():
     assert len(follower.log.changes) <= 2 * MAX_KEPT_CHANGES + 1
 
 
-def test_a_trail_begins_anew_when_its_changes_outgrow_the_models():
+def test_a_replica_change_log_restarts_when_its_changes_outgrow_the_model():
     reference = ReferenceModel.begin(Scheme("quantize", 8), *FIRST)
-    trail, starts = ReplicaChangeLog.begin(reference, is_seeded=True), []
+    change_log, starts = ReplicaChangeLog.begin(reference, is_seeded=True), []
     for _ in range(40):
         advance(reference, 250)
-        trail.add(reference)
-        starts.append(trail.snapshot and trail.snapshot.digest)
-        assert len(trail.changes) == reference.current.digest - (starts[-1] or 1) <= 4 * MAX_TRAIL_MODELS
+        change_log.add(reference)
+        starts.append(change_log.snapshot and change_log.snapshot.digest)
+        assert len(change_log.changes) == reference.current.digest - (starts[-1] or 1) <= 4 * MAX_TRAIL_MODELS
     assert list(dict.fromkeys(starts)) == [None, 18, 35]
 
 
-def test_the_root_names_the_last_norm_of_a_residual_whose_sender_has_begun_anew():
+def test_the_root_reports_the_norm_of_a_residual_lost_in_a_restart():
     receipts = ReceiptTracker()
-    for stamp in (UpdateId(1, 1, 0.5), UpdateId(2, 1, 0.75), UpdateId(3, 3, 0.1), UpdateId(3, 3, 0.1)):
-        receipts.record_update(0, stamp)
+    for update_id in (UpdateId(1, 1, 0.5), UpdateId(2, 1, 0.75), UpdateId(3, 3, 0.1), UpdateId(3, 3, 0.1)):
+        receipts.record_update(0, update_id)
     assert receipts.status_note() == "1 residual was lost with a disk or a node (total norm 0.75)"
 
 
-def test_a_difference_to_a_copy_is_read_only_with_its_base_and_within_bounds():
+def test_a_replica_delta_applies_only_to_its_base_and_within_size_limits():
     old, new = Blob("a" * 64, 5), Blob("b" * 64, 5)
     base = CheckpointRecord("server", "server", 1, 1.0, bytes(range(256)) * 8, b"", b"", (old,), replica_machine=b"")
     copy = replace(base, label=2, blobs=(old, new))
@@ -96,7 +94,7 @@ def test_a_difference_to_a_copy_is_read_only_with_its_base_and_within_bounds():
         deltas.apply_delta(replica, replace(base, job_now=2.0))
 
 
-def test_the_first_call_of_a_root_that_has_fallen_back_settles_nothing_when_it_comes_twice():
+def test_a_duplicate_first_receipt_after_a_rollback_does_not_count_as_fresh():
     receipts, residual = ReceiptTracker(), Residual()
     first = receipts.newest
     residual.apply_round_receipt(first, 0)

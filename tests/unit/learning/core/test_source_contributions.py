@@ -1,4 +1,4 @@
-"""The worth of sources among the numbers of a round."""
+"""The metrics of a round that measure how much each data source contributes."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from fog_learning.core.source_contributions import (
 RATED = {"accuracy": 0.9, "adds/0": 0.1, "adds/10": 0.2, "share/0": 0.5, "adds/x": 1.0}
 
 
-def test_the_worth_of_sources_is_told_from_the_other_numbers():
+def test_contribution_metrics_are_separated_from_other_metrics():
     assert contribution_metrics(RATED) == {"adds/0": 0.1, "adds/10": 0.2, "share/0": 0.5}
     assert without_breakdowns(RATED) == {"accuracy": 0.9}
     assert metrics_by_slot(RATED, ADDED_VALUE_PREFIX) == {0: 0.1, 10: 0.2}
 
 
-def test_the_root_of_any_number_of_sources_is_heard():
+def test_a_heartbeat_with_contributions_of_10000_sources_still_decodes():
     told = {
         "accuracy": 0.9,
         **contribution_metrics(

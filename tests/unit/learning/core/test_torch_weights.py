@@ -8,7 +8,7 @@ from fog_learning.core.torch_weights import Weights, decode, encode
 from support.backends import weights_equal
 
 
-def test_values_survive_the_wire():
+def test_tensors_of_every_dtype_survive_encoding_and_decoding():
     value = Weights({
         "f64": torch.rand(3, 4, dtype=torch.float64), "f32": torch.rand(5), "f16": torch.rand(2).half(), "bf16": torch.rand(2, 2).bfloat16(),
         "i64": torch.arange(3), "u8": torch.arange(3).to(torch.uint8), "flag": torch.tensor(True), "empty": torch.zeros(0, 4),

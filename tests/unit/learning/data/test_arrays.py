@@ -22,7 +22,7 @@ def read(folder: Path, columns: LoadOptions = LoadOptions(), **values: Any) -> D
 
 
 @pytest.mark.parametrize("dtype", [">f4", ">f8", "<f2", "g", "<u2", ">u2", "<u4", "<u8", ">i8", "i1", "?"])
-def test_every_kind_of_number_reaches_torch_with_its_value(tmp_path: Path, dtype: str):
+def test_every_numeric_dtype_reaches_torch_with_its_values_intact(tmp_path: Path, dtype: str):
     x = (np.arange(120).reshape(40, 3) % 2 if dtype == "?" else np.arange(120).reshape(40, 3)).astype(dtype)
     dataset = read(tmp_path, x=x, y=Y.astype(">i2"))
     rows = torch.from_numpy(dataset.train_x)[[0, 1]].to(torch.float64).tolist()
@@ -30,7 +30,7 @@ def test_every_kind_of_number_reaches_torch_with_its_value(tmp_path: Path, dtype
 
 
 @pytest.mark.parametrize(
-    ("values", "said"),
+    ("values", "message"),
     [
         (
             {"x": np.array([["a", "b"]] * 40), "y": Y},
@@ -69,8 +69,10 @@ def test_every_kind_of_number_reaches_torch_with_its_value(tmp_path: Path, dtype
         ),
     ],
 )
-def test_other_arrays_are_refused_with_name_and_content(tmp_path: Path, values: dict[str, Any], said: str):
-    with pytest.raises(DataError, match=said):
+def test_unusable_arrays_are_refused_with_their_name_and_the_reason(
+    tmp_path: Path, values: dict[str, Any], message: str
+):
+    with pytest.raises(DataError, match=message):
         read(tmp_path, **values)
 
 
@@ -88,7 +90,7 @@ def test_labels_may_be_one_hot_words_or_a_column(tmp_path: Path):
         assert dataset.input_shape == (1,)
 
 
-def test_numbers_to_be_learned_may_be_several(tmp_path: Path):
+def test_a_regression_may_have_several_targets(tmp_path: Path):
     x, y = np.arange(80).reshape(40, 2), np.arange(120).reshape(40, 3) / 7
     for given, classes, shape in ((y, 3, (32, 3)), (y[:, :1], 1, (32,)), (Y, 1, (32,))):
         dataset = read(tmp_path, LoadOptions(regression=True), x=x, y=given)
@@ -98,7 +100,7 @@ def test_numbers_to_be_learned_may_be_several(tmp_path: Path):
         read(tmp_path, LoadOptions(features=("a",)), x=x, y=Y)
 
 
-def test_rows_are_moved_within_their_own_memory():
+def test_transposing_and_splitting_rows_work_in_place():
     x = np.arange(5000 * 2 * 3 * 4).reshape(5000, 2, 3, 4)
     rows, held = np.flatnonzero(np.arange(5000) % 7), np.flatnonzero(np.arange(5000) % 7 == 0)
     for axes in ((0, 3, 1, 2), (0, 1, 2, 3)):
@@ -110,7 +112,7 @@ def test_rows_are_moved_within_their_own_memory():
     assert np.array_equal(train, x[rows]) and np.array_equal(test, x[held]) and np.shares_memory(train, mine)
 
 
-def test_digits_may_be_learned_as_numbers():
+def test_the_digits_data_set_can_be_loaded_for_regression():
     dataset = load_dataset("digits", {}, {}, LoadOptions(regression=True))
     assert (dataset.classes, dataset.train_y.dtype, dataset.train_y.max()) == (1, np.float64, 9)
     with pytest.raises(DataError, match=r"remove data\.label"):

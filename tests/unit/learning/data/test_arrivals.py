@@ -1,4 +1,4 @@
-"""Rows that arrive during a job: in each interval some, each once."""
+"""Rows that arrive during a job: some arrive in each interval, and none arrives twice."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_each_row_arrives_once(rate: str, rows: int, intervals: int):
     assert np.concatenate(parts).tolist() == row.tolist()
 
 
-def test_the_rate_says_how_many():
+def test_arrival_counts_follow_the_configured_distribution():
     assert arrival_counts(1000, Arrivals(10, "steady"), 0, 0).tolist() == [100] * 10
     assert arrival_counts(1000, Arrivals(10, "steady", part=0.5), 0, 0).tolist() == [50] * 10
     uniform = np.concatenate(
@@ -38,7 +38,7 @@ def test_the_rate_says_how_many():
     assert abs(poisson.std() - 500**0.5) < 1
 
 
-def test_slots_and_seeds_differ():
+def test_arrival_order_differs_between_slots_and_between_seeds():
     arrive = Arrivals(10)
     assert arriving_rows(100, arrive, 1, 0, 1, 10)[0].tolist() != arriving_rows(100, arrive, 1, 1, 1, 10)[0].tolist()
     assert arriving_rows(100, arrive, 1, 0, 1, 10)[0].tolist() != arriving_rows(100, arrive, 2, 0, 1, 10)[0].tolist()

@@ -1,4 +1,4 @@
-"""Whatever the files hold, a reader gives a data set or one sentence, and unpacks no more than the machine has room for."""
+"""A damaged file either loads or is refused with a one-line error, and never unpacks beyond the machine's memory."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from fog_learning.data.loading import load_dataset
 from fog_learning.job.images import ImageSection
 from support.few import example_count
 
-ROOM: int = 4_000_000
+MEMORY_BYTES: int = 4_000_000
 
 
 def idx(array: np.ndarray) -> bytes:
@@ -62,7 +62,7 @@ FOLDERS: list[dict[str, bytes]] = [
         for row, kind in enumerate(("png", "jpeg", "bmp", "tiff", "webp"))
     },
 ]
-PIECES = [
+FRAGMENTS = [
     b"",
     b"\0",
     b",",
@@ -81,7 +81,10 @@ Edit = tuple[int, int, int, bytes]
 """(file, place, bytes that go, bytes that come)."""
 edits = st.lists(
     st.tuples(
-        st.integers(0, 9), st.integers(0, 1 << 20), st.integers(0, 9), st.sampled_from(PIECES) | st.binary(max_size=9)
+        st.integers(0, 9),
+        st.integers(0, 1 << 20),
+        st.integers(0, 9),
+        st.sampled_from(FRAGMENTS) | st.binary(max_size=9),
     ),
     min_size=1,
     max_size=4,
@@ -216,16 +219,16 @@ def _npy(shape: tuple[int, ...], content: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("kind", ["idx", "idx that goes on", "npz", "npz that lies", "image", "second image"])
-def test_nothing_is_unpacked_beyond_the_memory(
+def test_a_decompression_bomb_is_refused_within_the_memory_limit(
     kind: str, bombs: dict[str, dict[str, bytes]], monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(arrays, "memory_bytes", lambda: ROOM)
+    monkeypatch.setattr(arrays, "memory_bytes", lambda: MEMORY_BYTES)
     tracemalloc.start()
     try:
         with pytest.raises(
             DataError, match=r"unpacks to .* GB, this machine has|declares shape .* but holds|has 9000 x 9000 pixels"
         ):
             read(bombs[kind], LoadOptions(image=ImageSection(broken="refuse")))
-        assert tracemalloc.get_traced_memory()[1] < 2 * ROOM
+        assert tracemalloc.get_traced_memory()[1] < 2 * MEMORY_BYTES
     finally:
         tracemalloc.stop()

@@ -1,4 +1,4 @@
-"""Words, booleans, times and gaps: from the nodes' tables to one set of inputs, and from raw columns to a model's numbers."""
+"""How nodes agree on an encoding of words, booleans, times and missing values, and how raw columns are encoded."""
 
 from __future__ import annotations
 
@@ -38,17 +38,17 @@ def read(folder: Path, train: str, test: str = "", **data: Any) -> Dataset:
     return full_dataset(job, load_dataset, {"rooms": str(folder)}, {}, job.data)
 
 
-def agreed(datasets: list[Dataset], **keys: Any) -> Inputs:
+def agreed_inputs(datasets: list[Dataset], **keys: Any) -> Inputs:
     data = msgspec.convert(keys, Data)
-    told = [describe_examples(dataset, data) for dataset in datasets]
-    raw = derive_model_inputs(data, told)
-    return with_encoded_columns(raw, merge_vocabularies(raw.features, column_kinds(raw), map(vocabulary_of, told)))
+    summaries = [describe_examples(dataset, data) for dataset in datasets]
+    raw = derive_model_inputs(data, summaries)
+    return with_encoded_columns(raw, merge_vocabularies(raw.features, column_kinds(raw), map(vocabulary_of, summaries)))
 
 
-def test_the_vocabulary_joins_the_words_of_ten_rows_of_one_node(tmp_path: Path) -> None:
+def test_the_vocabulary_holds_the_words_that_some_node_has_in_ten_rows(tmp_path: Path) -> None:
     one = read(tmp_path / "1", "w,y" + " b,0" * 10 + " rare,1" * 9 + " a,1", "w,y c,0 b,1 new,0")
     other = read(tmp_path / "2", "w,y" + " c,0" * 10 + " a,1" * 10 + " rare,1" * 9)
-    inputs = agreed([one, other])
+    inputs = agreed_inputs([one, other])
     assert inputs.columns == (InputColumn("w", "word", ("a", "b", "c")),) and (inputs.shape, inputs.features) == (
         (3,),
         ("w",),
@@ -61,7 +61,7 @@ def test_the_vocabulary_joins_the_words_of_ten_rows_of_one_node(tmp_path: Path) 
     assert encode_raw_rows(inputs.columns, one.columns, one.test_x).tolist() == [[0, 0, 1], [0, 1, 0], [0, 0, 0]]
 
 
-def test_a_table_of_numbers_has_no_columns(tmp_path: Path) -> None:
+def test_a_numeric_table_needs_no_column_encoding(tmp_path: Path) -> None:
     dataset = read(tmp_path, "a,y 1,0 ,1 2,1 3,", missing="drop")
     assert (
         dataset.columns == ()
@@ -71,28 +71,28 @@ def test_a_table_of_numbers_has_no_columns(tmp_path: Path) -> None:
     assert "2 of 4 rows lack a value" in dataset.notes[0] and dataset.notes[0].endswith("line 3")
 
 
-def test_the_mean_is_that_of_the_values_that_the_nodes_have(tmp_path: Path) -> None:
+def test_missing_values_are_filled_with_the_mean_over_all_nodes(tmp_path: Path) -> None:
     tables = ("a,y 1,0 3,1" + " ,0" * 8, "a,y 5,0 7,1 14,0", "a,y 1000,0 ,1 ,0")
     datasets = [read(tmp_path / str(node), rows, missing="mean") for node, rows in enumerate(tables)]
-    inputs = agreed(
+    inputs = agreed_inputs(
         datasets, missing="mean", local=True, min_rows=2
     )  # so the single value of the last node stays there
     assert (inputs.columns[0].fill, *inputs.shift, *inputs.divide) == pytest.approx((6, 6, np.std([1, 3, 5, 7, 14])))
-    assert agreed(datasets[:2], missing="mean", scale="none").columns[0].fill == pytest.approx(6)
+    assert agreed_inputs(datasets[:2], missing="mean", scale="none").columns[0].fill == pytest.approx(6)
     with pytest.raises(ConfigError, match="column a has no mean"):
-        agreed(datasets[2:], missing="mean", local=True, min_rows=2)
+        agreed_inputs(datasets[2:], missing="mean", local=True, min_rows=2)
 
 
 def test_a_given_number_fills_gaps_and_counts_for_the_scale(tmp_path: Path) -> None:
     dataset = read(tmp_path, "a,b,y 3,yes,0 ,no,1 6,,1", missing=0)
-    inputs = agreed([dataset], missing=0)
+    inputs = agreed_inputs([dataset], missing=0)
     assert inputs.shift == pytest.approx((3, 1 / 3)) and column_kinds(inputs) == ("number", "boolean")
     assert encode_raw_rows(inputs.columns, dataset.columns, dataset.train_x).tolist() == [[3, 1], [0, 0], [6, 0]]
 
 
 def test_words_and_times_are_not_scaled(tmp_path: Path) -> None:
     dataset = read(tmp_path, "a,b,c,y" + " 21600,7,10,0 0,8,30,1" * 10, kinds={"a": "time", "b": "word"})
-    inputs = agreed([dataset], scale={"shift": [9, 9, 20], "divide": [10]})
+    inputs = agreed_inputs([dataset], scale={"shift": [9, 9, 20], "divide": [10]})
     assert (inputs.shift, inputs.divide) == ((0,) * 6 + (20,), (1,) * 6 + (10,)) and inputs.columns[1].words == (
         "7",
         "8",
@@ -100,7 +100,7 @@ def test_words_and_times_are_not_scaled(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("rows", "data", "said"),
+    ("rows", "data", "message"),
     [
         ("a,y 1,0 NA,1", {}, "line 3, column a: the value is missing; .* set data.missing to drop, mean or a number"),
         ("a,y red,0 ,1", {}, "line 3, column a: the value is missing"),
@@ -112,15 +112,15 @@ def test_words_and_times_are_not_scaled(tmp_path: Path) -> None:
         ("a,y 1,0 2,1", {"kinds": {"b": "word"}}, "no feature b, which data.kinds names"),
     ],
 )
-def test_what_cannot_be_learned_from_is_refused_with_its_place(
-    tmp_path: Path, rows: str, data: dict[str, Any], said: str
+def test_an_unusable_value_is_refused_with_its_line_and_column(
+    tmp_path: Path, rows: str, data: dict[str, Any], message: str
 ) -> None:
-    with pytest.raises(DataError, match=said):
+    with pytest.raises(DataError, match=message):
         read(tmp_path, rows, **data)
 
 
 @pytest.mark.parametrize(
-    ("told", "said"),
+    ("vocabularies", "message"),
     [
         ([[], []], "column w holds words, but none of them stands in 10 training rows"),
         (
@@ -131,18 +131,18 @@ def test_what_cannot_be_learned_from_is_refused_with_its_place(
         ([[f"{word:0100}" for word in range(321)]], "32100 bytes"),
     ],
 )
-def test_a_vocabulary_is_neither_empty_nor_unbounded(told: list[list[str]], said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
-        merge_vocabularies(["w"], ["word"], [(tuple(words),) for words in told])
+def test_a_vocabulary_is_neither_empty_nor_unbounded(vocabularies: list[list[str]], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        merge_vocabularies(["w"], ["word"], [(tuple(words),) for words in vocabularies])
 
 
-def test_columns_that_do_not_fit_the_features_are_not_believed() -> None:
+def test_a_summary_whose_columns_contradict_its_features_is_refused() -> None:
     with pytest.raises(ConfigError, match="describe their columns in different ways"):
         derive_model_inputs(Data(scale="none"), [ExampleSummary((2,), ("a", "b"), columns=(NodeColumn("word"),))])
 
 
 @pytest.mark.parametrize(
-    ("section", "keys", "said"),
+    ("section", "keys", "message"),
     [
         ("data", {"scale": "per_node", "missing": 0}, "data.scale: per_node"),
         ("data", {"views": {"one": "none"}}, "data.views"),
@@ -152,13 +152,13 @@ def test_columns_that_do_not_fit_the_features_are_not_believed() -> None:
         ("method", {"name": "split"}, "method split"),
     ],
 )
-def test_keys_that_cannot_work_with_such_columns_are_named(
-    tmp_path: Path, section: str, keys: dict[str, Any], said: str
+def test_keys_that_are_incompatible_with_encoded_columns_are_named(
+    tmp_path: Path, section: str, keys: dict[str, Any], message: str
 ) -> None:
     job = msgspec.convert(LOCAL_JOB | {section: LOCAL_JOB[section] | keys}, JobFile)
     dataset = full_dataset(job, load_dataset, {"rooms": str(write_rooms(tmp_path / "rooms.csv"))}, {}, job.data)
     (problem,) = column_problems(job, dataset, describe_examples(dataset, job.data))
-    assert problem.startswith(f"{said} does not work with column at of data set rooms, which holds times")
+    assert problem.startswith(f"{message} does not work with column at of data set rooms, which holds times")
 
 
 COLUMNS = (
@@ -180,7 +180,7 @@ GIVEN = {"t": [21600, 21600], "b": [1, 0], "w": ["7", "other"], "n": [1, 2]}
         {"b": np.array([True, False]), "w": np.array([7, np.nan]), "n": np.array([1, np.nan]), "further": []},
     ],
 )
-def test_a_program_gives_columns_in_the_types_that_it_has(given: dict[str, Any]) -> None:
+def test_encode_dataframe_accepts_python_and_numpy_types(given: dict[str, Any]) -> None:
     when = [1, 0, np.sin(np.pi / 14), np.cos(np.pi / 14)]
     np.testing.assert_allclose(
         encode_dataframe(COLUMNS, GIVEN | given), [[*when, 1, 1, 0, 1], [*when, 0, 0, 0, 2]], atol=1e-12
@@ -188,7 +188,7 @@ def test_a_program_gives_columns_in_the_types_that_it_has(given: dict[str, Any])
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("given", "message"),
     [
         ({"t": [0, None]}, "column t, row 1: the value is missing"),
         ({"t": ["03/04/2024", 0]}, "column t, row 0: '03/04/2024' cannot be read as a time"),
@@ -199,27 +199,27 @@ def test_a_program_gives_columns_in_the_types_that_it_has(given: dict[str, Any])
         ({"n": [1]}, "the same number of rows"),
     ],
 )
-def test_a_given_value_that_does_not_fit_is_named(given: dict[str, Any], said: str) -> None:
-    with pytest.raises(ValueError, match=said):
+def test_encode_dataframe_names_the_column_and_row_of_a_bad_value(given: dict[str, Any], message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         encode_dataframe(COLUMNS, GIVEN | given)
 
 
-def test_a_given_word_is_spelled_as_the_reader_spells_it(tmp_path: Path) -> None:
+def test_encode_dataframe_normalises_words_like_the_table_reader(tmp_path: Path) -> None:
     composed, apart = "K\u00fcche", "Ku\u0308che"
-    columns = agreed([read(tmp_path, "w,y" + f" {apart},0 x,1" * 10)]).columns or ()
+    columns = agreed_inputs([read(tmp_path, "w,y" + f" {apart},0 x,1" * 10)]).columns or ()
     assert encode_dataframe(columns, {"w": [composed, apart, apart.encode(), "x"]}).tolist() == [[1, 0]] * 3 + [[0, 1]]
     assert encode_dataframe(columns, {"w": np.array([b"x"])}).tolist() == [[0, 1]]
 
 
-def test_nodes_need_the_same_kinds_of_columns_also_when_they_join_late(tmp_path: Path) -> None:
+def test_all_nodes_need_the_same_column_types_including_late_joiners(tmp_path: Path) -> None:
     tables = {"pi-1": "a,y" + " x,0 z,1" * 10, "pi-2": "a,y 1,0 2,1", "pi-3": "a,y other,0 words,1"}
     datasets = {node: read(tmp_path / node, rows) for node, rows in tables.items()}
-    told = {node: describe_examples(dataset, Data()) for node, dataset in datasets.items()}
+    summaries = {node: describe_examples(dataset, Data()) for node, dataset in datasets.items()}
     assert "column a is not of one kind on all nodes: pi-1, pi-3 have words; pi-2 has numbers" in _shape_mismatch(
-        "rooms", told
+        "rooms", summaries
     )
-    inputs = agreed([datasets["pi-1"]])
-    assert _late_examples_problem(told["pi-2"], inputs).startswith(
+    inputs = agreed_inputs([datasets["pi-1"]])
+    assert _late_examples_problem(summaries["pi-2"], inputs).startswith(
         "its column a holds numbers, but that of the job holds words"
     )
-    assert not _late_examples_problem(told["pi-3"], inputs)
+    assert not _late_examples_problem(summaries["pi-3"], inputs)

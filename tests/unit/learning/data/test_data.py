@@ -22,7 +22,7 @@ from support.few import example_count
 
 # -- partitions ----------------------------------------------------------------------------
 
-HOW = st.one_of(
+PARTITIONS = st.one_of(
     st.just(Partition("iid")),
     st.builds(lambda alpha: Partition("dirichlet", alpha=alpha), st.floats(1e-6, 1e3)),
     st.builds(lambda n: Partition("shards", shards_per_node=n), st.integers(1, 3)),
@@ -33,12 +33,12 @@ HOW = st.one_of(
 @given(
     labels=st.lists(st.integers(0, 9), min_size=1, max_size=200),
     slots=st.integers(1, 40),
-    how=HOW,
+    how=PARTITIONS,
     seed=st.integers(0, 2**31 - 1),
 )
 def test_parts_are_disjoint_complete_and_never_empty(labels: list[int], slots: int, how: Partition, seed: int):
-    pieces = slots * how.shards_per_node if how.kind == "shards" else slots
-    if pieces > len(labels):
+    shard_count = slots * how.shards_per_node if how.kind == "shards" else slots
+    if shard_count > len(labels):
         with pytest.raises(ConfigError, match="use fewer"):
             partition(np.array(labels), slots, how, seed)
         return
@@ -57,7 +57,7 @@ def test_partitions_depend_on_the_seed():
         assert any(not np.array_equal(a, b) for a, b in zip(one, other, strict=True))
 
 
-def test_small_alpha_and_shards_are_not_alike():
+def test_small_alpha_and_shards_give_each_slot_few_classes():
     labels = np.repeat(np.arange(10), 100)
 
     def classes_per_slot(how: Partition) -> float:
@@ -69,7 +69,7 @@ def test_small_alpha_and_shards_are_not_alike():
     assert classes_per_slot(Partition("shards", shards_per_node=2)) <= 3
 
 
-def test_more_slots_than_examples_is_said_with_the_numbers():
+def test_more_slots_than_examples_is_refused_with_both_counts():
     with pytest.raises(ConfigError, match="5 nodes share 3 training examples"):
         partition(np.zeros(3, dtype=int), 5, Partition(), 0)
 
@@ -82,13 +82,13 @@ def test_more_slots_than_examples_is_said_with_the_numbers():
         Partition("shards", shards_per_node=0),
     ],
 )
-def test_impossible_partition_values(how: Partition):
+def test_impossible_partition_parameters_are_refused(how: Partition):
     with pytest.raises(ConfigError, match=r"data\.partition\."):
         partition(np.zeros(30, dtype=int), 3, how, 0)
 
 
-def test_streams_are_pinned():
-    """All nodes must draw the same, today's and next year's: a change here breaks running fleets."""
+def test_seeded_random_streams_give_fixed_values():
+    """Nodes on different releases must draw the same values, so a change here breaks running fleets."""
     assert stream("partition", "iid", 7).permutation(8).tolist() == [4, 1, 3, 2, 6, 5, 7, 0]
     assert stream("a", 1).randint(1000) != stream("a", 2).randint(1000)
 
@@ -115,7 +115,7 @@ def idx_folder(folder: Path, prefix: str = "", test: str = "t10k", suffix: str =
 
 
 @pytest.mark.thorough
-def test_digits_come_along_and_are_always_split_alike():
+def test_the_bundled_digits_are_complete_and_always_split_the_same_way():
     one, two = load_dataset("digits", {}, {}), load_dataset("digits", {}, {})
     assert (len(one.train_y), len(one.test_y), one.input_shape, one.classes) == (1438, 359, (1, 8, 8), 10)
     assert np.array_equal(one.test_x, two.test_x)
@@ -132,7 +132,9 @@ def test_digits_come_along_and_are_always_split_alike():
 @pytest.mark.parametrize(
     ("prefix", "test", "suffix"), [("", "t10k", ".gz"), ("letters-", "test", ""), ("", "test", ".gz")]
 )
-def test_idx_files_by_folder_and_by_name(tmp_path: Path, prefix: str, test: str, suffix: str):
+def test_idx_files_are_found_by_configured_path_and_by_data_set_name(
+    tmp_path: Path, prefix: str, test: str, suffix: str
+):
     images = idx_folder(tmp_path / "things", prefix, test, suffix)
     by_env = load_dataset("things", {}, {"FOGLEARN_DATA": str(tmp_path)})
     by_path = load_dataset("other", {"other": str(tmp_path / "things")}, {})
@@ -151,7 +153,7 @@ def test_a_known_set_is_scaled_alike_on_every_node(tmp_path: Path):
     assert load_dataset("mine", places, {}).scale is None
 
 
-def test_emnist_is_put_upright(tmp_path: Path):
+def test_emnist_images_are_transposed_upright(tmp_path: Path):
     images = idx_folder(tmp_path / "emnist-balanced", "emnist-balanced-", "test")
     found = load_dataset("emnist-balanced", {}, {"FOGLEARN_DATA": str(tmp_path)})
     assert found.input_shape == (1, 4, 3)
@@ -181,7 +183,7 @@ def test_broken_idx_files_are_named(tmp_path: Path):
         load_dataset("things", {"things": str(folder)}, {})
 
 
-def test_npz_with_one_file_with_two_and_with_subjects(tmp_path: Path):
+def test_npz_data_loads_from_one_file_from_two_and_split_by_subject(tmp_path: Path):
     x, y = np.arange(40 * 5 * 5 * 3, dtype=np.uint8).reshape(40, 5, 5, 3), np.arange(40) % 4
     np.savez(tmp_path / "one.npz", x=x, y=y)
     one = load_dataset("one", {"one": str(tmp_path / "one.npz")}, {})
@@ -206,7 +208,7 @@ def test_npz_never_unpickles(tmp_path: Path):
         load_dataset("evil", {"evil": str(tmp_path / "evil.npz")}, {})
 
 
-def test_csv_labels_by_word_and_by_number(tmp_path: Path):
+def test_csv_labels_may_be_words_or_integers(tmp_path: Path):
     rows = "".join(f"{i},{i * 2.5},{'cat' if i % 2 else 'ant'}\n" for i in range(20))
     (tmp_path / "pets.csv").write_text("a,b,Label\n" + rows)
     pets = load_dataset("pets", {"pets": str(tmp_path / "pets.csv")}, {})
@@ -233,13 +235,13 @@ def test_csv_labels_by_word_and_by_number(tmp_path: Path):
         ("a,label\nnan,0\nnan,0\nnan,0\nnan,1\n", "line 2, column a: the value is missing"),
     ],
 )
-def test_wrong_csv(tmp_path: Path, text: str, message: str):
+def test_a_malformed_csv_file_is_refused_with_the_reason(tmp_path: Path, text: str, message: str):
     (tmp_path / "bad.csv").write_text(text)
     with pytest.raises(DataError, match=message):
         load_dataset("bad", {"bad": str(tmp_path / "bad.csv")}, {})
 
 
-def test_folders_of_images(tmp_path: Path):
+def test_image_folders_load_with_one_class_per_subfolder(tmp_path: Path):
     from PIL import Image
 
     for label in ("left", "right"):
@@ -258,7 +260,7 @@ def test_folders_of_images(tmp_path: Path):
 
 
 def test_folders_named_by_numbers_keep_their_value(tmp_path: Path):
-    """A node may lack some classes: 2 and 10 are no 0 and 1."""
+    """A node may lack some classes, so 2 and 10 must not be renumbered to 0 and 1."""
     from PIL import Image
 
     for name in ("2", "10"):
@@ -271,7 +273,7 @@ def test_folders_named_by_numbers_keep_their_value(tmp_path: Path):
     assert dataset.classes == 11 and not dataset.has_class_names
 
 
-def test_missing_data_says_where_was_looked(tmp_path: Path):
+def test_the_error_for_a_missing_data_set_names_the_searched_paths(tmp_path: Path):
     with pytest.raises(
         DataError,
         match=r"data set maps not found in .*/maps; put its files there, or use a built-in one \(digits, diabetes\)",
@@ -286,7 +288,7 @@ def test_missing_data_says_where_was_looked(tmp_path: Path):
         load_dataset("maps", {}, {"FOGLEARN_DATA": str(tmp_path)})
 
 
-def test_a_configured_path_counts_for_digits_too(tmp_path: Path):
+def test_a_configured_path_overrides_the_bundled_digits(tmp_path: Path):
     idx_folder(tmp_path / "mine")
     assert load_dataset("digits", {"digits": str(tmp_path / "mine")}, {}).input_shape == (1, 3, 4)
     with pytest.raises(DataError, match="not found in /nowhere"):
@@ -302,7 +304,7 @@ def test_limits_take_a_seeded_sample():
     assert digits.limit_rows(None, 10**6, 1).test_x is digits.test_x
 
 
-def test_known_shapes():
+def test_known_shape_covers_built_in_data_sets_and_no_others():
     digits = load_dataset("digits", {}, {})
     assert known_shape("digits") == (digits.input_shape, digits.classes)
     assert known_shape("cifar10-subset") == ((3, 32, 32), 10)

@@ -1,4 +1,4 @@
-"""Ids of rows, by which nodes with files of their own know the same example."""
+"""Row ids, which let nodes with separate files recognise the same example."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def arrays(folder: Path, **more: Any) -> Path:
     return folder
 
 
-def test_whole_numbers_stay_and_texts_are_the_same_everywhere():
+def test_integer_ids_are_kept_and_text_ids_hash_to_fixed_values():
     assert parse_ids("", ["7", " 8 ", "-9", "10.0", "1700000000000000000"]).tolist() == [
         7,
         8,
@@ -48,7 +48,7 @@ def test_whole_numbers_stay_and_texts_are_the_same_everywhere():
 
 
 @pytest.mark.parametrize(
-    ("values", "said"),
+    ("values", "message"),
     [
         (["4", "a", "b", "a"], "mine: id a appears twice; each row needs a unique id"),
         (["07", "1", "7"], "mine: id 07 appears twice, once as 7"),
@@ -57,8 +57,8 @@ def test_whole_numbers_stay_and_texts_are_the_same_everywhere():
         (np.zeros((2, 2)), r"mine has dtype float64 and shape \(2, 2\)"),
     ],
 )
-def test_what_is_no_id_is_refused(values: Any, said: str):
-    with pytest.raises(DataError, match=said):
+def test_duplicate_missing_and_malformed_ids_are_refused(values: Any, message: str):
+    with pytest.raises(DataError, match=message):
         parse_ids("mine", values)
 
 
@@ -76,7 +76,7 @@ def test_a_column_with_ids_goes_with_its_rows_and_is_no_feature(tmp_path: Path):
     )
 
 
-def test_the_job_names_the_column(tmp_path: Path):
+def test_data_id_selects_the_id_column(tmp_path: Path):
     place = table(tmp_path, range(100, 140), name="scan")
     assert (
         read(place).ids is None
@@ -85,21 +85,21 @@ def test_the_job_names_the_column(tmp_path: Path):
     )
     named = read(place, LoadOptions(id="scan"))
     assert named.features == ("number", "rest") and named.ids is not None and named.ids.min() >= 100 and not named.notes
-    for columns, said in (
+    for columns, message in (
         (LoadOptions(id="scans"), r"no column scans, which data\.id names \(found: number, scan, rest, label\)"),
         (LoadOptions(id="label"), "data.id names label, which is the label"),
         (LoadOptions(id="scan", features=("scan", "rest")), "data.id names scan, which is in data.features"),
     ):
-        with pytest.raises(DataError, match=said):
+        with pytest.raises(DataError, match=message):
             read(place, columns)
 
 
-def test_a_column_that_the_job_learns_from_is_no_id(tmp_path: Path):
+def test_a_column_listed_as_a_feature_is_not_used_as_ids(tmp_path: Path):
     chosen = read(table(tmp_path, range(40)), LoadOptions(features=("id", "rest")))
     assert chosen.features == ("id", "rest") and chosen.ids is None
 
 
-def test_a_column_id_with_other_contents_stops_only_those_who_need_ids(tmp_path: Path):
+def test_duplicates_in_an_id_column_are_an_error_only_if_ids_are_required(tmp_path: Path):
     place = table(tmp_path, [row // 2 for row in range(40)])
     assert read(place).ids is None and "id 0 appears twice" in read(place).no_ids_reason
     assert read(place).with_row_ids().ids is not None, "a set that all nodes have needs none"
@@ -107,7 +107,7 @@ def test_a_column_id_with_other_contents_stops_only_those_who_need_ids(tmp_path:
         read(place, LoadOptions(id="id"))
 
 
-def test_arrays_have_an_array_of_ids(tmp_path: Path):
+def test_npz_files_take_their_ids_from_an_id_array(tmp_path: Path):
     dataset = read(arrays(tmp_path, id=np.arange(40) + 5))
     assert dataset.ids is not None and np.array_equal(dataset.ids, dataset.train_x[:, 0] / 2 + 5)
     words = np.array([f"scan-{row}" for row in range(40)])
@@ -126,7 +126,7 @@ def test_arrays_have_an_array_of_ids(tmp_path: Path):
 
 
 @pytest.mark.parametrize(
-    ("more", "said"),
+    ("more", "message"),
     [
         ({}, r"has no array id beside x; name it with data.id \(found: x, y\)"),
         ({"id": np.arange(7)}, "x has 40 rows and id 7; they need the same number of rows"),
@@ -134,11 +134,11 @@ def test_arrays_have_an_array_of_ids(tmp_path: Path):
         ({"id": np.zeros(40, int)}, "array id: id 0 appears twice"),
     ],
 )
-def test_arrays_without_usable_ids_stop_only_those_who_need_ids(tmp_path: Path, more: dict[str, Any], said: str):
+def test_an_unusable_id_array_is_an_error_only_if_ids_are_required(tmp_path: Path, more: dict[str, Any], message: str):
     place = arrays(tmp_path, **more)
     dataset = read(place)
     assert dataset.ids is None and len(dataset.train_y) == 32
-    with pytest.raises(DataError, match=said):
+    with pytest.raises(DataError, match=message):
         read(place, LoadOptions(id="id"))
 
 

@@ -29,7 +29,7 @@ def read(folder: Path, columns: LoadOptions = LoadOptions()) -> Dataset:
     return load_dataset("mine", {"mine": str(folder)}, {}, columns)
 
 
-def test_hidden_files_and_folders_are_no_classes_and_an_empty_one_is(tmp_path: Path):
+def test_hidden_folders_are_not_classes_but_an_empty_folder_is(tmp_path: Path):
     pictures(tmp_path, "ant", "cat")
     for hidden in (".thumbnails", ".ipynb_checkpoints", "__MACOSX", "lost+found", "@eaDir"):
         pictures(tmp_path, hidden, count=1)
@@ -41,7 +41,7 @@ def test_hidden_files_and_folders_are_no_classes_and_an_empty_one_is(tmp_path: P
     assert (dataset.class_names, np.unique(dataset.train_y).tolist()) == (("ant", "bee", "cat"), [0, 2])
 
 
-def test_sixteen_bits_keep_their_range(tmp_path: Path):
+def test_sixteen_bit_images_keep_their_range(tmp_path: Path):
     for number in range(10):
         (tmp_path / "ab"[number % 2]).mkdir(exist_ok=True)
         Image.fromarray(np.full((4, 6), 6000 * number, dtype=np.uint16)).save(
@@ -58,7 +58,7 @@ def test_sixteen_bits_keep_their_range(tmp_path: Path):
     )
 
 
-def test_pictures_are_turned_as_the_camera_was_held(tmp_path: Path):
+def test_images_are_rotated_by_their_exif_orientation(tmp_path: Path):
     upright = np.arange(24, dtype=np.uint8).reshape(4, 6) * 10
     (tmp_path / "a").mkdir()
     Image.fromarray(upright).save(tmp_path / "a" / "0.png")
@@ -70,7 +70,7 @@ def test_pictures_are_turned_as_the_camera_was_held(tmp_path: Path):
 
 
 @pytest.mark.parametrize("suffix", ["PNG", "JPG", "tif", "TIFF", "webp", "bmp"])
-def test_all_usual_kinds_of_images_are_read(tmp_path: Path, suffix: str):
+def test_all_common_image_formats_are_read(tmp_path: Path, suffix: str):
     assert read(pictures(tmp_path, "a", "b", suffix=suffix)).input_shape[1:] == (4, 6)
 
 
@@ -92,21 +92,21 @@ def test_a_class_may_be_called_train(tmp_path: Path):
     assert read(pictures(tmp_path / "one", "cat")).class_names == ("cat",)
 
 
-def test_folders_that_are_numbers_may_be_learned_as_such(tmp_path: Path):
+def test_numeric_folder_names_can_be_regression_targets(tmp_path: Path):
     assert set(read(pictures(tmp_path, "20", "35.5"), LoadOptions(regression=True)).train_y.tolist()) == {20, 35.5}
     pictures(tmp_path, "old")
     with pytest.raises(DataError, match="class 'old' is not a number"):
         read(tmp_path, LoadOptions(regression=True))
 
 
-def test_a_name_that_is_no_text_is_refused_in_text(tmp_path: Path):
+def test_a_folder_name_that_is_not_utf8_is_refused_with_a_printable_message(tmp_path: Path):
     pictures(tmp_path, "a")
     os.rename(tmp_path / "a", os.fsencode(tmp_path) + b"/caf\xe9")
     with pytest.raises(DataError, match=r"caf\?: the name of the folder, which is a class, is not readable text"):
         read(tmp_path)
 
 
-def test_of_other_files_the_message_says_what_is_there(tmp_path: Path):
+def test_the_error_for_unsupported_files_lists_the_files_found(tmp_path: Path):
     (tmp_path / "rows.hdf5").write_bytes(b"HDF")
     with pytest.raises(
         DataError,
@@ -122,7 +122,7 @@ def test_of_other_files_the_message_says_what_is_there(tmp_path: Path):
         read(tmp_path)
 
 
-def test_more_colours_than_the_memory_holds_are_refused_before_they_are_read(
+def test_colour_images_that_exceed_the_memory_are_refused_before_decoding(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     for number in range(10):
@@ -159,7 +159,7 @@ def test_two_levels_that_could_both_be_the_classes_are_refused(tmp_path: Path):
 @pytest.mark.parametrize(
     ("train", "test"), [("Training", "Testing"), ("seg_train", "seg_test"), ("train set", "Validation")]
 )
-def test_the_usual_names_of_the_two_parts(tmp_path: Path, train: str, test: str):
+def test_common_names_of_train_and_test_folders_are_recognised(tmp_path: Path, train: str, test: str):
     pictures(tmp_path / train, "ant", "bee")
     pictures(tmp_path / test, "ant", "bee", count=4)
     dataset = read(tmp_path)
@@ -191,7 +191,7 @@ def test_strokes_on_a_transparent_ground_stay_visible(tmp_path: Path, mode: str,
     assert dataset.train_x.tolist() == [[[[stroke, ground]]] * 3] and "transparent" in dataset.notes[0]
 
 
-def test_folders_whose_names_only_contain_train_or_test_displace_nothing(tmp_path: Path):
+def test_folders_whose_names_merely_contain_train_or_test_are_not_splits(tmp_path: Path):
     pictures(tmp_path / "flat", "ant", "cat", "toy train/red")
     (tmp_path / "flat" / "training_logs").mkdir()
     (tmp_path / "flat" / "training_logs" / "run.log").write_text("done")

@@ -56,7 +56,7 @@ def test_every_mode_gives_the_same_grey(mode, kind):
 
 @pytest.mark.parametrize("suffix", ["jpg", "png"])
 @pytest.mark.parametrize(("start", "size"), [(b"II*", (8, 4)), (b"junk", (4, 8))])
-def test_odd_exif_data_cost_no_photo(tmp_path, suffix, start, size):
+def test_a_photo_with_malformed_exif_data_is_still_read(tmp_path, suffix, start, size):
     turned, resolution_as_text = (0x112, 3, 1, b"\6"), (0x11A, 2, 3, b"72")
     exif = struct.pack("<6s4sIH HHI4s HHI4s 4x", b"Exif", start, 8, 2, *turned, *resolution_as_text)
     for name in "ab":
@@ -74,14 +74,14 @@ def test_a_large_jpeg_is_decoded_at_a_fraction_of_its_size():
 
 
 def test_a_cache_smaller_than_the_set_gives_the_same_rows(tmp_path):
-    lazy, whole = read(write_photos(tmp_path, 4), cache_mb=1), read(tmp_path, "whole")
-    order = np.random.RandomState(0).randint(len(whole.train_y), size=30)
+    lazy, eager = read(write_photos(tmp_path, 4), cache_mb=1), read(tmp_path, "whole")
+    order = np.random.RandomState(0).randint(len(eager.train_y), size=30)
     assert isinstance(lazy.train_x, LazyRows) and lazy.input_shape == (3, 224, 224) and "4 sizes" in lazy.notes[0]
-    assert np.array_equal(lazy.train_x[order].read(), whole.train_x[order])
+    assert np.array_equal(lazy.train_x[order].read(), eager.train_x[order])
 
 
 @pytest.mark.parametrize("name", ["half.jpg", "bomb.png", "phone.heic", "empty.jpg"])
-def test_a_broken_file_is_named_and_ends_the_job_only_if_the_job_says_so(tmp_path, name):
+def test_a_broken_image_is_skipped_with_a_note_unless_broken_is_refuse(tmp_path, name):
     good, (content, sentence) = read(write_photos(tmp_path, 4), size=8), bad_images()[name]
     (tmp_path / "green" / name).write_bytes(content)
     found = read(tmp_path, size=8)
@@ -91,21 +91,21 @@ def test_a_broken_file_is_named_and_ends_the_job_only_if_the_job_says_so(tmp_pat
         read(tmp_path, size=8, broken="refuse")
 
 
-def test_another_photo_of_its_class_stands_in_for_one_that_is_deleted(tmp_path, caplog):
+def test_a_deleted_photo_is_replaced_by_another_of_its_class(tmp_path, caplog):
     dataset = read(write_photos(tmp_path, 2), size=4, cache_mb=0)
     (tmp_path / "red/red-0.jpg").unlink()
     first, second = dataset.train_x[dataset.train_y == 2].read()
     assert np.array_equal(first, second) and "red-1.jpg stands in" in caplog.text
 
 
-def test_the_start_of_an_agent_decodes_nothing(tmp_path, monkeypatch):
+def test_describing_a_data_set_by_headers_decodes_no_image(tmp_path, monkeypatch):
     Image.new("RGB", (5, 9)).save(write_photos(tmp_path, 2) / "red/more.png")
     monkeypatch.setattr(ImageFile.ImageFile, "load", lambda image: pytest.fail("decoded"))
     assert describe_dataset("set", str(tmp_path), headers_only=True).counts == {"blue": 2, "green": 2, "red": 3}
 
 
 @pytest.mark.parametrize("kind", ["flip", "crop", "color"])
-def test_augmentation_follows_from_the_step_and_spares_the_evaluation(tmp_path, kind):
+def test_augmentation_is_deterministic_per_step_and_skips_evaluation(tmp_path, kind):
     plain = backend(write_photos(tmp_path, 4), size=8)
     one, resumed = (backend(tmp_path, size=8, augment=[kind]) for _ in range(2))
     batches = [x for x, _ in one.batches.iter_batches(0, range(4), 192)]
@@ -123,11 +123,11 @@ def test_an_array_on_disk_gives_the_batches_of_one_in_memory(tmp_path, monkeypat
     save(
         tmp_path / "a.npz", y=np.arange(30) % 3, x=np.random.RandomState(0).uniform(0, 200, (30, *shape)).astype(dtype)
     )
-    whole = backend(tmp_path)
+    eager = backend(tmp_path)
     monkeypatch.setattr(npz, "LARGE_BYTES", 0)
     lazy = backend(tmp_path)
     assert isinstance(lazy.rows.train(0).x, LazyRows)
-    assert all(torch.equal(lazy.batches.batch_at(0, step)[0], whole.batches.batch_at(0, step)[0]) for step in range(8))
+    assert all(torch.equal(lazy.batches.batch_at(0, step)[0], eager.batches.batch_at(0, step)[0]) for step in range(8))
 
 
 def test_an_array_on_disk_is_checked_and_may_not_change(tmp_path, monkeypatch):

@@ -1,4 +1,4 @@
-"""Tables that are odd but valid keep all their rows and values, and what only looks like a part of a table is not learned."""
+"""Unusual but valid tables keep all their rows and values, while units, rules and totals are not taken for data."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def values(dataset: Dataset) -> list[float]:
 
 
 @pytest.mark.parametrize("name", ["NA", "NAT", "unavailable", "?"])
-def test_a_class_that_looks_like_a_missing_value_is_kept_by_the_key_that_is_named(file: Path, name: str):
+def test_not_missing_keeps_a_class_that_looks_like_a_missing_value(file: Path, name: str):
     lines = ("heat,label", *(row.replace("a", name) for row in ROWS))
     with pytest.raises(DataError, match=r"line 2: .* add it to data\.format\.not_missing"):
         read(file, *lines)
@@ -45,10 +45,10 @@ def test_a_class_that_looks_like_a_missing_value_is_kept_by_the_key_that_is_name
 
 def test_a_word_that_the_model_knows_is_not_missing(file: Path):
     file.write_text("region\nNA\nEU\n")
-    asked = load_prediction_inputs(
+    inputs = load_prediction_inputs(
         file, LoadOptions(features=("region",)), (2,), [InputColumn("region", "word", ("EU", "NA"))]
     )
-    assert (asked.x.tolist(), asked.notes) == ([[0, 1], [1, 0]], ())
+    assert (inputs.x.tolist(), inputs.notes) == ([[0, 1], [1, 0]], ())
 
 
 def test_an_empty_label_stays_missing(file: Path):
@@ -81,7 +81,7 @@ def test_a_comma_in_a_column_that_is_not_read_as_numbers_changes_no_value(file: 
     assert values(read(file, *lines))[0] == 1125
 
 
-def test_a_last_zero_is_not_cut_off(file: Path):
+def test_a_final_zero_without_a_newline_is_not_taken_for_truncation(file: Path):
     assert values(read(file, "label,heat", *(f"a,{100 + row}" for row in range(12)), "a,0", end=""))[0] == 0
 
 
@@ -95,7 +95,7 @@ def test_totals_of_rounded_numbers_are_refused(file: Path):
     [("heat,flow,label", "Deg C,l/s,", ",Avg,Smp"), ("heat,flow,label", "---,---:,-----"), ("# heat flow label",)],
     ids=["TOA5", "rule", "savetxt"],
 )
-def test_the_heads_that_programs_write_are_read(file: Path, head: tuple[str, ...]):
+def test_headers_of_loggers_markdown_and_savetxt_are_read(file: Path, head: tuple[str, ...]):
     rows = [f"{row},{each}" for row, each in enumerate(ROWS)]
     dataset = read(file, *head, *(row if "," in head[0] else row.replace(",", " ") for row in rows))
     assert (dataset.features, dataset.class_names, len(values(dataset))) == (("flow", "heat"), ("a", "b"), 20)
@@ -108,7 +108,7 @@ def test_a_first_row_of_another_length_is_no_title(file: Path, first: str):
         load_prediction_inputs(file, LoadOptions(features=("a", "b", "c")), (3,))
 
 
-def test_a_label_y_of_yes_and_no_beside_names_that_are_numbers_is_a_header(file: Path):
+def test_a_first_row_of_numeric_names_and_y_is_a_header_above_y_n_labels(file: Path):
     dataset = read(file, "400,y", *(row.replace("a", "y").replace("b", "n") for row in ROWS))
     assert (dataset.features, dataset.class_names, len(values(dataset))) == (("400",), ("n", "y"), 20)
     assert "taken as the header" in " ".join(dataset.notes)

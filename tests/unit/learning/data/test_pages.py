@@ -29,7 +29,7 @@ def backend(job: JobFile, **more: object) -> TorchBackend:
     return TorchBackend(job, {"trainer-0": 0}, 1, env={}, **more)  # type: ignore[arg-type]
 
 
-def test_the_table_is_read_as_its_job_says(tmp_path: Path):
+def test_the_documented_table_is_read_as_the_documented_job_specifies(tmp_path: Path):
     table = tmp_path / "machines.csv"
     table.write_text(block("text", "t10") + "1700000002000,9.5,21,busy\n")
     assert "has no label column; set data.label" in describe_dataset("machines", str(table)).text
@@ -39,21 +39,23 @@ def test_the_table_is_read_as_its_job_says(tmp_path: Path):
     assert (dataset.features, dataset.class_names) == (("t2", "t10"), ("busy", "idle"))
 
 
-def test_the_arrays_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_the_documented_npz_example_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     exec(compile(block("python", "savez"), "docs/how-to/data.md", "exec"), {})
     text = describe_dataset("machines", str(tmp_path / "machines.npz")).text
     assert text == "machines: 32 training and 8 test samples, shape [9, 128], 2 classes (busy: 20, idle: 20)"
 
 
-def test_the_views_are_those_of_the_page():
+def test_the_page_lists_exactly_the_existing_view_transforms():
     job = job_from(yaml.safe_load(block("yaml", "views:")))
     assert job.nodes.count == 3
     table = PAGE.split("| View |")[1].split("\n\n")[0]
     assert set(re.findall(r"`(\w+)`", table)) == set(get_args(Transform))
 
 
-def test_the_module_is_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_the_documented_custom_module_passes_the_preflight_once_allowed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     source = block("python", "our_models.py")
     (tmp_path / "our_models.py").write_text(source)
     monkeypatch.syspath_prepend(str(tmp_path))

@@ -19,7 +19,7 @@ ROWS = Dataset("rows", X, Y, X[:0], Y[:0], 10, features=("a", "b"))
 
 
 @pytest.mark.parametrize(("limit", "left"), [(None, 70), (50, 50), (90, 70)])
-def test_rows_that_are_set_aside_are_on_no_node_and_do_not_depend_on_labels(limit: int | None, left: int) -> None:
+def test_public_rows_are_removed_from_training_and_chosen_independently_of_labels(limit: int | None, left: int) -> None:
     dataset = set_aside_public_rows(ROWS, 30, limit, seed=1)
     assert dataset.public_x is not None and len({*dataset.public_x[:, 0], *dataset.train_x[:, 0]}) == 30 + left
     assert np.array_equal(dataset.train_x, ROWS.limit_rows(left, None, seed=1).train_x)
@@ -54,7 +54,7 @@ def test_public_rows_that_do_not_fit_are_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("slots", "each"), [(10, 6), (10, 2), (4, 3), (1, 10), (7, 10)])
-def test_each_slot_has_so_many_labels_and_each_row_one_slot(slots: int, each: int) -> None:
+def test_the_labels_partition_gives_each_slot_its_label_count_and_each_row_one_slot(slots: int, each: int) -> None:
     parts = partition(Y, slots, Partition("labels", labels_per_node=each), seed=3)
     assert [len(set(Y[part])) for part in parts] == [each] * slots
     assert sorted(np.concatenate(parts)) == list(range(100))
@@ -66,6 +66,6 @@ def test_too_few_labels_for_each_slot_are_refused() -> None:
         partition(Y, 4, Partition("labels", labels_per_node=2), seed=3)
 
 
-def test_a_job_without_the_new_keys_has_the_spec_of_before() -> None:
+def test_a_spec_omits_public_and_labels_per_node_unless_they_are_set() -> None:
     data = job_spec(job_from({"name": "old", "method": {"name": "fedavg"}, "model": {"name": "mlp"}}))["data"]
     assert "public" not in data and "labels_per_node" not in data["partition"]

@@ -1,4 +1,4 @@
-"""The scale of a model's inputs: moments in float64, merged over nodes, as if one had all rows."""
+"""Input scaling: moments in float64, merged over the nodes, equal those of the pooled rows."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ from fog_learning.data.scaling import derive_model_inputs, merge_moments, scale_
 from fog_learning.job.sections import Data, FixedScale
 
 CLASSES = np.zeros(90, dtype=np.int64)
-MANY = {
+INPUTS = {
     "features": np.random.RandomState(1).normal([3, 1e6, -2], [1, 0.5, 1e3], (90, 3)),
     "pictures": np.random.RandomState(2).randint(0, 256, (90, 3, 4, 5)).astype(np.uint8),
     "windows": np.random.RandomState(3).normal(5, 3, (90, 2, 7)).astype(np.float32),
 }
 
 
-@pytest.mark.parametrize("name", MANY)
+@pytest.mark.parametrize("name", INPUTS)
 @pytest.mark.parametrize("chunk", [1, 100, 1 << 20])
 def test_the_merged_moments_of_parts_are_those_of_all_rows(name: str, chunk: int, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("fog_learning.data.lazy.BLOCK_VALUES", chunk)
-    x = MANY[name]
+    x = INPUTS[name]
     one, two, three = (compute_moments(x[rows], CLASSES[rows]) for rows in (slice(0, 7), slice(7, 30), slice(30, 90)))
-    whole = merge_moments(merge_moments(three, one), two)
-    scale, axes = scale_from_moments(whole), (0, *range(2, x.ndim))
-    assert whole.rows == 90
+    merged = merge_moments(merge_moments(three, one), two)
+    scale, axes = scale_from_moments(merged), (0, *range(2, x.ndim))
+    assert merged.rows == 90
     assert np.allclose(scale.shift, x.astype(np.float64).mean(axis=axes), rtol=1e-13)
     assert np.allclose(scale.divide, x.astype(np.float64).std(axis=axes), rtol=1e-9)
 
@@ -53,16 +53,16 @@ def test_targets_of_a_regression_are_scaled_over_all_nodes():
     assert derive_model_inputs(Data(scale="none"), [ExampleSummary((3,))]).target_shift == ()
 
 
-def test_a_node_that_tells_nothing_takes_the_scale_of_the_others():
-    told, silent = (
+def test_a_node_that_reports_no_moments_uses_the_scale_of_the_others():
+    reporting, silent = (
         ExampleSummary((2,), moments=compute_moments(np.array([[0.0, 4.0], [2.0, 8.0]]), CLASSES[:2])),
         ExampleSummary((2,)),
     )
-    inputs = derive_model_inputs(Data(), [silent, told])
+    inputs = derive_model_inputs(Data(), [silent, reporting])
     assert (inputs.shift, inputs.divide) == ((1.0, 6.0), (1.0, 2.0))
 
 
-def test_if_no_node_may_tell_its_means_the_job_says_what_it_needs():
+def test_a_job_is_refused_with_a_remedy_if_no_node_may_report_moments():
     with pytest.raises(
         ConfigError,
         match=r"no node has the 20 training examples \(data\.min_rows\).*lower data\.min_rows, or set scale: none",
@@ -70,21 +70,21 @@ def test_if_no_node_may_tell_its_means_the_job_says_what_it_needs():
         derive_model_inputs(Data(local=True), [ExampleSummary((2,)), ExampleSummary((2,))])
 
 
-def test_nodes_with_other_numbers_of_targets_are_refused_in_a_sentence():
+def test_nodes_with_different_target_counts_are_refused():
     one, two = (compute_moments(None, np.ones((5, targets))) for targets in (1, 2))
     with pytest.raises(ConfigError, match="0 columns with 1 targets and 0 columns with 2 targets"):
         derive_model_inputs(Data(scale="none"), [ExampleSummary((3,), moments=one), ExampleSummary((3,), moments=two)])
 
 
 @pytest.mark.parametrize("wrong", [{"rows": 0}, {"m2": [1.0, 2.0]}, {"m2": [-1.0]}, {"mean": [1e999]}, {"values": -3}])
-def test_moments_that_no_rows_have_are_refused_when_they_arrive(wrong: dict[str, Any]):
+def test_impossible_moments_are_refused_when_decoded(wrong: dict[str, Any]):
     """The coordinator divides by them and takes their roots."""
-    sound = {"rows": 3, "values": 3, "mean": [1.0], "m2": [0.5]}
-    assert msgspec.convert(sound, Moments).m2 == (0.5,)
+    valid = {"rows": 3, "values": 3, "mean": [1.0], "m2": [0.5]}
+    assert msgspec.convert(valid, Moments).m2 == (0.5,)
     with pytest.raises(msgspec.ValidationError):
-        msgspec.convert({**sound, **wrong}, Moments)
+        msgspec.convert({**valid, **wrong}, Moments)
 
 
-def test_given_numbers_are_taken_as_they_are():
+def test_a_fixed_scale_is_used_unchanged():
     inputs = derive_model_inputs(Data(scale=FixedScale([1.0], [2.0])), [ExampleSummary((2,))])
     assert (inputs.shift, inputs.divide) == ((1.0,), (2.0,))

@@ -30,7 +30,7 @@ def test_every_sample_format_gives_the_same_tone(bits, floats, extensible):
 
 
 @pytest.mark.parametrize(("dtype", "peak"), [("i2", 2**15), ("i4", 2**31), ("f4", 1)])
-def test_the_files_of_another_writer_are_read(dtype, peak):
+def test_wav_files_written_by_scipy_are_read(dtype, peak):
     wavfile.write(file := io.BytesIO(), 16_000, (TONE * peak).astype(dtype))
     assert np.abs(decode_sound(file.getvalue(), WANTED) - TONE).max() < 1e-4
 
@@ -40,7 +40,7 @@ def test_channels_are_averaged():
 
 
 @pytest.mark.parametrize("rate", [8000, 11_025, 22_050, 44_100, 44_101, 48_000, 192_000])
-def test_another_rate_gives_the_same_tone(rate):
+def test_resampling_preserves_a_tone(rate):
     assert np.abs(decode_sound(wav(tone(3000, rate), rate), WANTED) - tone(3000, 16_000))[INNER].max() < 1e-3
 
 
@@ -68,12 +68,12 @@ def test_a_short_file_is_padded_and_a_long_one_is_cut_at_the_end(rate):
         {"after": chunk(b"LIST", b"tags")},
     ],
 )
-def test_streams_and_further_chunks_change_nothing(form):
+def test_streaming_sizes_and_extra_chunks_do_not_change_the_samples(form):
     wanted = SoundInput(16_000, 2000)
     assert np.array_equal(decode_sound(wav(TONE, **form), wanted), decode_sound(wav(TONE), wanted))
 
 
-def test_rf64_ends_where_its_own_size_says():
+def test_rf64_data_ends_at_the_size_in_the_ds64_chunk():
     sizes = chunk(b"ds64", np.array([0, 3200, 1600], "<u8").tobytes() + bytes(4))
     content = b"RF64" + wav(TONE, size=0xFFFFFFFF, before=sizes, after=chunk(b"LIST", b"tags"))[4:]
     wanted = SoundInput(16_000, 2000)
@@ -97,7 +97,7 @@ BAD = {
 
 
 @pytest.mark.parametrize("reason", BAD)
-def test_a_bad_file_gets_its_reason(reason):
+def test_a_bad_sound_file_is_refused_with_the_reason(reason):
     with pytest.raises(BadSound, match=reason):
         decode_sound(BAD[reason], WANTED)
 

@@ -1,4 +1,4 @@
-"""One table as people and their programs save it: it is read whole, or what is wrong with it is named."""
+"""One table as different programs save it: either every row is read, or the problem is named."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def rows_of(dataset: Dataset) -> list[tuple[object, ...]]:
     )
 
 
-def said(folder: Path, content: str | bytes) -> str:
+def notes_or_error(folder: Path, content: str | bytes) -> str:
     """The notes on a table, or why it is refused."""
     try:
         return "\n".join(read(folder, {"data.csv": content}).notes)
@@ -115,7 +115,7 @@ def test_a_quote_that_is_never_closed_is_refused_with_its_line(tmp_path: Path):
     ids=["label", "number"],
 )
 def test_a_last_line_that_is_cut_is_named(tmp_path: Path, content: str):
-    assert "line 61" in said(tmp_path, content)
+    assert "line 61" in notes_or_error(tmp_path, content)
 
 
 def write_sheet(file: Path) -> None:
@@ -125,18 +125,18 @@ def write_sheet(file: Path) -> None:
     rows = "".join(f"<row>{''.join(map(cell, row))}</row>" for row in (NAMES, *ROWS))
     kinds = "http://schemas.openxmlformats.org/officeDocument/2006/relationships"
     relation = '<Relationships><Relationship Id="a" Type="' + kinds + '/{}" Target="{}"/></Relationships>'
-    with zipfile.ZipFile(file, "w") as book:
-        book.writestr("_rels/.rels", relation.format("officeDocument", "xl/workbook.xml"))
-        book.writestr(
+    with zipfile.ZipFile(file, "w") as archive:
+        archive.writestr("_rels/.rels", relation.format("officeDocument", "xl/workbook.xml"))
+        archive.writestr(
             "xl/workbook.xml",
             f'<workbook xmlns:r="{kinds}"><sheets><sheet name="pump" sheetId="1" r:id="a"/></sheets></workbook>',
         )
-        book.writestr("xl/_rels/workbook.xml.rels", relation.format("worksheet", "worksheets/sheet1.xml"))
-        book.writestr("xl/worksheets/sheet1.xml", f"<worksheet><sheetData>{rows}</sheetData></worksheet>")
+        archive.writestr("xl/_rels/workbook.xml.rels", relation.format("worksheet", "worksheets/sheet1.xml"))
+        archive.writestr("xl/worksheets/sheet1.xml", f"<worksheet><sheetData>{rows}</sheetData></worksheet>")
 
 
 @pytest.mark.parametrize("suffix", ["parquet", "jsonl", "xlsx"])
-def test_other_formats_are_data_sets_and_can_be_asked_about(tmp_path: Path, suffix: str):
+def test_parquet_jsonl_and_xlsx_load_as_data_sets_and_as_prediction_inputs(tmp_path: Path, suffix: str):
     import pyarrow.parquet
 
     file, records = tmp_path / f"data.{suffix}", [dict(zip(NAMES, row, strict=True)) for row in ROWS]
@@ -147,8 +147,8 @@ def test_other_formats_are_data_sets_and_can_be_asked_about(tmp_path: Path, suff
     else:
         write_sheet(file)
     assert rows_of(read(tmp_path, {"README.txt": "The pump, in hall 2\n", f"~$data.{suffix}": "lock"})) == sorted(ROWS)
-    asked = load_prediction_inputs(file, LoadOptions(features=NAMES[:3]), (3,))
-    assert [(*x, label) for x, label in zip(asked.x.tolist(), asked.labels, strict=True)] == ROWS
+    inputs = load_prediction_inputs(file, LoadOptions(features=NAMES[:3]), (3,))
+    assert [(*x, label) for x, label in zip(inputs.x.tolist(), inputs.labels, strict=True)] == ROWS
 
 
 # -- labels --------------------------------------------------------------------------------
@@ -161,15 +161,15 @@ def test_a_mark_for_a_missing_value_is_no_class(tmp_path: Path, mark: str):
 
 
 def test_labels_that_differ_only_in_case_are_named(tmp_path: Path):
-    notes = said(tmp_path, PUMP.replace("idle", "Idle", 5).replace("running", "RUNNING", 1))
+    notes = notes_or_error(tmp_path, PUMP.replace("idle", "Idle", 5).replace("running", "RUNNING", 1))
     assert "are separate classes (Idle and idle, RUNNING and running)" in notes
-    assert "(idle and idle., worn bearing and worn_bearing)" in said(
+    assert "(idle and idle., worn bearing and worn_bearing)" in notes_or_error(
         tmp_path, PUMP.replace("idle", "idle.", 1).replace("n b", "n_b", 1)
     )
-    assert not said(tmp_path, PUMP)
+    assert not notes_or_error(tmp_path, PUMP)
 
 
-def test_a_job_with_too_few_classes_is_told_of_the_labels_that_are_alike(tmp_path: Path):
+def test_the_error_for_too_few_classes_names_near_duplicate_labels(tmp_path: Path):
     saved(tmp_path, {"data.csv": PUMP.replace("idle", "Idle", 5)})
     job = {
         "name": "j",
@@ -226,7 +226,7 @@ def test_a_copy_in_another_format_is_not_read_again(tmp_path: Path):
     assert rows_of(dataset) == sorted(ROWS) and "only the .csv files are read, not data.xlsx" in dataset.notes[0]
 
 
-def test_packed_files_count_once_among_the_others(tmp_path: Path):
+def test_a_gzipped_file_is_read_unless_its_plain_copy_exists(tmp_path: Path):
     files = {
         "1.csv.gz": gzip.compress(part(0, 30).encode()),
         "2.csv": part(30, 60),

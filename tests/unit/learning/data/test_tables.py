@@ -48,7 +48,7 @@ def test_other_columns_in_the_test_part_are_refused_by_name(tmp_path: Path):
 
 
 @pytest.mark.parametrize(
-    ("header", "said"),
+    ("header", "message"),
     [
         (
             "x,y,z,activity",
@@ -60,8 +60,8 @@ def test_other_columns_in_the_test_part_are_refused_by_name(tmp_path: Path):
         ("a,a,b,label", "several columns 'a'"),
     ],
 )
-def test_a_label_that_is_not_clear_is_refused_with_the_candidates(tmp_path: Path, header: str, said: str):
-    with pytest.raises(DataError, match=said):
+def test_a_label_that_is_not_clear_is_refused_with_the_candidates(tmp_path: Path, header: str, message: str):
+    with pytest.raises(DataError, match=message):
         read(tmp_path, data=table(header, "1,2,3,4"))
 
 
@@ -76,16 +76,16 @@ def test_the_job_chooses_label_and_features(tmp_path: Path):
         "y is no feature, so it is the label"
     )
     assert read(tmp_path, data=table("x,y", "1,0", "2,1")).features == ("x",), "with x alone, y is what is learned"
-    for columns, said in (
+    for columns, message in (
         (LoadOptions(label="walking"), r"no column walking, which data.label names \(found: x, y, z, id, activity\)"),
         (LoadOptions(label="activity", features=("x", "w")), "no column w, which data.features names"),
         (LoadOptions(label="activity", features=("x", "activity")), "data.features names activity, which is the label"),
     ):
-        with pytest.raises(DataError, match=said):
+        with pytest.raises(DataError, match=message):
             read(tmp_path, columns, data=text)
 
 
-def test_the_index_of_pandas_is_no_feature_and_that_is_said(tmp_path: Path):
+def test_a_pandas_index_column_is_ignored_with_a_note(tmp_path: Path):
     dataset = read(tmp_path, data=table(",a,Unnamed: 0.1,label", "0,5,0,0", "1,6,1,1"))
     assert dataset.features == ("a",)
     assert dataset.notes == (
@@ -109,7 +109,7 @@ def test_the_index_of_pandas_is_no_feature_and_that_is_said(tmp_path: Path):
         ("cat 3", ("3", "cat"), 2),
     ],
 )
-def test_small_whole_numbers_are_classes_all_others_names(
+def test_small_integer_labels_are_class_indices_and_all_others_are_names(
     tmp_path: Path, labels: str, names: tuple[str, ...], classes: int
 ):
     dataset = read(tmp_path, data=table("a,label", *(f"{at},{label}" for at, label in enumerate(labels.split()))))
@@ -127,7 +127,7 @@ def test_an_empty_label_is_refused_with_its_line(tmp_path: Path, missing: str):
         read(tmp_path, data=table("a,label", "1,0") + f"2,{missing}\n")
 
 
-def test_measured_labels_are_learned_as_numbers_or_refused(tmp_path: Path):
+def test_continuous_labels_are_refused_unless_the_job_is_a_regression(tmp_path: Path):
     text = "a,target\n" + "".join(f"{row},{row / 4}\n" for row in range(40))
     with pytest.raises(DataError, match=r"labels such as '0\.25' are measurements, not classes; set `loss: mse`"):
         read(tmp_path, data=text)
@@ -141,7 +141,7 @@ def test_measured_labels_are_learned_as_numbers_or_refused(tmp_path: Path):
 # -- values --------------------------------------------------------------------------------
 
 
-def test_timestamps_keep_their_differences_and_ordinary_numbers_their_memory(tmp_path: Path):
+def test_large_values_keep_their_precision_and_ordinary_ones_use_float32(tmp_path: Path):
     text = table("a,label", *(f"{1_700_000_000_000 + row},{row % 2}" for row in range(10)))
     assert len(np.unique(read(tmp_path / "a", data=text).train_x)) == 10
     offset = read(
@@ -153,25 +153,25 @@ def test_timestamps_keep_their_differences_and_ordinary_numbers_their_memory(tmp
     assert read(tmp_path / "c", data=table("a,label", "293.15,0", "294.25,1")).train_x.dtype == np.float32
 
 
-def test_a_column_that_never_changes_is_said(tmp_path: Path):
+def test_a_constant_column_gets_a_note(tmp_path: Path):
     dataset = read(tmp_path, data=table("a,b,label", "1,5,0", "2,5,1"))
     assert dataset.notes == (f"{tmp_path}: the same value in all 16 training rows of column b",)
 
 
 @pytest.mark.parametrize(
-    ("row", "said"),
+    ("row", "message"),
     [
         ("1e39,2,0", "column a: 1e[+]39 is beyond 3.4e[+]38"),
         (",2,0", "column a: the value is missing"),
         ("1,inf,0", "column b: inf is not a finite number"),
     ],
 )
-def test_a_value_that_cannot_be_learned_from_has_line_and_column(tmp_path: Path, row: str, said: str):
-    with pytest.raises(DataError, match=rf"data\.csv, line 5, {said}"):
+def test_an_unusable_value_is_refused_with_its_line_and_column(tmp_path: Path, row: str, message: str):
+    with pytest.raises(DataError, match=rf"data\.csv, line 5, {message}"):
         read(tmp_path, data='a,b,label\n\n1,2,"0\n"\n' + row + "\n")
 
 
-def test_hidden_files_never_count(tmp_path: Path):
+def test_hidden_files_are_ignored(tmp_path: Path):
     (tmp_path / "._data.csv").write_bytes(b"\0\5\x16\7")
     (tmp_path / ".~lock.data.csv#").write_text("me")
     assert read(tmp_path, data=table("a,label", "1,0", "2,1")).classes == 2

@@ -1,4 +1,6 @@
-"""Token ids, which must not depend on the release of tokenizers. `make test-newest` and `make test-floors` also run this file."""
+"""Token ids, which must not depend on the release of tokenizers. `make test-newest` and `make test-floors` also run
+this file.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,7 @@ BERT = {
 }
 
 
-def test_the_stored_padding_and_truncation_give_way_and_a_cut_text_keeps_its_special_tokens():
+def test_max_tokens_overrides_stored_padding_and_truncation_keeps_special_tokens():
     rows = TextTokenizer(json.dumps(BERT), 6)(["Pümp", "pump leaks, pump leaks", "valve"])
     assert rows.tolist() == [[2, 4, 3, -1, -1, -1], [2, 4, 5, 6, 7, 3], [2, 1, 3, -1, -1, -1]]
 

@@ -18,12 +18,12 @@ IDS = np.arange(300) * 7 - 100
 
 @pytest.mark.parametrize("transform", TRANSFORMS)
 @pytest.mark.parametrize("dtype", ["uint8", "float32", "float64", "int32"])
-def test_an_example_looks_the_same_whatever_rows_are_beside_it(transform: Transform, dtype: str):
+def test_the_view_of_an_example_does_not_depend_on_other_rows(transform: Transform, dtype: str):
     x = IMAGES.astype(dtype)
-    whole = apply_view(x, IDS, View(transform), "view", 1, "a")
-    assert whole.shape == x.shape and whole.dtype == x.dtype
+    all_views = apply_view(x, IDS, View(transform), "view", 1, "a")
+    assert all_views.shape == x.shape and all_views.dtype == x.dtype
     some = np.random.RandomState(1).permutation(300)[:40]
-    assert np.array_equal(apply_view(x[some], IDS[some], View(transform), "view", 1, "a"), whole[some])
+    assert np.array_equal(apply_view(x[some], IDS[some], View(transform), "view", 1, "a"), all_views[some])
 
 
 @pytest.mark.parametrize("transform", ["random_erasure", "random_crop"])
@@ -76,14 +76,14 @@ def test_a_crop_is_four_fifths_of_each_side_stretched():
     assert set(firsts.tolist()) == {0, 1, 2, 3, 4} and np.allclose(cropped[:, 0, -1, 0] - firsts, 15)
 
 
-def test_channels_are_taken_in_their_order():
+def test_channels_are_selected_in_the_listed_order():
     windows = np.arange(2 * 9 * 4.0).reshape(2, 9, 4)
     assert np.array_equal(apply_view(windows, IDS[:2], View(channels=[5, 3]), "v"), windows[:, [5, 3]])
     table = np.arange(8.0).reshape(2, 4)
     assert np.array_equal(apply_view(table, IDS[:2], View(channels=[2]), "v"), table[:, [2]])
 
 
-def test_what_examples_do_not_have_is_refused():
+def test_a_view_that_does_not_fit_the_example_shape_is_refused():
     with pytest.raises(
         DataError,
         match=r"no view with channel 4, but its examples have shape \[4\], so the last channel or column is 3",
@@ -93,7 +93,7 @@ def test_what_examples_do_not_have_is_refused():
         apply_view(np.zeros((2, 9, 128)), IDS[:2], View("random_crop"), "v")
 
 
-def test_views_differ_in_shape_as_far_as_that_is_known():
+def test_views_with_different_channel_counts_are_reported_as_a_mismatch():
     views = {"a": View(channels=[0, 1]), "b": View()}
     assert describe_shape_mismatch(views, None) is None and describe_shape_mismatch(views, (2, 8)) is None
     assert describe_shape_mismatch(views, (3, 8)) == "a: 2, b: 3 channels or columns"

@@ -1,4 +1,4 @@
-"""The table of features is complete, and what it says as data is true of the job file and the methods."""
+"""The table of features is complete, and agrees with the job file's schema and with the methods."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_support_is_inferred_from_the_descriptor(flag: str, names: str) -> None:
     assert [name for name, method in METHODS.items() if getattr(method.with_inferred_support(), flag)] == names.split()
 
 
-def test_a_plug_in_with_the_ops_of_fedavg_supports_only_what_it_says() -> None:
+def test_a_plug_in_with_the_ops_of_fedavg_supports_only_what_it_declares() -> None:
     ours = METHODS["fedavg"]
     theirs = Method(
         "theirs",
@@ -94,7 +94,9 @@ def test_a_plug_in_with_the_ops_of_fedavg_supports_only_what_it_says() -> None:
 @pytest.mark.parametrize(
     ("family", "others"), [(None, []), ("one", ["stragglers.late: this does not go with seed, because second"])]
 )
-def test_only_a_family_reports_all_its_conflicts(family: str | None, others: list[str]) -> None:
+def test_all_conflicts_of_a_feature_are_reported_only_with_an_error_group(
+    family: str | None, others: list[str]
+) -> None:
     rules = (
         Conflict("rounds", "absent"),
         Conflict("method.name", "of $method"),

@@ -84,12 +84,12 @@ def test_one_mistake_gives_one_line(text):
     assert len(places(text)) == 1
 
 
-def test_an_option_is_named_in_place_of_a_line():
+def test_a_problem_from_a_set_option_names_the_option_instead_of_a_line():
     document = config.compose(LEARNER + "loss: mse\n", "job.yaml").with_override("--set", "train.lr", 0.5)
     assert sorted(places(document)) == ["--set train.lr", "4 loss"]
 
 
-def test_the_list_is_bounded():
+def test_the_number_of_reported_problems_is_bounded():
     assert len(places(BUILT_IN + "".join(f"zz{number}: 1\n" for number in range(100)))) == MAX_PROBLEMS
 
 
@@ -99,7 +99,7 @@ def test_a_job_from_a_message_is_refused_at_its_first_problem():
     assert "\n" not in str(caught.value)
 
 
-def test_fogctl_prints_a_line_for_each_and_lists_them_in_json(capsys):
+def test_fogctl_prints_one_line_per_problem_and_lists_the_problems_in_json(capsys):
     error = error_of(STACKED)
     Output().error(error, 2)
     assert capsys.readouterr().err.splitlines() == [f"error: {line}" for line in str(error).splitlines()]

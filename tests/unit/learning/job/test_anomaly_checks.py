@@ -49,7 +49,7 @@ def test_the_refusal_names_the_methods_that_work():
     )
 
 
-def test_other_jobs_have_no_key_that_older_nodes_would_refuse():
+def test_other_jobs_omit_false_alarms_from_their_spec():
     assert "false_alarms" not in job_spec(job_from(SPEC | {"loss": "mse", "model": {"name": "mlp"}}))["evaluation"]
 
 

@@ -1,4 +1,4 @@
-"""Keys without effect are named, wherever a user hands in a job."""
+"""Keys without effect give a warning, however the job is submitted."""
 
 from __future__ import annotations
 
@@ -60,13 +60,13 @@ def test_a_period_has_no_effect_once_the_fleet_is_known_to_give_a_star():
     ("nodes", "keys"), [(flat_fleet(4), ["method.period"]), (chaos.CAMPUS, [])], ids=["star", "tree"]
 )
 def test_submit_warns_of_a_period_if_the_fleet_gives_a_star(nodes: Any, keys: list[str]):
-    world, said = Simulation(nodes, chaos.SLOW, standin_backend), []
+    world, warnings = Simulation(nodes, chaos.SLOW, standin_backend), []
     world.kernel.run(START_S)
-    submission.submit(world.coordinator, job_spec(job_from_document(PERIOD.document())), warn=said.append)
-    assert world.status("idle")["tasks"] and [line.partition(":")[0] for line in said] == keys
+    submission.submit(world.coordinator, job_spec(job_from_document(PERIOD.document())), warn=warnings.append)
+    assert world.status("idle")["tasks"] and [line.partition(":")[0] for line in warnings] == keys
 
 
-def test_a_plug_in_names_its_own_keys(monkeypatch: pytest.MonkeyPatch):
+def test_a_plug_in_method_can_declare_ineffective_keys(monkeypatch: pytest.MonkeyPatch):
     method = replace(
         METHODS["centralized"],
         idle=lambda job, plan: [IneffectiveKeys("method", ("round_steps",), "it is a test", "do otherwise")],
@@ -78,7 +78,9 @@ def test_a_plug_in_names_its_own_keys(monkeypatch: pytest.MonkeyPatch):
     ]
 
 
-def test_validate_says_which_key_why_and_what_to_do_and_passes(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_validate_passes_with_a_warning_that_gives_key_reason_and_remedy(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     (file := tmp_path / "job.yaml").write_text(FILE)
     expected = [
         (

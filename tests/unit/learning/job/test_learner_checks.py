@@ -29,7 +29,7 @@ from support.learner_jobs import learner_spec
         ({"learner": {"import": "train.py"}}, "learner.import.*module:Name"),
     ],
 )
-def test_what_reaches_into_the_built_in_loop_is_refused_with_the_reason(keys, words):
+def test_keys_of_the_built_in_loop_are_refused_with_a_learner(keys, words):
     with pytest.raises(ConfigError, match=words):
         job_from(learner_spec(**keys))
 

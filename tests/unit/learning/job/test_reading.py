@@ -36,7 +36,7 @@ def test_every_example_is_a_good_job(path: Path) -> None:
     assert job_from(job_spec(job)) == job
 
 
-def test_there_are_examples() -> None:
+def test_the_basic_example_jobs_exist() -> None:
     assert {path.stem for path in EXAMPLES} >= {"digits", "digits-noniid", "mnist-cnn", "fedprox"}
 
 
@@ -67,7 +67,7 @@ def test_each_view_has_a_slot(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "kept"),
+    ("written", "kept"),
     [
         ("true", True),
         ("fleet", True),
@@ -77,8 +77,8 @@ def test_each_view_has_a_slot(tmp_path: Path) -> None:
         ("[pi-1, pi-2]", ("pi-1", "pi-2")),
     ],
 )
-def test_samples_are_shared_with_some_all_or_none(tmp_path: Path, said: str, kept: Any) -> None:
-    job = load_job(job_file(tmp_path, privacy=f"privacy: {{share_samples: {said}}}"))
+def test_share_samples_accepts_booleans_scopes_and_node_lists(tmp_path: Path, written: str, kept: Any) -> None:
+    job = load_job(job_file(tmp_path, privacy=f"privacy: {{share_samples: {written}}}"))
     assert (
         job.privacy.share_samples == kept and job_from(msgspec.json.decode(msgspec.json.encode(job_spec(job)))) == job
     )
@@ -174,19 +174,21 @@ BAD = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("sections", "line", "said"), [case[1:] for case in BAD], ids=[case[0] for case in BAD])
-def test_a_bad_job_is_told_in_one_line(tmp_path: Path, sections: dict[str, str | None], line: int, said: str) -> None:
+@pytest.mark.parametrize(("sections", "line", "message"), [case[1:] for case in BAD], ids=[case[0] for case in BAD])
+def test_a_bad_job_file_is_refused_in_one_line(
+    tmp_path: Path, sections: dict[str, str | None], line: int, message: str
+) -> None:
     path = job_file(tmp_path, **sections)
     with pytest.raises(ConfigError) as caught:
         load_job(path)
     text = str(caught.value)
-    assert text.startswith(f"{path}:{line}: {said}")
+    assert text.startswith(f"{path}:{line}: {message}")
     assert text.isprintable()
     assert caught.value.exit_code == 2
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "message"),
     [
         ({"train": {"rounds": -1}}, "job digits-7: train.rounds: expected an integer ≥ 1, got -1"),
         ({"train": {"lr": float("nan")}}, "job digits-7: train.lr: expected a number > 0, got nan"),
@@ -199,15 +201,17 @@ def test_a_bad_job_is_told_in_one_line(tmp_path: Path, sections: dict[str, str |
         ({"extra": 1}, "job digits-7: extra: unknown key"),
     ],
 )
-def test_a_bad_job_from_the_wire_is_told_the_same_way(tmp_path: Path, change: dict[str, Any], said: str) -> None:
+def test_a_bad_job_from_the_wire_gets_the_same_error_as_a_file(
+    tmp_path: Path, change: dict[str, Any], message: str
+) -> None:
     spec = {**job_spec(load_job(job_file(tmp_path))), **change}
     with pytest.raises(ConfigError) as caught:
         job_from(spec, "job digits-7")
-    assert str(caught.value).startswith(said)
+    assert str(caught.value).startswith(message)
 
 
 @pytest.mark.parametrize(
-    ("sections", "line", "said"),
+    ("sections", "line", "message"),
     [
         (
             {"model": "model: {name: mlp, classes: 3}"},
@@ -227,14 +231,14 @@ def test_a_bad_job_from_the_wire_is_told_the_same_way(tmp_path: Path, change: di
         ),
     ],
 )
-def test_a_model_that_does_not_fit_a_known_data_set_is_told_without_nodes(
-    tmp_path: Path, sections: dict[str, str | None], line: int, said: str
+def test_a_model_that_does_not_fit_a_known_data_set_is_refused_without_nodes(
+    tmp_path: Path, sections: dict[str, str | None], line: int, message: str
 ) -> None:
     path = job_file(tmp_path, **sections)
     load_job(path)  # the nodes' own files have the last word
     with pytest.raises(ConfigError) as caught:
         load_job(path, fit=True)
-    assert str(caught.value).startswith(f"{path}:{line}: {said}")
+    assert str(caught.value).startswith(f"{path}:{line}: {message}")
 
 
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
@@ -242,16 +246,16 @@ def test_the_models_of_all_examples_fit(path: Path) -> None:
     load_job(path, fit=True)
 
 
-def test_a_shape_that_no_node_can_tell_is_asked_for_before_the_job_is_submitted(tmp_path: Path) -> None:
+def test_a_job_on_local_data_must_state_its_input_shape_before_submission(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"job.yaml:\d+: model: .*set model.input_shape and model.classes"):
         load_job(job_file(tmp_path, data="data: {name: machines, local: true}"))
 
 
-def test_a_data_set_that_only_nodes_know_is_not_judged(tmp_path: Path) -> None:
+def test_the_model_fit_is_not_checked_for_a_data_set_that_only_nodes_know(tmp_path: Path) -> None:
     load_job(job_file(tmp_path, data="data: {name: machines}", model="model: {name: lenet5, classes: 2}"), fit=True)
 
 
-def test_the_types_name_a_range_for_every_number() -> None:
+def test_every_numeric_key_has_a_lower_bound() -> None:
     """A key that takes any number is a key that nobody has thought about."""
     loose = []
 
@@ -272,7 +276,7 @@ def test_the_types_name_a_range_for_every_number() -> None:
     assert loose == []
 
 
-def test_files_of_the_nodes_cannot_tell_the_shape_and_validate_says_so(tmp_path: Path):
+def test_validation_of_a_job_on_local_data_needs_input_shape_and_classes(tmp_path: Path):
     path = tmp_path / "gait.yaml"
     path.write_text("name: gait\nmethod: {name: fedavg}\nmodel: {name: mlp}\ndata: {name: gait, local: true}\n")
     with pytest.raises(ConfigError, match=r"set model\.input_shape and model\.classes"):

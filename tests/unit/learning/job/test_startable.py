@@ -8,7 +8,7 @@ from fog_common.errors import ConfigError
 from fog_learning.validation.job_reader import job_from, job_from_document
 from support.ineffective_keys import FEDERATED, VIEWS, IneffectiveKeysCase
 
-OWN = "model={import: 'own:Net'}"
+CUSTOM_MODEL = "model={import: 'own:Net'}"
 WIDE = "model.hidden=[200000, 200000]"
 """1.5 GiB in float32."""
 
@@ -69,7 +69,7 @@ WIDE = "model.hidden=[200000, 200000]"
         ),
     ],
 )
-def test_what_can_never_start_is_refused(method: str, sets: tuple[str, ...], problem: str):
+def test_a_job_that_can_never_start_is_refused_but_stays_readable(method: str, sets: tuple[str, ...], problem: str):
     document = IneffectiveKeysCase(method, sets, ()).document()
     with pytest.raises(ConfigError, match=problem):
         job_from_document(document, require_startable=True)
@@ -80,10 +80,10 @@ def test_what_can_never_start_is_refused(method: str, sets: tuple[str, ...], pro
     ("method", "sets"),
     [
         ("fedavg", (WIDE,)),
-        ("fcddt", (OWN,)),
+        ("fcddt", (CUSTOM_MODEL,)),
         ("fedavg", ("model.hidden=[30000, 30000]", FEDERATED, "method.layers=[head]")),
         ("fedavg", ("model.hidden=[30000, 30000]", "data.name=own")),
     ],
 )
-def test_what_may_start_is_left_to_the_nodes(method: str, sets: tuple[str, ...]):
+def test_a_job_that_might_start_is_accepted(method: str, sets: tuple[str, ...]):
     assert job_from_document(IneffectiveKeysCase(method, sets, ()).document(), require_startable=True).name == "idle"

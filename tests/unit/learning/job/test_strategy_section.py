@@ -16,7 +16,7 @@ MINE = {"import": "mine:Mine"}
 
 
 @pytest.mark.parametrize(
-    ("keys", "why"),
+    ("keys", "reason"),
     [
         ({"strategy": {}}, "exactly one of"),
         ({"strategy": {**MINE, "name": "mine"}}, "exactly one of"),
@@ -29,12 +29,12 @@ MINE = {"import": "mine:Mine"}
         ),
     ],
 )
-def test_a_wrong_section_is_refused(keys: dict[str, Any], why: str):
-    with pytest.raises(ConfigError, match=why):
+def test_a_wrong_section_is_refused(keys: dict[str, Any], reason: str):
+    with pytest.raises(ConfigError, match=reason):
         job_from(JOB | keys)
 
 
-def test_only_a_job_with_a_strategy_has_the_key_which_older_programs_refuse():
+def test_the_spec_has_the_strategy_key_only_if_the_job_sets_it():
     assert "strategy" not in job_spec(job_from(JOB))
     assert job_spec(job_from({**JOB, "strategy": MINE, "aggregation": "median"}))["strategy"] == MINE
 

@@ -72,7 +72,7 @@ def test_the_spec_has_only_the_options_that_the_job_sets():
         ({"data": {"name": "mnist", "local": True}}, 7),
     ],
 )
-def test_placement_expects_the_steps_of_the_epochs_where_it_knows_the_rows(sections: dict[str, Any], steps: int):
+def test_expected_steps_follow_local_epochs_if_the_row_count_is_known(sections: dict[str, Any], steps: int):
     assert expected_steps(job({"local_epochs": 2}, **sections), 7, 4) == steps
 
 

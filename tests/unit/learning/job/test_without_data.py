@@ -23,7 +23,7 @@ def test_the_method_gives_the_sizes_of_the_model_and_the_number_of_slots(mix: st
     assert job_from(job_spec(job)) == job
 
 
-def test_named_nodes_are_the_slots_or_a_choice_for_them():
+def test_named_nodes_fill_the_slots_or_are_candidates_for_them():
     counts = [job_from({**JOB, "nodes": {"select": {"names": list(names)}}}).nodes.count for names in ("abc", "abcd")]
     assert counts == [None, 3]
 

@@ -1,4 +1,4 @@
-"""A user's own module is cut, or refused with the reason."""
+"""A custom module is cut into segments, or refused with the reason."""
 
 from __future__ import annotations
 
@@ -33,49 +33,52 @@ def one_thread() -> Iterator[None]:
     torch.set_num_threads(before)
 
 
-def made(kind: type[torch.nn.Module], **options: Any) -> torch.nn.Module:
+def build_seeded(kind: type[torch.nn.Module], **options: Any) -> torch.nn.Module:
     torch.manual_seed(0)
     return kind(SHAPE, 4, **options)
 
 
 def test_blocks_are_named_in_the_order_of_their_use():
-    assert block_names(made(modules.Residual), SHAPE) == ("stem", "deep", "body", "head")
-    assert block_names(made(modules.Wrapped), SHAPE) == ("net.1", "net.3", "net.5")
+    assert block_names(build_seeded(modules.Residual), SHAPE) == ("stem", "deep", "body", "head")
+    assert block_names(build_seeded(modules.Wrapped), SHAPE) == ("net.1", "net.3", "net.5")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [modules.Residual, modules.Wrapped, modules.Dropping])
-def test_the_parts_of_every_cut_are_the_whole(kind: type[torch.nn.Module]):
-    whole = made(kind)
-    names = block_names(whole, SHAPE)
+def test_the_segments_of_every_cut_compute_the_same_as_the_full_module(kind: type[torch.nn.Module]):
+    full_module = build_seeded(kind)
+    names = block_names(full_module, SHAPE)
     x = torch.randn(5, *SHAPE)
     for cut_point in range(1, len(names)):
-        front, trunk = extract_segment(whole, SHAPE, 0, cut_point), extract_segment(whole, SHAPE, cut_point, None)
+        front, trunk = (
+            extract_segment(full_module, SHAPE, 0, cut_point),
+            extract_segment(full_module, SHAPE, cut_point, None),
+        )
         torch.manual_seed(1)
         parts = trunk(front(x))
         torch.manual_seed(1)
-        assert torch.allclose(parts, whole.train()(x), atol=1e-6)
+        assert torch.allclose(parts, full_module.train()(x), atol=1e-6)
         assert {name for part in (front, trunk) for name, _ in part.named_parameters()} == {
-            name for name, _ in whole.named_parameters()
+            name for name, _ in full_module.named_parameters()
         }
 
 
 def test_a_middle_segment_is_cut_on_both_sides():
-    whole = made(modules.Residual)
+    full_module = build_seeded(modules.Residual)
     parts = [
-        extract_segment(whole, SHAPE, 0, 1),
-        extract_segment(whole, SHAPE, 1, 3),
-        extract_segment(whole, SHAPE, 3, None),
+        extract_segment(full_module, SHAPE, 0, 1),
+        extract_segment(full_module, SHAPE, 1, 3),
+        extract_segment(full_module, SHAPE, 3, None),
     ]
     x = value = torch.randn(4, *SHAPE)
     for part in parts:
         value = part(value)
-    assert torch.allclose(value, whole(x), atol=1e-6)
+    assert torch.allclose(value, full_module(x), atol=1e-6)
     assert {name.split(".")[0] for name, _ in parts[1].named_parameters()} == {"deep", "body"}
 
 
 @pytest.mark.parametrize(
-    ("kind", "before", "why"),
+    ("kind", "before", "reason"),
     [
         (modules.Branching, "second", "its control flow depends on data; write forward without Python branches"),
         (modules.Skipping, "third", "2 tensors cross the cut"),
@@ -84,26 +87,26 @@ def test_a_middle_segment_is_cut_on_both_sides():
         (modules.Baked, "second", "batch"),
     ],
 )
-def test_what_cannot_be_cut_is_refused_with_the_reason(kind: type[torch.nn.Module], before: str, why: str):
-    with pytest.raises(ConfigError, match=why):
-        split_module(made(kind), SHAPE, [before])
+def test_a_module_that_cannot_be_cut_is_refused_with_the_reason(kind: type[torch.nn.Module], before: str, reason: str):
+    with pytest.raises(ConfigError, match=reason):
+        split_module(build_seeded(kind), SHAPE, [before])
 
 
 def test_a_block_that_is_used_twice_is_refused():
     with pytest.raises(ConfigError, match="uses its block second 2 times"):
-        block_names(made(modules.Repeating), SHAPE)
+        block_names(build_seeded(modules.Repeating), SHAPE)
 
 
 def test_a_weight_that_is_never_used_is_refused():
-    whole = made(modules.Residual)
-    whole.extra = torch.nn.Linear(3, 3)
+    full_module = build_seeded(modules.Residual)
+    full_module.extra = torch.nn.Linear(3, 3)
     with pytest.raises(ConfigError, match=r"forward does not use extra\."):
-        split_module(whole, SHAPE, ["body"])
+        split_module(full_module, SHAPE, ["body"])
 
 
 def test_an_impossible_segment_is_refused_with_the_names():
     with pytest.raises(ConfigError, match=r"blocks 0\.\.3 \(stem, deep, body, head\), not 2\.\.5"):
-        extract_segment(made(modules.Residual), SHAPE, 2, 6)
+        extract_segment(build_seeded(modules.Residual), SHAPE, 2, 6)
 
 
 def test_without_the_splitter_the_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch):
@@ -111,27 +114,27 @@ def test_without_the_splitter_the_error_says_what_to_install(monkeypatch: pytest
 
     monkeypatch.setitem(sys.modules, "torch.distributed.pipelining", None)
     with pytest.raises(ConfigError, match=r"torch\.distributed\.pipelining.*install torch 2\.5"):
-        split_module(made(modules.Residual), SHAPE, ["body"])
+        split_module(build_seeded(modules.Residual), SHAPE, ["body"])
 
 
-def test_facts_of_blocks_add_up_to_those_of_the_module():
-    whole = made(modules.Residual)
-    blocks, impossible = measure_blocks(whole, SHAPE)
+def test_measured_blocks_add_up_to_the_full_module():
+    full_module = build_seeded(modules.Residual)
+    blocks, impossible = measure_blocks(full_module, SHAPE)
     assert not impossible
     assert [block.name for block in blocks] == ["stem", "deep", "body", "head"]
-    assert sum(block.parameters for block in blocks) == sum(parameter.numel() for parameter in whole.parameters())
+    assert sum(block.parameters for block in blocks) == sum(parameter.numel() for parameter in full_module.parameters())
     assert [block.output_shape for block in blocks] == [(6, 8, 8), (96,), (16,), (4,)]
     assert [block.activation_bytes for block in blocks] == [6 * 64 * 4, 96 * 4, 16 * 4, 4 * 4]
     linear = 2 * 16 * 4
     assert blocks[3].flops == linear and blocks[0].flops == 2 * 9 * 6 * 64
 
 
-def test_facts_say_where_no_cut_is_possible():
-    _, impossible = measure_blocks(made(modules.Skipping), SHAPE)
+def test_measuring_blocks_reports_where_no_cut_is_possible():
+    _, impossible = measure_blocks(build_seeded(modules.Skipping), SHAPE)
     assert list(impossible) == ["second"]
 
 
-def test_facts_agree_with_those_of_our_own_models():
+def test_measured_blocks_agree_with_the_specs_of_built_in_models():
     spec = resolve_model({"name": "cnn", "channels": [4, 6]}, (1, 12, 12), 4)
     ours = {block.name: (block.parameters, block.flops, block.output_shape) for block in spec.facts()}
     measured, impossible = measure_blocks(build_module(spec), (1, 12, 12))
@@ -169,8 +172,8 @@ def backend_for(job: JobFile, slots: int, *, allow: tuple[str, ...] = ("support.
     )
 
 
-def whole_losses(job: JobFile, slots: int) -> list[float]:
-    """Of the uncut module on the union batch."""
+def uncut_losses(job: JobFile, slots: int) -> list[float]:
+    """Return the losses of the uncut module on the union of the slots' batches."""
     backend = backend_for(job, slots)
     module = backend.models.module().train()
     backend.models.load(module, backend.models.initial_weights())
@@ -188,20 +191,20 @@ def whole_losses(job: JobFile, slots: int) -> list[float]:
 @pytest.mark.parametrize(
     ("cut", "method"), tiered_cases([("deep", {}), (1, {"u_shaped": True}), (1, {}), ("body", {})], 0, 2)
 )
-def test_training_the_cut_module_is_training_the_whole_one(cut: int | str, method: dict[str, Any]):
+def test_a_cut_module_trains_with_the_same_losses_as_the_uncut_one(cut: int | str, method: dict[str, Any]):
     job = job_for(cut, **method)
     run = InlineRun(job, backend_for(job, 2), 2)
     assert run.backend.preflight() == []
     run.run()
-    assert run.measured["loss"] == pytest.approx(whole_losses(job, 2), rel=1e-9)
+    assert run.measured["loss"] == pytest.approx(uncut_losses(job, 2), rel=1e-9)
     assert set(run.weights()) == set(run.backend.models.initial_weights())
 
 
 # -- random numbers of a module ------------------------------------------------------------
 
 
-def dropping(method: dict[str, Any], global_seed: int, restarts: bool = False) -> list[float]:
-    """Losses of 20 steps; restarts: the root dies after 13 of them and goes on from its Save."""
+def dropout_losses(method: dict[str, Any], global_seed: int, restarts: bool = False) -> list[float]:
+    """Return the losses of 20 steps. With `restarts`, the root crashes after 13 and resumes from its checkpoint."""
     job = job_for(1)
     privacy = Privacy(share_samples=method["name"] == "centralized")
     job = replace(job, method=method, model={"import": "support.modules:Dropping"}, privacy=privacy)
@@ -222,14 +225,14 @@ def dropping(method: dict[str, Any], global_seed: int, restarts: bool = False) -
 )
 def test_dropout_is_a_function_of_seed_slot_and_step(method: dict[str, Any]):
     fcddt = {"name": "fcddt", "round_steps": 10, **method}
-    once, again = dropping(fcddt, 1), dropping(fcddt, 2, restarts=True)
+    once, again = dropout_losses(fcddt, 1), dropout_losses(fcddt, 2, restarts=True)
     assert once[:13] == again[:13]
-    assert once[10:] == again[13:], "what is computed again after the Save is the same"
+    assert once[10:] == again[13:], "what is computed again after the checkpoint is the same"
 
 
-def test_dropout_of_centralized_training_too():
+def test_dropout_in_centralized_training_ignores_the_global_seed():
     central = {"name": "centralized", "round_steps": 5}
-    assert dropping(central, 1) == dropping(central, 2)
+    assert dropout_losses(central, 1) == dropout_losses(central, 2)
 
 
 def test_preflight_names_what_is_wrong_with_the_cut_of_a_module():

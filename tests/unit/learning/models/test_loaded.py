@@ -1,4 +1,4 @@
-"""fog_learning.load: the module of a result, with its scale inside, or a sentence."""
+"""`fog_learning.load` returns a result as a module that scales its inputs, or raises a clear error."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from support.shipped import importing_pids, module_file
 MLP: dict[str, Any] = {"name": "mlp", "hidden": [4]}
 
 
-def written(
+def write_result_file(
     folder: Path,
     inputs: Inputs,
     outputs: int = 2,
@@ -32,7 +32,10 @@ def written(
     model: dict[str, Any] = MLP,
     **card: Any,
 ) -> tuple[Path, torch.nn.Module]:
-    """(result of a job, its model without the scale). without: a block that is left out. made: the model whose weights it has."""
+    """Write a job's result, and return the file and its module without input scaling.
+
+    `without` names a block to omit. The weights are those of the model `made`, while the card describes `model`.
+    """
     module = build_module(resolve_model(made, inputs.shape, outputs), seed=1)
     weights = Weights({name: tensor for name, tensor in module.state_dict().items() if not name.startswith(without)})
     text = msgspec.json.encode(ModelCard(job="j", model=model, outputs=outputs, inputs=inputs, **card)).decode()
@@ -42,7 +45,7 @@ def written(
 
 
 def test_pictures_are_scaled_by_channel(tmp_path: Path):
-    file, module = written(tmp_path, Inputs((3, 2, 2), (10.0, 20.0, 30.0), (1.0, 2.0, 3.0)))
+    file, module = write_result_file(tmp_path, Inputs((3, 2, 2), (10.0, 20.0, 30.0), (1.0, 2.0, 3.0)))
     model, pictures = fog_learning.load(file), torch.randint(0, 256, (5, 3, 2, 2), dtype=torch.uint8)
     shift, divide = torch.tensor([10.0, 20.0, 30.0]), torch.tensor([1.0, 2.0, 3.0])
     assert torch.allclose(model(pictures), module((pictures - shift[:, None, None]) / divide[:, None, None]), atol=1e-5)
@@ -52,32 +55,34 @@ def test_pictures_are_scaled_by_channel(tmp_path: Path):
 
 
 def test_a_regression_answers_in_the_unit_of_its_target(tmp_path: Path):
-    file, module = written(tmp_path, Inputs((2,), (0.0,), (1.0,), (1e5,), (50.0,), ("a", "b")), outputs=1, loss="mse")
+    file, module = write_result_file(
+        tmp_path, Inputs((2,), (0.0,), (1.0,), (1e5,), (50.0,), ("a", "b")), outputs=1, loss="mse"
+    )
     model, rows = fog_learning.load(file), torch.rand(5, 2)
     assert torch.allclose(model(rows), module(rows).double() * 50 + 1e5)
     assert (model.classes, model.features) == ((), ("a", "b"))
 
 
-def test_a_regression_by_a_module_that_gives_one_number_per_row(tmp_path: Path):
+def test_a_regression_module_may_output_one_scalar_per_row(tmp_path: Path):
     inputs, model = Inputs((2,), (0.0,), (1.0,), (1e5,), (50.0,)), {"import": "support.own_models:Level"}
-    file, module = written(tmp_path, inputs, 1, made=model, model=model, loss="mse")
+    file, module = write_result_file(tmp_path, inputs, 1, made=model, model=model, loss="mse")
     rows = torch.rand(5, 2)
     assert torch.allclose(
         fog_learning.load(file, allow_models=["support.own_models"])(rows), module(rows).double()[:, None] * 50 + 1e5
     )
 
 
-def test_with_a_scale_per_node_one_says_whose_rows_they_are(tmp_path: Path):
+def test_a_result_with_per_node_scales_needs_the_node_argument(tmp_path: Path):
     scales = {"pi-1": Scale((5.0,), (2.0,)), "pi-2": Scale((7.0,), (1.0,))}
-    file, module = written(tmp_path, Inputs((2,)), scale="per_node", scales=scales)
+    file, module = write_result_file(tmp_path, Inputs((2,)), scale="per_node", scales=scales)
     rows = torch.rand(5, 2)
     assert torch.allclose(fog_learning.load(file, node="pi-1")(rows), module((rows - 5) / 2), atol=1e-6)
     with pytest.raises(ConfigError, match=r"data\.scale: per_node.*known: pi-1, pi-2"):
         fog_learning.load(file)
 
 
-def test_a_module_that_is_not_here_is_named(tmp_path: Path):
-    file, _ = written(tmp_path, Inputs((2,), (0.0,), (1.0,)), model={"import": "nowhere.at_all:Net"})
+def test_a_module_that_cannot_be_imported_is_named(tmp_path: Path):
+    file, _ = write_result_file(tmp_path, Inputs((2,), (0.0,), (1.0,)), model={"import": "nowhere.at_all:Net"})
     with pytest.raises(ConfigError, match=r"nowhere\.at_all:Net cannot be imported here.*PYTHONPATH"):
         fog_learning.load(file, allow_models=["nowhere.at_all"])
 
@@ -86,15 +91,17 @@ def test_a_file_runs_no_code_that_the_user_did_not_allow(tmp_path: Path, monkeyp
     """torch.hub.load, for one, would fetch and run whatever the file names."""
     (tmp_path / "stranger.py").write_text("import pathlib\npathlib.Path(__file__).with_name('ran').touch()\n")
     monkeypatch.syspath_prepend(tmp_path)
-    file, _ = written(tmp_path, Inputs((2,), (0.0,), (1.0,)), model={"import": "stranger:Net", "arguments": {"a": 1}})
+    file, _ = write_result_file(
+        tmp_path, Inputs((2,), (0.0,), (1.0,)), model={"import": "stranger:Net", "arguments": {"a": 1}}
+    )
     for allowed in ((), ("strange",), ("stranger:Other",)):
         with pytest.raises(Refused, match=r"stranger:Net.*--allow-model stranger"):
             fog_learning.load(file, allow_models=allowed)
     assert not (tmp_path / "ran").exists()
 
 
-def test_a_file_takes_no_memory_for_a_model_that_it_does_not_hold(tmp_path: Path):
-    file, _ = written(tmp_path, Inputs((2,), (0.0,), (1.0,)), model={"name": "mlp", "hidden": [10**12]})
+def test_a_card_that_describes_a_huge_model_is_refused_before_allocation(tmp_path: Path):
+    file, _ = write_result_file(tmp_path, Inputs((2,), (0.0,), (1.0,)), model={"name": "mlp", "hidden": [10**12]})
     with pytest.raises(
         ConfigError,
         match=r"its weights do not fit model mlp here: fc1\.linear\.bias is \(4,\), the model has \(1000000000000,\)",
@@ -103,12 +110,12 @@ def test_a_file_takes_no_memory_for_a_model_that_it_does_not_hold(tmp_path: Path
 
 
 def test_a_result_without_some_blocks_names_them(tmp_path: Path):
-    file, _ = written(tmp_path, Inputs((2,), (0.0,), (1.0,)), without="fc1")
+    file, _ = write_result_file(tmp_path, Inputs((2,), (0.0,), (1.0,)), without="fc1")
     with pytest.raises(ConfigError, match="lacks blocks of model mlp: fc1; each node has its own"):
         fog_learning.load(file)
 
 
-def test_other_files_are_refused_in_a_sentence(tmp_path: Path):
+def test_files_that_are_not_job_results_are_refused(tmp_path: Path):
     file = tmp_path / "a.safetensors"
     with pytest.raises(ConfigError, match="cannot be read: No such file"):
         fog_learning.load(file)
@@ -154,7 +161,7 @@ def test_a_module_may_be_allowed_by_the_digest_of_its_file(tmp_path: Path, monke
         resolve_model({"import": "dated:Net"}, (2,), 2, [f"dated@{digest}"])
 
 
-def test_a_shipped_module_runs_only_if_its_very_file_is_allowed(tmp_path: Path):
+def test_a_shipped_module_runs_only_if_an_identical_file_is_allowed(tmp_path: Path):
     source, module = module_file(tmp_path)
     weights = Weights(
         {"first.1.weight": torch.zeros(16, 64), "first.1.bias": torch.zeros(16), "last.weight": torch.zeros(2, 16)}

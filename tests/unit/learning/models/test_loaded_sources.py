@@ -1,4 +1,6 @@
-"""fog_learning.load: a model over several sources takes what all see, or rows by source; a source that is left out counts as 0."""
+"""`fog_learning.load` of a multi-source model, which takes one shared input or an input per source. The features of an
+omitted source are zero.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +50,7 @@ def test_a_source_that_is_left_out_has_features_of_0(tmp_path: Path, junction: b
 
 
 @pytest.mark.parametrize(
-    ("rows", "said"),
+    ("rows", "message"),
     [
         ({}, "give the input of at least one source: front, type, back"),
         ({"left": torch.ones(2, 3)}, "no source 'left'; it has front, type, back"),
@@ -57,9 +59,9 @@ def test_a_source_that_is_left_out_has_features_of_0(tmp_path: Path, junction: b
         (torch.ones(2, 2), r"takes rows of shape \(3,\), these have \(2,\)"),
     ],
 )
-def test_what_does_not_fit_the_sources_is_a_value_error(tmp_path: Path, rows: Any, said: str):
+def test_input_that_does_not_fit_the_sources_raises_value_error(tmp_path: Path, rows: Any, message: str):
     model = fog_learning.load(write_result(tmp_path, INPUTS, SOURCES)[0])
-    with pytest.raises(ValueError, match=said):
+    with pytest.raises(ValueError, match=message):
         model(rows)
 
 
@@ -75,7 +77,7 @@ def test_each_source_has_the_scale_of_its_node(tmp_path: Path):
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "message"),
     [
         (
             {"model": {"name": "mlp", "hidden": [10**12, 3]}},
@@ -92,10 +94,10 @@ def test_each_source_has_the_scale_of_its_node(tmp_path: Path):
     ],
 )
 def test_a_file_that_does_not_hold_its_model_is_refused_before_memory_is_taken(
-    tmp_path: Path, changes: dict[str, Any], said: str
+    tmp_path: Path, changes: dict[str, Any], message: str
 ):
     file, _ = write_result(tmp_path, **{"inputs": INPUTS, "sources": SOURCES, **changes})
-    with pytest.raises(ConfigError, match=said):
+    with pytest.raises(ConfigError, match=message):
         fog_learning.load(file)
 
 

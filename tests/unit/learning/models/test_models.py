@@ -34,7 +34,7 @@ def test_every_model_of_the_table_is_tested_here():
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("name", SHAPES)
-def test_spec_says_what_torch_has(name: str):
+def test_the_spec_matches_the_shapes_and_flops_of_the_torch_module(name: str):
     spec = spec_of(name)
     module = build_module(spec)
     assert {key: tuple(value.shape) for key, value in module.state_dict().items()} == spec.parameter_shapes()
@@ -51,19 +51,19 @@ def test_spec_says_what_torch_has(name: str):
 
 
 @pytest.mark.parametrize("name", ["mlp", "cnn", "lenet5", "leaf_cnn"])
-def test_a_cut_model_is_the_whole_model(name: str):
+def test_a_cut_model_has_the_weights_and_outputs_of_the_full_model(name: str):
     spec = spec_of(name)
-    whole = build_module(spec, seed=3)
-    weights, x = whole.state_dict(), torch.rand(4, *spec.input_shape)
+    full_model = build_module(spec, seed=3)
+    weights, x = full_model.state_dict(), torch.rand(4, *spec.input_shape)
     for cut in range(1, len(spec.blocks)):
         front, trunk = build_module(spec, 0, cut, seed=3), build_module(spec, cut, None, seed=3)
         parts = {**front.state_dict(), **trunk.state_dict()}
         assert list(parts) == list(weights)
         assert all(torch.equal(parts[key], weights[key]) for key in weights)
-        assert torch.equal(trunk(front(x)), whole(x))
+        assert torch.equal(trunk(front(x)), full_model(x))
 
 
-def test_first_weights_depend_on_the_seed_alone():
+def test_initial_weights_depend_only_on_the_seed():
     spec = spec_of("cnn")
     before = torch.get_rng_state()
     one, same, other = (build_module(spec, seed=seed).state_dict()["c1.conv.weight"] for seed in (1, 1, 2))
@@ -72,7 +72,7 @@ def test_first_weights_depend_on_the_seed_alone():
     assert torch.equal(before, torch.get_rng_state())
 
 
-def test_first_weights_spread_as_pytorchs_do():
+def test_initial_weights_have_the_default_distribution_of_pytorch():
     spec = resolve_model({"name": "mlp", "hidden": [500]}, (400,), 10)
     weight = build_module(spec).state_dict()["fc1.linear.weight"]
     assert weight.abs().max() <= 400**-0.5
@@ -99,12 +99,12 @@ def test_first_weights_spread_as_pytorchs_do():
         ({"import": "pkg.mod:Factory", "hidden": 3}, "model.hidden is unknown beside model.import"),
     ],
 )
-def test_wrong_model_section(model: dict[str, object], message: str):
+def test_a_wrong_model_section_is_refused_with_the_reason(model: dict[str, object], message: str):
     with pytest.raises(ConfigError, match=message):
         resolve_model(model, (1, 8, 8), 10)
 
 
-def test_images_are_needed_where_they_are():
+def test_a_cnn_refuses_flat_inputs():
     with pytest.raises(
         ConfigError,
         match=r"block c1: a 3x3 convolution needs images \(channels, height, width\) or signals \(channels, length\), not shape \(9,\)",
@@ -127,7 +127,7 @@ def test_a_span_outside_the_model_is_refused():
             spec.span(first, last)
 
 
-def test_job_file_may_say_shape_and_classes():
+def test_a_job_file_may_set_input_shape_and_classes():
     spec = resolve_model({"name": "mlp", "hidden": [], "classes": 62, "input_shape": [1, 28, 28]}, None, None)
     assert (spec.classes, spec.parameters) == (62, 62 * 785)
     with pytest.raises(ConfigError, match=r"set model\.input_shape and model\.classes"):

@@ -35,7 +35,7 @@ def test_epsilon_is_that_of_dp_accounting(charge, expected):
     assert noise_multiplier(expected, 1e-5, *charge[1:]) == pytest.approx(charge[0], rel=1e-4)
 
 
-def test_the_secret_stream_is_normal():
+def test_the_secret_noise_stream_is_normally_distributed():
     from scipy.stats import kstest
 
     values = SecretStream(bytes(32)).normal(200_001)
@@ -46,13 +46,13 @@ def test_a_torn_line_is_dropped_and_any_other_damage_is_refused(tmp_path):
     ledgers = FolderLedgerStore(tmp_path)
     with ledgers.locked():
         ledgers.append("a/b", ENTRY)
-    path, whole = ledgers.path("a/b"), ledgers.path("a/b").read_bytes()
-    for content in (whole + b'{"job":"jo', whole + bytes(40), whole.rstrip(), whole.replace(b"\n", b"\r\n")):
+    path, intact = ledgers.path("a/b"), ledgers.path("a/b").read_bytes()
+    for content in (intact + b'{"job":"jo', intact + bytes(40), intact.rstrip(), intact.replace(b"\n", b"\r\n")):
         path.write_bytes(content)
         ledgers.append("a/b", ENTRY)
         assert not ledgers.create("a/b")
         assert [state.text for state in ledgers.states({})] == ["a/b: ε 7.97 spent per row (δ 1e-05), by 1 job(s)"]
-    for content, line in ((b"", 1), (whole.replace(b":1}", b":2}"), 1), (whole.replace(b":50", b":-5"), 2)):
+    for content, line in ((b"", 1), (intact.replace(b":1}", b":2}"), 1), (intact.replace(b":50", b":-5"), 2)):
         path.write_bytes(content)
         with pytest.raises(Refused, match=f"line {line} of the privacy ledger"):
             ledgers.read("a/b")
@@ -75,16 +75,16 @@ class Node(PrivacyOracle):
         return super().run(op, task, inputs, params)
 
     def train(self, number, weights=None):
-        outputs, numbers = self.guard.run(
+        outputs, metrics = self.guard.run(
             "train", "trainer-0", {"weights": weights or self.initial_arrays()}, {"slot": 0, "round": number}
         )
-        return outputs["weights"], numbers
+        return outputs["weights"], metrics
 
 
-def test_the_entry_comes_first_and_only_saved_bytes_are_free(tmp_path):
+def test_the_ledger_is_charged_before_training_and_a_saved_update_is_resent_for_free(tmp_path):
     node = Node(tmp_path)
-    weights, numbers = node.train(1)
-    assert numbers.keys() == {"examples", "epsilon_spent"}
+    weights, metrics = node.train(1)
+    assert metrics.keys() == {"examples", "epsilon_spent"}
     assert node.encode(node.train(1)[0]) == node.encode(weights)
     assert node.train(1, weights)[1]["epsilon_spent"] == pytest.approx(3, abs=1e-4)
     assert node.train(2)[1]["epsilon_spent"] <= 3
@@ -107,14 +107,14 @@ def test_a_budget_holds_across_jobs_and_needs_its_ledger(tmp_path):
     assert 3 < epsilon_spent(first.ledgers.read("digits"), 1e-5) <= 3.5 and len(second.seen) == 1
 
 
-def test_no_training_without_a_disk(tmp_path):
+def test_training_is_refused_if_the_ledger_cannot_be_written(tmp_path):
     node = Node(tmp_path / "gone")
     with pytest.raises(OpError, match="ledger cannot be written"):
         node.train(1)
     assert not node.seen
 
 
-def test_per_node_the_server_clips_weighs_alike_and_adds_noise_of_sigma(tmp_path):
+def test_node_level_dp_clips_updates_weights_them_equally_and_adds_noise(tmp_path):
     like, means = Arrays({"w": np.zeros(100_000)}), []
     for length in (0.0, 50.0):
         node = Node(tmp_path, unit="node")
@@ -129,7 +129,7 @@ def test_per_node_the_server_clips_weighs_alike_and_adds_noise_of_sigma(tmp_path
     assert np.linalg.norm(means[1] - means[0]) == pytest.approx(2.0 / 4)
 
 
-def test_per_node_a_repeated_round_is_charged_until_the_node_sends_no_change(tmp_path):
+def test_node_level_dp_charges_a_repeated_round_until_the_budget_is_spent(tmp_path):
     node = Node(tmp_path, unit="node")
     sent = [node.encode(node.train(number)[0]) == node.encode(node.initial_arrays()) for number in (1, 1, 2)]
     assert sent == [False, False, True] and len(node.ledgers.read("digits")) == 2

@@ -1,4 +1,6 @@
-"""Noisy accuracy under differential privacy: what it costs, what one row can change, and whether its error bar is true."""
+"""Noisy accuracy under differential privacy: what it costs, what one row can change, and whether its
+error bar is true.
+"""
 
 import math
 from collections import defaultdict
@@ -41,7 +43,9 @@ NOTHING = {"examples": 0.0}
 
 
 class Node:
-    """A guard around a backend that answers 80 of 100 rows correctly, and records how many entries the ledger had at each op."""
+    """A guard around a backend that answers 80 of 100 rows correctly, and records how many entries the ledger had at
+    each op.
+    """
 
     def __init__(self, spec=JOB, ledgers=None, budget=None):
         self.job, self.ledgers, self.logs = job_from(spec), ledgers or MemoryLedgerStore(), defaultdict(MemoryLog)
@@ -112,7 +116,7 @@ def test_the_reported_epsilon_covers_the_evaluation_that_follows():
     assert epsilon_spent(node.entries, 1e-5) <= reported < 3
 
 
-def test_only_the_noisy_accuracy_and_the_number_of_rows_leave():
+def test_only_the_noisy_accuracy_and_the_row_count_leave_the_node():
     assert Node().evaluate(1).keys() == {"examples", ACCURACY, VARIANCE}
 
 
@@ -150,14 +154,14 @@ def test_new_noise_is_charged_once_the_saved_answer_is_lost():
     assert len(node.entries) == 2
 
 
-def test_nothing_leaves_that_the_disk_has_not_saved():
+def test_an_evaluation_fails_if_its_answer_cannot_be_saved():
     node = Node()
     node.logs.default_factory = lambda: MemoryLog(lambda: True)
     with pytest.raises(OpError, match="cannot be saved"):
         node.evaluate(1)
 
 
-def test_extra_evaluations_take_neither_the_place_of_a_training_nor_that_of_the_result():
+def test_extra_evaluations_use_no_budget_of_training_or_the_final_evaluation():
     node = Node()
     assert [node.evaluate(model) == NOTHING for model in range(4)] == [False, False, True, True]
     for number in range(1, ROUNDS + 3):
@@ -178,7 +182,7 @@ def test_the_preflight_counts_the_evaluations_against_a_budget(tmp_path, budget,
         assert node.guard.preflight([0]) == []
 
 
-def test_the_line_of_a_training_has_no_new_field(tmp_path):
+def test_a_ledger_line_for_training_omits_the_purpose_field(tmp_path):
     ledgers = FolderLedgerStore(tmp_path)
     with ledgers.locked():
         ledgers.append("gait", LedgerEntry("job", 1, "row", 1.0, 0.1, 5))
@@ -216,7 +220,7 @@ def test_only_the_pooled_accuracy_is_clamped(metrics):
     "wrong",
     [{ACCURACY: 50.0}, {ACCURACY: math.nan}, {VARIANCE: -1.0}, {VARIANCE: math.inf}, {"examples": 0.0}, {"loss": 1.0}],
 )
-def test_a_part_that_cannot_be_true_is_left_out(metrics, wrong):
+def test_an_impossible_partial_result_is_left_out(metrics, wrong):
     honest = noisy_partial_result(8, 10, 4.0, 0.0)
     assert federated_metrics({0: honest | wrong, 1: honest}, metrics) == federated_metrics({1: honest}, metrics)
 
@@ -291,7 +295,7 @@ def test_a_binary_classifier_is_counted_at_the_threshold_of_its_loss(loss, corre
     ("loader", "error"),
     [(None, "test_loader must be a DataLoader"), (loader_of([1.0], [0.5]), "counts a classifier's right answers")],
 )
-def test_a_learner_that_cannot_be_counted_is_refused(loader, error):
+def test_a_learner_whose_correct_answers_cannot_be_counted_is_refused(loader, error):
     with pytest.raises(ConfigError, match=error):
         count_correct(nn.Linear(1, 1), loader, nn.MSELoss())
 

@@ -17,7 +17,7 @@ SECURE, ROW, NODE = (
     "privacy: {dp: {epsilon: 3}}",
     "privacy: {dp: {epsilon: 3, unit: node}}",
 )
-OWN = "data: {name: gait, local: true}"
+LOCAL_DATA = "data: {name: gait, local: true}"
 
 
 def spec(*parts):
@@ -49,7 +49,7 @@ def spec(*parts):
         (ROW, "evaluation: {where: federated, metrics: [macro_f1]}", "evaluation.metrics"),
         (ROW, "evaluation: {where: federated, keep_best: true}", "evaluation.keep_best"),
         (ROW, "evaluation: {where: federated}\nlearner: {import: 'a:B', metrics: {f1: max}}", "learner.metrics.f1"),
-        (ROW, OWN, "data.scale"),
+        (ROW, LOCAL_DATA, "data.scale"),
         (ROW, "data: {missing: mean}", "data.missing"),
         (ROW, "train: {class_weights: balanced}", "train.class_weights"),
         (NODE, "method: {name: fog}", "method.name"),
@@ -62,7 +62,7 @@ def test_conflicts_are_refused_with_a_reason_and_a_remedy(privacy, other, key):
         job_from(spec(privacy, other))
 
 
-def test_a_job_without_the_defences_has_no_key_that_an_older_agent_would_refuse():
+def test_a_spec_omits_privacy_keys_that_are_switched_off():
     assert job_spec(job_from(spec("privacy: {secure_aggregation: false}")))["privacy"] == {"share_samples": False}
 
 
@@ -84,21 +84,21 @@ def test_a_policy_can_demand_secure_aggregation():
 
 def test_a_data_set_with_a_budget_serves_only_private_training():
     policy = Policy(privacy_budgets={"gait": PrivacyBudget(8)})
-    assert refusal(policy, "pi", OWN, ROW) is None
+    assert refusal(policy, "pi", LOCAL_DATA, ROW) is None
     assert refusal(policy, "pi", SECURE) is None
     assert policy.stats_refusal("ada", "other") is None
-    ways = (
-        [OWN],
-        [OWN, NODE],
+    job_variants = (
+        [LOCAL_DATA],
+        [LOCAL_DATA, NODE],
         ["data: {name: gait}", ROW],
         ["learner: {import: 'a:B'}"],
         ["data: {public: {name: gait}}"],
         ["data: {views: {a: {data: gait}}}"],
-        [OWN, "model: {registry: m}"],
+        [LOCAL_DATA, "model: {registry: m}"],
     )
     for reason in (
-        *(refusal(policy, "pi", *parts) for parts in ways),
-        refusal(policy, "cloud", OWN, ROW),
+        *(refusal(policy, "pi", *parts) for parts in job_variants),
+        refusal(policy, "cloud", LOCAL_DATA, ROW),
         policy.stats_refusal("ada", "gait"),
     ):
         assert "gait has a privacy budget" in reason

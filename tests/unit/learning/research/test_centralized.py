@@ -1,4 +1,4 @@
-"""centralized: samples go up once and with consent; then it is plain training on the union batches."""
+"""centralized: nodes upload their samples once, with consent, and the center trains on the union of their batches."""
 
 from __future__ import annotations
 
@@ -66,18 +66,18 @@ def test_without_consent_the_job_is_refused() -> None:
         ({"method": {"name": "centralized", "round_steps": 0}}, "method.round_steps"),
     ],
 )
-def test_a_bad_plan_is_named(more: dict[str, Any], text: str) -> None:
+def test_bad_settings_are_refused_with_their_key(more: dict[str, Any], text: str) -> None:
     with pytest.raises(ConfigError, match=text):
         resolve_method(job(**more))
 
 
-def test_the_node_is_asked_for_consent_too() -> None:
+def test_the_samples_op_refuses_to_run_without_share_samples() -> None:
     backend = TorchBackend(JobFile("x", {"name": "centralized"}, {"name": "mlp"}), {"source-0": 0}, 1, env={})
     with pytest.raises(Refused, match="share_samples"):
         backend.run("samples", "source-0", {}, {"slot": 0})
 
 
-def test_a_source_that_was_asked_answers_once_per_question() -> None:
+def test_a_source_ignores_a_repeated_request_while_it_prepares_its_samples() -> None:
     source = SampleSource(slot=2)
     source.step(Started(), 0.0)
     (run,) = source.step(Delivered("center", SamplesRequest()), 1.0)
@@ -85,7 +85,7 @@ def test_a_source_that_was_asked_answers_once_per_question() -> None:
     assert source.step(Delivered("center", SamplesRequest()), 1.0) == []
 
 
-def test_it_waits_visibly_until_every_live_source_has_sent() -> None:
+def test_the_center_reports_waiting_until_every_live_source_has_sent_samples() -> None:
     found, plan = resolve_method(job())
     center = found.build(job(), plan, peer("center"))
     assert isinstance(center, Center)
@@ -124,8 +124,8 @@ OPS: dict[str, Op] = {
 }
 
 
-def watch(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
-    if isinstance(assignment.machine, SampleSource):
+def watch(schedule: RandomSchedule, host: TaskHost, event: Event, commands: list[Command]) -> None:
+    if isinstance(host.machine, SampleSource):
         assert not any(isinstance(command, SaveCheckpoint) for command in commands)
 
 
@@ -178,7 +178,7 @@ def losses(
 @pytest.mark.parametrize(
     "optimizer", tiered_cases([{"lr": 0.1, "momentum": 0.9}, {"optimizer": "adam", "lr": 0.01}], 1)
 )
-def test_centralized_and_fcddt_are_the_same_training(optimizer: dict[str, Any]) -> None:
+def test_centralized_and_fcddt_give_the_same_losses_and_weights(optimizer: dict[str, Any]) -> None:
     torch.set_num_threads(1)
     central, one = losses({"name": "centralized", "round_steps": 1}, optimizer, "source")
     split, other = losses({"name": "fcddt", "round_steps": 1}, optimizer, "front")
@@ -187,7 +187,7 @@ def test_centralized_and_fcddt_are_the_same_training(optimizer: dict[str, Any]) 
     assert all(torch.allclose(ours[name], theirs[name], rtol=1e-9, atol=1e-12) for name in theirs)
 
 
-def test_with_equal_parts_and_plain_sgd_fedsgd_is_the_same_too() -> None:
+def test_fedsgd_equals_centralized_training_with_equal_partitions_and_plain_sgd() -> None:
     torch.set_num_threads(1)
     central, one = losses({"name": "centralized", "round_steps": 1}, {"lr": 0.1}, "source", Partition("iid"))
     fedsgd, other = losses({"name": "fedavg", "local_steps": 1}, {"lr": 0.1}, "trainer", Partition("iid"))

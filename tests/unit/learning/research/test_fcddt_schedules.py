@@ -25,8 +25,8 @@ class Watch:
     def __init__(self) -> None:
         self.losses: dict[int, float] = {}
 
-    def __call__(self, schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
-        trunk = assignment.machine
+    def __call__(self, schedule: RandomSchedule, host: TaskHost, event: Event, commands: list[Command]) -> None:
+        trunk = host.machine
         if isinstance(trunk, Front):
             assert not any(isinstance(command, SaveCheckpoint) for command in commands)
         if not isinstance(trunk, Trunk):
@@ -37,7 +37,7 @@ class Watch:
         if any(isinstance(command, SaveCheckpoint) for command in commands):
             assert trunk.phase in ("rows", "idle", "evaluating", "ending")
             assert not any(trunk.activations_by_step.values()), (
-                "activations in a Save: they are sent once and never stored"
+                "activations in a checkpoint: they are sent once and never stored"
             )
 
 
@@ -79,8 +79,8 @@ def test_any_schedule_takes_every_step_once(kind: str, faults: str, seeds: range
         log = schedule.contents[result.digest]["log"]
         assert [step for step, _ in log] == list(range(1, 13)), f"seed {seed}"
         if faults in ("calm", "noisy"):
-            least = 2 if "stragglers" in kind else 4
-            assert all(len(slots) >= least for _, slots in log), f"seed {seed}: somebody was not waited for"
+            min_fronts = 2 if "stragglers" in kind else 4
+            assert all(len(slots) >= min_fronts for _, slots in log), f"seed {seed}: somebody was not waited for"
         trunk = schedule.hosts["trunk"].machine
         assert isinstance(trunk, Trunk)
         assert [record.round for record in schedule.hosts["trunk"].history] == [1, 2, 3]
@@ -91,7 +91,9 @@ def test_any_schedule_takes_every_step_once(kind: str, faults: str, seeds: range
 @pytest.mark.thorough
 @pytest.mark.parametrize("faults", ["noisy", "crashing", "shrinking"])
 @pytest.mark.parametrize("kind", tiered_cases(["exact", "sync2", "stragglers", "stragglers-sync4"], 1, 2))
-def test_so_it_does_in_micro_batches(kind: str, faults: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_any_schedule_takes_every_step_once_with_micro_batches(
+    kind: str, faults: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("fog_learning.research.fcddt.messages.MIN_MICRO_BATCH_BYTES", 1)
     test_any_schedule_takes_every_step_once(kind, faults, range(4))
 
@@ -99,7 +101,7 @@ def test_so_it_does_in_micro_batches(kind: str, faults: str, monkeypatch: pytest
 @pytest.mark.thorough
 @pytest.mark.parametrize("faults", tiered_cases(FAULTS, 2))
 @pytest.mark.parametrize("kind", tiered_cases([kind for kind in KINDS if kind != "unrated"], 1, 3))
-def test_a_federated_evaluation_is_of_its_own_rounds_weights_in_any_schedule(kind: str, faults: str) -> None:
+def test_a_federated_evaluation_uses_the_weights_of_its_round_in_any_schedule(kind: str, faults: str) -> None:
     method = KINDS[kind]
     table = symbolic_ops(local_fronts=method.get("sync_every", 1) > 1, frozen="backward" in method)
     for seed in range(4):
@@ -143,7 +145,7 @@ def test_with_sampling_the_steps_of_a_round_are_those_of_the_drawn_fronts(kind: 
 
 
 @pytest.mark.parametrize("op", ["front_evaluate", "trunk_evaluate"])
-def test_a_failed_evaluation_costs_a_fronts_part_and_ends_the_job_only_if_it_costs_all(op: str) -> None:
+def test_a_failed_evaluation_ends_the_job_only_if_it_fails_for_every_front(op: str) -> None:
     def run(failing: range) -> Any:
         def flawed(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
             if (numbers["slot"] if op == "front_evaluate" else inputs["rows"][0]) in failing:
@@ -159,7 +161,7 @@ def test_a_failed_evaluation_costs_a_fronts_part_and_ends_the_job_only_if_it_cos
 
 
 @pytest.mark.thorough
-def test_ops_that_fail_now_and_then_cost_a_fronts_part_but_not_the_job() -> None:
+def test_an_occasional_op_failure_drops_a_front_from_the_step_but_the_job_finishes() -> None:
     calls = {"n": 0}
     table = symbolic_ops()
 
@@ -185,7 +187,7 @@ def test_a_job_whose_fronts_are_all_gone_says_what_it_waits_for() -> None:
 
 
 @pytest.mark.thorough
-def test_messages_per_step_are_four_and_two_between_syncs() -> None:
+def test_a_step_takes_four_messages_per_front_and_two_between_syncs() -> None:
     def per_step(**method: Any) -> float:
         schedule = RandomSchedule(
             job(rounds=10, **method),

@@ -1,4 +1,4 @@
-"""MOCHA: its rule, its optimum, its Ω, slow and hostile nodes."""
+"""MOCHA: its update rule, its optimum, the task relationship matrix Ω, and slow and hostile nodes."""
 
 from __future__ import annotations
 
@@ -41,7 +41,9 @@ def spec(rounds: int, method: dict[str, Any] = {}, **sections: Any) -> dict[str,
 
 
 class Planted(InlineRun):
-    """Nodes of one group learn the same function. Each has `rows` training rows plus its number, and 50 that it holds out."""
+    """Nodes of one group learn the same function. Each has `rows` training rows plus its number, and 50 that it holds
+    out.
+    """
 
     def __init__(self, job: dict[str, Any], groups: tuple[int, ...] = (0, 1, 0), rows: int = 20) -> None:
         self.job, rng = job_from(job), np.random.default_rng(1)
@@ -94,7 +96,7 @@ class Planted(InlineRun):
 
 
 @pytest.mark.parametrize("loss", ["cross_entropy", "mse"])
-def test_rounds_equal_the_rule_written_out(loss: str) -> None:
+def test_rounds_equal_a_direct_implementation_of_the_update_rule(loss: str) -> None:
     run = Planted(spec(3, loss=loss))
     run.run()
     data, n = [run.data(slot) for slot in run.slots], len(run.slots)
@@ -109,23 +111,27 @@ def test_rounds_equal_the_rule_written_out(loss: str) -> None:
         for t, (x, y) in enumerate(data):
             w, q, order = called[t], np.abs(mixing[t]).sum(), stream("duals", 0, t, number).permutation(len(x))
             for batch in (order[:8], order[8:16], order[16:], order[:8]):
-                ways, gain = {}, 0.0
+                directions, gain = {}, 0.0
                 for i in batch:
                     z, a = w @ x[i], duals[t][i]
                     if loss == "mse":
-                        gamma, way = CLASSES / 2, 2 * (y[i] - z) / CLASSES - a
+                        gamma, direction = CLASSES / 2, 2 * (y[i] - z) / CLASSES - a
                         gap = np.mean((z - y[i]) ** 2) + (CLASSES / 4 * a @ a - a @ y[i]) + a @ z
                     else:
-                        gamma, way = 2.0, y[i] - np.exp(z) / np.exp(z).sum() - a
+                        gamma, direction = 2.0, y[i] - np.exp(z) / np.exp(z).sum() - a
                         gap = np.log(np.exp(z).sum()) - y[i] @ z + sum(p * np.log(p) for p in y[i] - a if p > 0) + a @ z
-                    slope = gap + gamma / 2 * way @ way
-                    part = min(1.0, slope / (way @ way * (gamma + q * x[i] @ x[i])))
-                    ways[i], gain = part * way, gain + part * slope
-                change = sum(np.outer(way, x[i]) for i, way in ways.items())
-                factor = min(1.0, gain / (gamma * sum(way @ way for way in ways.values()) + q * (change**2).sum()))
+                    slope = gap + gamma / 2 * direction @ direction
+                    part = min(1.0, slope / (direction @ direction * (gamma + q * x[i] @ x[i])))
+                    directions[i], gain = part * direction, gain + part * slope
+                change = sum(np.outer(direction, x[i]) for i, direction in directions.items())
+                factor = min(
+                    1.0,
+                    gain
+                    / (gamma * sum(direction @ direction for direction in directions.values()) + q * (change**2).sum()),
+                )
                 w = w + q * factor * change
-                for i, way in ways.items():
-                    duals[t][i] += factor * way
+                for i, direction in directions.items():
+                    duals[t][i] += factor * direction
         if number < 3:
             flat = models()[0].reshape(n, -1)
             left, singular, _ = np.linalg.svd(flat)
@@ -170,7 +176,7 @@ def test_the_objective_reaches_the_optimum_of_another_solver(loss: str, sections
 
 
 @pytest.mark.thorough
-def test_the_experiment_tunes_on_the_same_optimum() -> None:
+def test_the_solver_of_the_experiment_finds_the_same_optimum() -> None:
     run = Planted(spec(60, {"local_steps": 9, "ridge": 0}))
     run.run()
     xs, ys = zip(*map(run.data, run.slots), strict=True)
@@ -205,7 +211,7 @@ def test_omega_recovers_planted_groups() -> None:
     ]
 
 
-def test_what_a_node_gets_and_sends_does_not_grow_with_the_nodes() -> None:
+def test_traffic_per_node_does_not_grow_with_the_number_of_nodes() -> None:
     each = []
     for nodes in (2, 12):
         run = Planted(spec(2), (0,) * nodes)
@@ -214,7 +220,7 @@ def test_what_a_node_gets_and_sends_does_not_grow_with_the_nodes() -> None:
     assert each[0] == each[1]
 
 
-def test_only_the_last_layer_learns_and_each_node_rates_its_own_model() -> None:
+def test_only_the_last_layer_learns_and_each_node_evaluates_its_personalised_model() -> None:
     run = Planted(
         spec(10, model={"name": "mlp", "hidden": [30]}, evaluation={"where": "federated", "every": 10}), rows=60
     )
@@ -229,9 +235,9 @@ def test_only_the_last_layer_learns_and_each_node_rates_its_own_model() -> None:
 
 
 @pytest.mark.parametrize("task", ["server", "trainer-1"])
-def test_a_task_that_begins_again_at_its_save_changes_nothing(task: str) -> None:
-    calm, run = Planted(spec(4)), Planted(spec(4))
-    calm.run()
+def test_restarting_a_task_from_its_checkpoint_gives_the_same_models(task: str) -> None:
+    undisturbed, run = Planted(spec(4)), Planted(spec(4))
+    undisturbed.run()
     for number in (1, 3):
         while number not in run.closed_rounds:
             run.step()
@@ -240,7 +246,7 @@ def test_a_task_that_begins_again_at_its_save_changes_nothing(task: str) -> None
         run.leave(task)
         run.rejoin(task)
     run.run()
-    assert np.array_equal(run.models(), calm.models())
+    assert np.array_equal(run.models(), undisturbed.models())
 
 
 def test_a_node_that_joins_late_gets_a_row_of_omega() -> None:
@@ -255,7 +261,7 @@ def test_a_node_that_joins_late_gets_a_row_of_omega() -> None:
     assert alike[0][2] > abs(alike[1][2]) + 0.2
 
 
-def test_duals_of_other_rows_are_dropped() -> None:
+def test_duals_that_belong_to_other_training_rows_are_dropped() -> None:
     run = Planted(spec(2))
     run.run()
     inputs = {"weights": run._value("trainer-0", run.machines["trainer-0"].latest_call_weights)}
@@ -271,7 +277,7 @@ def test_duals_of_other_rows_are_dropped() -> None:
         )
 
 
-def test_a_slow_node_makes_fewer_steps_and_more_again() -> None:
+def test_a_node_adapts_its_step_count_to_its_speed() -> None:
     run = Planted(spec(9, {"local_steps": 20, "work_s": 1.0}))
     node, call, steps = run.machines["trainer-0"], Blob("~call", 1), []
     for number, step_s in enumerate((0.25, 8.0, 0.125, 0.001, 0.001), 1):
@@ -294,7 +300,7 @@ GOOD = np.ones((CLASSES, FEATURES + 1))
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    ("arrays", "examples", "why"),
+    ("arrays", "examples", "reason"),
     [
         ({"sum": GOOD * np.nan}, 22, "NaN"),
         ({"sum": GOOD * 1e200}, 22, "too much for 22 rows"),
@@ -305,7 +311,7 @@ GOOD = np.ones((CLASSES, FEATURES + 1))
         ({"sum": GOOD}, 1 << 40, "claims"),
     ],
 )
-def test_a_hostile_update_changes_nothing(arrays: dict[str, Any], examples: int, why: str) -> None:
+def test_a_hostile_update_changes_nothing(arrays: dict[str, Any], examples: int, reason: str) -> None:
     run, idle = Planted(spec(5)), Planted(spec(5))
     run.forge = lambda update: replace(update, weights=run.blob(**arrays), examples=examples)
     idle.forge = lambda update: replace(update, weights=idle.blob(sum=0 * GOOD))
@@ -313,7 +319,9 @@ def test_a_hostile_update_changes_nothing(arrays: dict[str, Any], examples: int,
     assert np.array_equal(run.models()[:2], idle.models()[:2]) and torch.equal(
         run.weights()["omega"], idle.weights()["omega"]
     )
-    assert "is out of the job" in run.machines["server"].status_note() and why in run.machines["server"].status_note()
+    assert (
+        "is out of the job" in run.machines["server"].status_note() and reason in run.machines["server"].status_note()
+    )
 
 
 @pytest.mark.thorough
@@ -330,8 +338,8 @@ def test_clipping_bounds_the_harm_of_a_large_sum() -> None:
         ]
         return np.mean([torch.nn.functional.cross_entropy(x @ w[:, :-1].T + w[:, -1], y).item() for w, x, y in held])
 
-    calm = honest_loss("mean", 0)
-    assert honest_loss("clipped", 1e4) < 1.3 * calm and honest_loss("mean", 1e4) > 2 * calm
+    undisturbed = honest_loss("mean", 0)
+    assert honest_loss("clipped", 1e4) < 1.3 * undisturbed and honest_loss("mean", 1e4) > 2 * undisturbed
 
 
 def test_the_server_needs_no_torch_and_takes_no_more_nodes_than_it_can_relate() -> None:

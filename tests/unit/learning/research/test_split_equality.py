@@ -1,4 +1,6 @@
-"""Training the cut model is training the whole one on the union batch: every loss, at every cut, on any number of nodes."""
+"""Split training gives the same losses as training the uncut model on the union of the batches, at every cut and on any
+number of nodes.
+"""
 
 from __future__ import annotations
 
@@ -108,7 +110,9 @@ def test_the_first_50_losses_are_those_of_the_uncut_model(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("model", "cut", "shaped", "optimizer", "nodes"), tiered_cases(CASES64, 0, 2))
-def test_200_losses_in_float64(toy: Path, model: str, cut: int, shaped: bool, optimizer: str, nodes: int) -> None:
+def test_200_losses_in_float64_are_those_of_the_uncut_model(
+    toy: Path, model: str, cut: int, shaped: bool, optimizer: str, nodes: int
+) -> None:
     assert distance(toy, model, cut, shaped, optimizer, nodes, "float64") < TOLERANCES["float64"]
     losses = expected(toy, model, optimizer, nodes, "float64")
     assert sum(losses[-20:]) < 0.9 * sum(losses[:20]), "it learns something"
@@ -117,7 +121,7 @@ def test_200_losses_in_float64(toy: Path, model: str, cut: int, shaped: bool, op
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", STEPS)
 @pytest.mark.parametrize(("model", "cut", "shaped", "optimizer", "nodes"), ALL)
-def test_every_cut_with_every_optimizer_on_every_number_of_nodes(
+def test_losses_match_the_uncut_model_for_every_cut_optimizer_and_node_count(
     toy: Path, model: str, cut: int, shaped: bool, optimizer: str, nodes: int, dtype: str
 ) -> None:
     assert distance(toy, model, cut, shaped, optimizer, nodes, dtype) < TOLERANCES[dtype]
@@ -144,7 +148,7 @@ def test_with_sampling_a_step_is_that_of_the_uncut_model_on_the_drawn_nodes(toy:
     assert count is not None and count.formula_bytes == pytest.approx(sum(inline.sent_bytes.values()), rel=0.03)
 
 
-def test_the_cases_hold_every_pair_that_matters() -> None:
+def test_the_cases_cover_every_relevant_pair_of_parameters() -> None:
     assert {case[:3] for case in CASES} == set(CUTS)
     assert {(case[0], case[4]) for case in CASES} == {(model, nodes) for model in MODELS for nodes in range(1, 6)}
     assert {(case[0], case[2], case[3]) for case in CASES} == {
@@ -155,16 +159,16 @@ def test_the_cases_hold_every_pair_that_matters() -> None:
 
 
 @pytest.mark.parametrize("nodes", range(2, 6))
-def test_batches_of_the_nodes_are_unequal_here(toy: Path, nodes: int) -> None:
+def test_the_toy_data_gives_the_nodes_unequal_batches(toy: Path, nodes: int) -> None:
     sizes = batch_sizes(backend_of(job_for("mlp", "sgd", nodes), toy, nodes), nodes)
     assert max(sizes) >= 1.5 * min(sizes)
 
 
-# -- that the comparison sees what is wrong ----------------------------------------------------
+# -- the comparison detects injected bugs ------------------------------------------------------
 
 
-class Wrong(TorchBackend):
-    """Something is done to what goes into an op."""
+class FaultyBackend(TorchBackend):
+    """A backend that corrupts the inputs of its ops with `spoil`."""
 
     spoil: Callable[[str, dict[str, Any], dict[str, Any]], None]
 
@@ -174,24 +178,24 @@ class Wrong(TorchBackend):
         return super().run(op, task, ours, counts)
 
 
-def a_front_forgotten(op: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> None:
+def a_front_forgotten(op: str, inputs: dict[str, Any], params: dict[str, Any]) -> None:
     if op == "split_apply":
         inputs.pop("gradient1")
 
 
-def gradients_of_each_nodes_own_mean(op: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> None:
+def gradients_of_each_nodes_own_mean(op: str, inputs: dict[str, Any], params: dict[str, Any]) -> None:
     """dl/dz scaled by N / B, the gradients summed all the same."""
     if op in ("trunk_step", "trunk_backward"):
-        numbers["own"] = 1
+        params["own"] = 1
 
 
-def no_momentum_on_the_nodes(op: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> None:
+def no_momentum_on_the_nodes(op: str, inputs: dict[str, Any], params: dict[str, Any]) -> None:
     if op == "split_apply" and "opt" in inputs:
         for name in inputs["local"]:
             inputs["opt"].pop(f"momentum/{name}", None)
 
 
-def a_mean_in_the_place_of_the_sum(op: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> None:
+def a_mean_in_the_place_of_the_sum(op: str, inputs: dict[str, Any], params: dict[str, Any]) -> None:
     if op == "split_apply":
         for slot in range(3):
             inputs[f"gradient{slot}"] = Weights(
@@ -199,12 +203,12 @@ def a_mean_in_the_place_of_the_sum(op: str, inputs: dict[str, Any], numbers: dic
             )
 
 
-def a_node_is_one_step_behind(op: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> None:
-    if op == "front_forward" and numbers["slot"] == 0:  # it has more rows than go into a batch
-        numbers["step"] = max(1, numbers["step"] - 1)
+def a_node_is_one_step_behind(op: str, inputs: dict[str, Any], params: dict[str, Any]) -> None:
+    if op == "front_forward" and params["slot"] == 0:  # it has more rows than go into a batch
+        params["step"] = max(1, params["step"] - 1)
 
 
-SPOILS = [
+INJECTED_BUGS = [
     a_front_forgotten,
     gradients_of_each_nodes_own_mean,
     no_momentum_on_the_nodes,
@@ -213,11 +217,13 @@ SPOILS = [
 ]
 
 
-@pytest.mark.parametrize("spoil", SPOILS)
+@pytest.mark.parametrize("spoil", INJECTED_BUGS)
 @pytest.mark.parametrize("model", tiered_cases(MODELS, 0, 1))
-def test_what_is_wrong_would_be_seen(toy: Path, model: str, spoil: Any) -> None:
+def test_the_comparison_with_the_uncut_model_detects_injected_bugs(toy: Path, model: str, spoil: Any) -> None:
     job = job_for(model, "momentum", 3, cut=2)
-    backend = Wrong(job, {f"front-{slot}": slot for slot in range(3)} | {"trunk": -1}, 3, {"toy": str(toy)}, env={})
+    backend = FaultyBackend(
+        job, {f"front-{slot}": slot for slot in range(3)} | {"trunk": -1}, 3, {"toy": str(toy)}, env={}
+    )
     backend.spoil = spoil
     losses, _ = losses_of(job, toy, 3, backend)
     assert max_relative_error(losses, expected(toy, model, "momentum", 3, "float32")) > 10 * TOLERANCES["float32"]
@@ -248,19 +254,19 @@ def test_micro_batches_change_nothing_between_syncs(toy: Path, monkeypatch: pyte
     assert max_relative_error(losses_of(job, toy, 3)[0], together) < 1e-9
 
 
-def test_the_fronts_wait_for_two_thirds_of_the_trunks_work_and_none_is_done_twice(toy: Path) -> None:
+def test_fronts_wait_for_two_thirds_of_the_trunks_flops_and_none_are_repeated(toy: Path) -> None:
     backend = backend_of(job_for("cnn", "sgd", 2), toy, 2)
-    inputs, numbers = rows_of(backend)
+    inputs, params = rows_of(backend)
     with FlopCounterMode(display=False) as forward:
-        backend.run("trunk_forward", "trunk", inputs, numbers)
+        backend.run("trunk_forward", "trunk", inputs, params)
     with FlopCounterMode(display=False) as step:
-        grads = backend.run("trunk_step", "trunk", inputs, numbers)[0]["grads"]
+        grads = backend.run("trunk_step", "trunk", inputs, params)[0]["grads"]
     with FlopCounterMode(display=False) as update:
         backend.run("trunk_update", "trunk", {"trunk": inputs["trunk"], "grads0": grads}, {})
     assert step.get_total_flops() / 2 == update.get_total_flops() == forward.get_total_flops() > 0
 
 
-def test_a_frozen_front_is_the_whole_model_with_its_front_fixed(toy: Path) -> None:
+def test_a_frozen_front_trains_like_the_uncut_model_with_frozen_first_blocks(toy: Path) -> None:
     job = job_for("cnn", "momentum", 3, "float64", steps=50, cut="c2", backward="frozen_front")
     losses, inline = losses_of(job, toy, 3)
     assert max_relative_error(losses, uncut_losses(job, inline.backend, 50, 3, frozen=("c1.", "c2."))) < 1e-9
@@ -280,21 +286,21 @@ def test_a_trunk_that_restarts_continues_with_the_same_losses(toy: Path, method:
         if len(inline.measured.get("loss", [])) == 27 and inline.peers["trunk"].incarnation == 1:
             inline.restart("trunk")
     losses = inline.measured["loss"]
-    assert losses[:20] + losses[27:] == undisturbed, "from the Save of step 20 on, the same again"
+    assert losses[:20] + losses[27:] == undisturbed, "from the checkpoint of step 20 on, the same again"
     assert losses[20:27] == undisturbed[20:27]
     ours, theirs = inline.weights(), one.weights()
     assert all(torch.equal(ours[name], theirs[name]) for name in theirs)
 
 
 @pytest.mark.slow
-def test_the_result_is_the_whole_model_and_was_evaluated(toy: Path) -> None:
+def test_the_result_is_the_full_model_with_its_evaluated_accuracy(toy: Path) -> None:
     job = job_for("mlp", "adam", 3, "float64", steps=120, evaluation="central", cut=1, u_shaped=True)
     _, inline = losses_of(job, toy, 3)
     weights = inline.weights()
     assert list(weights) == list(inline.backend.models.spec.parameter_shapes())
-    numbers = inline.backend.run("evaluate", "trunk", {"weights": weights}, {})[1]
+    params = inline.backend.run("evaluate", "trunk", {"weights": weights}, {})[1]
     assert inline.finished is not None
-    assert inline.finished.numbers["accuracy"] == numbers["accuracy"] > 0.5
+    assert inline.finished.numbers["accuracy"] == params["accuracy"] > 0.5
 
 
 # -- what is not exact, and by how much --------------------------------------------------------
@@ -315,7 +321,7 @@ def test_the_result_is_the_whole_model_and_was_evaluated(toy: Path) -> None:
         3,
     ),
 )
-def test_variants_that_give_up_exactness_stay_near(toy: Path, method: dict[str, Any], bound: float) -> None:
+def test_inexact_variants_stay_close_to_the_uncut_losses(toy: Path, method: dict[str, Any], bound: float) -> None:
     job = job_for("cnn", "sgd", 3, "float64", steps=50, cut=1, **method)
     losses, inline = losses_of(job, toy, 3)
     assert 1e-7 < max_relative_error(losses, uncut_losses(job, inline.backend, 50, 3)) < bound
@@ -375,9 +381,9 @@ def rows_of(backend: TorchBackend, **changed: Any) -> tuple[dict[str, Any], dict
 )
 def test_labels_that_the_trunk_cannot_use_are_refused_by_the_slots_name(toy: Path, labels: Any, text: str) -> None:
     backend = backend_of(job_for("mlp", "sgd", 2), toy, 2)
-    inputs, numbers = rows_of(backend, labels=labels)
+    inputs, params = rows_of(backend, labels=labels)
     with pytest.raises(OpError, match=text):
-        backend.run("trunk_step", "trunk", inputs, numbers)
+        backend.run("trunk_step", "trunk", inputs, params)
 
 
 # -- bytes -------------------------------------------------------------------------------------
@@ -413,7 +419,7 @@ def test_bytes_sent_are_those_of_the_formula(toy: Path, method: dict[str, Any]) 
     )
 
 
-def test_the_papers_counts() -> None:
+def test_values_sent_per_step_match_the_counts_in_the_paper() -> None:
     spec = resolve_model({"name": "mlp", "hidden": [64]}, (784,), 10)
     assert paper_counts(spec) == (113_280 // 2, 101_780, 78_400)
 
@@ -430,6 +436,6 @@ def paper_counts(spec: Any) -> tuple[int, int, int]:
 @pytest.mark.parametrize("claimed", [0, 10**9])
 def test_a_front_cannot_scale_a_step_by_the_rows_that_it_claims(toy: Path, claimed: int) -> None:
     backend = backend_of(job_for("cnn", "sgd", 2), toy, 2)
-    inputs, numbers = rows_of(backend)
+    inputs, params = rows_of(backend)
     with pytest.raises(OpError, match=f"slot 1 counted {claimed} rows"):
-        backend.run("trunk_step", "trunk", inputs, {**numbers, "total": 1000 + claimed, "examples1": claimed})
+        backend.run("trunk_step", "trunk", inputs, {**params, "total": 1000 + claimed, "examples1": claimed})

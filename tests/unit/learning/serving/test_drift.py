@@ -9,7 +9,7 @@ from fog_learning.serving.drift_statistics import DriftDetector, compare_histogr
 
 
 @pytest.mark.parametrize("bins", [2, 3, 10, 11, 400])
-def test_the_test_is_that_of_scipy(bins):
+def test_the_histogram_comparison_equals_the_chi_squared_test_of_scipy(bins):
     random = np.random.default_rng(bins)
     table = np.array([random.poisson(200, bins), random.poisson(np.linspace(45, 60, bins))])
     p, distance = compare_histograms(*table)
@@ -27,7 +27,7 @@ def window(random, **changed):
     return default | changed
 
 
-def test_unchanged_windows_do_not_differ():
+def test_windows_from_one_distribution_raise_no_alarm():
     random, detector = np.random.default_rng(0), DriftDetector(500, 4)
     assert (
         sum(sum(detector.add(window(random))) for _ in range(204)) <= 2
@@ -47,7 +47,7 @@ def test_three_windows_in_a_row_begin_an_alarm_and_end_it(name, value):
     assert states == "llllsssssddddds"
 
 
-def test_a_table_counts_by_its_columns_without_times():
+def test_drift_features_of_a_table_are_the_score_and_all_columns_but_times():
     columns = (ServedColumn("heat"), ServedColumn("tool", "word"), ServedColumn("at", "time"))
     inputs = (TensorSpec("numbers", "FP64", (-1, 2)), TensorSpec("words", "BYTES", (-1, 1)))
     signature = Signature(

@@ -54,7 +54,7 @@ def values(reply):
     return tensor_array(reply.outputs[0]).ravel().tolist()
 
 
-def test_each_bad_image_gets_its_sentence_and_the_others_of_its_batch_their_answers():
+def test_each_bad_image_gets_an_error_and_the_rest_of_its_batch_is_answered():
     worker, request = serving(echo((1, 1, 2), **IMAGE))
     bad = [*bad_images().values(), (encode_image(Image.new("L", (2, 2)), "TIFF"), "is not a JPEG or PNG")]
     first, second, *refused, last = worker.replies_to(
@@ -75,7 +75,7 @@ def test_a_canary_compares_its_versions_on_an_image():
     assert result.agreed == 1 and None not in (result.active_s, result.standby_s)
 
 
-def test_a_lowered_batch_cuts_a_request_and_too_many_images_are_refused():
+def test_max_batch_splits_a_request_and_too_many_images_are_refused():
     worker, _ = serving(echo((1, 1, 2), **IMAGE), max_batch=3)
     some, many = (
         worker.reply_to(InferRequest((InferTensor("any", "BYTES", (count,), pack_bytes([GREY] * count)),)))
@@ -105,7 +105,7 @@ def test_a_json_list_is_not_taken_for_one_text():
         request(b'["pump", "pump"]\n')
 
 
-def test_a_model_of_numbers_says_that_it_takes_no_photo():
+def test_a_model_with_numeric_inputs_refuses_an_image_file():
     assert not check_onnx_file(echo((3,), **IMAGE)).export.signature.takes_media
     with pytest.raises(HttpError, match="not trained on image files"):
         detect_format(GREY).parse(GREY, SIGNATURE, 1 << 20)

@@ -1,4 +1,6 @@
-"""The op that runs a user's Strategy, what travels beside the model, and the built-in strategies as a user combines them."""
+"""The op that runs a user's Strategy, what travels beside the model, and the built-in strategies as a user combines
+them.
+"""
 
 from __future__ import annotations
 

@@ -48,7 +48,7 @@ def test_the_order_of_arrival_does_not_change_a_bit():
         assert weights_equal(summed(backend, list(order)), reference)
 
 
-def test_the_mean_is_the_exact_one_to_the_grid():
+def test_the_mean_is_exact_up_to_the_weight_grid():
     backend = backend_for()
     ns = [3, 14, 159, 2653]
     updates = models(4, 3000)
@@ -93,14 +93,14 @@ def test_the_mean_of_equal_models_is_that_model():
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16, torch.int64])
 @pytest.mark.parametrize("size", [0, 1, 7, BLOCK_VALUES, 2 * BLOCK_VALUES + 3])
-def test_blocks_of_every_size_and_dtype(dtype: torch.dtype, size: int):
+def test_add_multiple_is_exact_for_every_size_and_dtype(dtype: torch.dtype, size: int):
     tensor = (torch.arange(size) % 1000 - 500).to(dtype)
     total = torch.full((size,), 2.0, dtype=torch.float64)
     add_multiple(total.numpy(), tensor.numpy(), 3.0)
     assert torch.equal(total, 2.0 + 3.0 * tensor.double())
 
 
-def test_large_values_degrade_and_impossible_ones_fail():
+def test_large_values_lose_precision_and_non_finite_ones_fail():
     backend = backend_for()
     large = [(Weights({"a": torch.tensor([3e20, -1.0])}), 100.0), (Weights({"a": torch.tensor([1e20, 3.0])}), 300.0)]
     mean = backend.run("mean", "s", {"sum": summed(backend, large)}, {})[0]["weights"]["a"]
@@ -139,7 +139,7 @@ def test_a_restored_sum_goes_on_without_touching_the_bytes_it_came_from():
     assert content == bytes(backend.encode(restored))
 
 
-def test_names_that_the_sum_lacks_come_from_the_base():
+def test_tensors_missing_from_the_sum_come_from_the_base():
     backend = backend_for()
     shared = backend.run("init", "server", {}, {"layers": "fc1"})[0]["weights"]
     whole = initial_weights_of(backend)

@@ -25,12 +25,12 @@ for dtype, n in (("f4", 1437.0), ("f4", 2.0**31 - 1), ("f8", 1437.0)):
 
 
 @pytest.mark.parametrize("threads", ["1", "2"])
-def test_a_sum_is_the_plain_formula(threads: str):
+def test_a_sum_equals_the_plain_formula_with_one_or_two_blas_threads(threads: str):
     subprocess.run([sys.executable, "-c", CODE], env=child_environment(OPENBLAS_NUM_THREADS=threads), check=True)
 
 
 @pytest.mark.parametrize("missing", ["module", "library", "scipy_cblas_daxpy64_", "scipy_openblas_get_num_threads64_"])
-def test_without_a_private_name_numpy_adds_in_two_passes(missing: str, monkeypatch: pytest.MonkeyPatch):
+def test_axpy_falls_back_to_numpy_if_a_private_blas_symbol_is_missing(missing: str, monkeypatch: pytest.MonkeyPatch):
     x, y = np.random.default_rng(0).normal(size=(2, 5000))
     expected = y + 3.0 * x
     if missing in ("module", "library"):

@@ -1,4 +1,4 @@
-"""The memory of a large sum serves the next round, but only once nothing refers to it."""
+"""The buffer of a large sum is reused in the next round, but only once nothing refers to it."""
 
 import numpy as np
 

@@ -47,7 +47,7 @@ def flat(weights: Weights) -> np.ndarray[Any, Any]:
 
 
 @pytest.mark.parametrize("span", [1, robust.BLOCK_VALUES])
-def test_every_rule_is_its_formula_whatever_the_size_of_a_block(span: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_rule_matches_its_formula_for_any_block_size(span: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(robust, "BLOCK_VALUES", span)
     like, given = updates(9, hostile=2)
     rows, base = np.stack([flat(each) for each in given]), flat(like)
@@ -64,18 +64,18 @@ def test_every_rule_is_its_formula_whatever_the_size_of_a_block(span: int, monke
         "clipped": base + factors @ (rows - base),
     }
     for rule, model in wanted.items():
-        found, few = combined(
+        found, fell_back = combined(
             rule, like, given, byzantine=2 if rule in ("trimmed_mean", "krum", "multi_krum") else 0, n=n.tolist()
         )
         assert np.abs(flat(found) - model).max() < 1e-6, rule
-        assert not few
+        assert not fell_back
 
 
-def test_too_few_updates_for_a_rule_give_their_median_and_say_so() -> None:
+def test_a_rule_with_too_few_updates_falls_back_to_the_median_and_reports_it() -> None:
     like, given = updates(5, hostile=1)
     assert combined("krum", like, given, byzantine=1)[1] == 0.0
-    found, few = combined("krum", like, given[1:], byzantine=1)
-    assert few == 1.0 and weights_equal(found, combined("median", like, given[1:])[0])
+    found, fell_back = combined("krum", like, given[1:], byzantine=1)
+    assert fell_back == 1.0 and weights_equal(found, combined("median", like, given[1:])[0])
 
 
 def spoiled(like: Weights, **changes: Any) -> Weights:
@@ -106,7 +106,7 @@ def test_an_update_that_does_not_fit_the_rounds_weights_is_refused_and_changes_n
         )
 
 
-def test_large_values_are_finite() -> None:
+def test_the_largest_float32_values_pass_the_finiteness_check() -> None:
     like = initial_weights_of(SHARED)
     SHARED.run(
         "vet",
@@ -122,7 +122,7 @@ def mixed(backend: TorchBackend, other: Weights, mine: Weights, **numbers: float
     return outputs["value"], measured
 
 
-def test_a_neighbours_share_that_is_not_finite_changes_nothing_and_a_far_one_little() -> None:
+def test_a_non_finite_neighbour_is_ignored_and_a_distant_one_is_clipped() -> None:
     like, (near, far) = updates(2, hostile=1)
     value, measured = mixed(PEERS, Weights({name: each * torch.nan for name, each in like.items()}), near)
     assert measured == {"bad": 1.0} and np.array_equal(flat(value), flat(near))

@@ -1,4 +1,4 @@
-"""The server optimisers of the paper."""
+"""The server optimisers FedAvgM, FedAdam and FedYogi, against their formulas."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_server_optimisers_leave_running_statistics_to_the_mean(kind: str):
     assert not statistics & set(outputs["m"])
 
 
-def test_the_key_yogi_selects_it_with_the_jobs_numbers():
+def test_server_optimizer_yogi_runs_with_the_jobs_hyperparameters():
     method = {"name": "fedavg", "server_optimizer": "yogi", "server_lr": 0.1, "beta2": 0.5}
     job = job_from({"name": "y", "method": method, "model": {"name": "mlp"}, "data": {"name": "digits"}})
     strategy = ServerStrategy.for_job(job, plan_of(job)[1])

@@ -1,4 +1,4 @@
-"""Values that are not finite: found wherever they lie, and without a trace in the sum that they were meant for."""
+"""NaN and infinity are detected at any position of an update, and never reach the sum."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_a_value_that_is_not_finite_is_found_at_every_place(dtype: torch.dtype):
     value=st.sampled_from(NOT_FINITE),
     data=st.data(),
 )
-def test_a_refused_update_leaves_every_bit_of_the_sum(
+def test_a_refused_update_leaves_the_sum_unchanged_bit_for_bit(
     sizes: list[int], scale: float, n: float, value: float, data: st.DataObject
 ):
     """Also of a sum that is off the grid, where subtracting the update again would not."""
@@ -54,7 +54,7 @@ def test_a_refused_update_leaves_every_bit_of_the_sum(
     assert all(torch.equal(total[name].view(torch.int64), each.view(torch.int64)) for name, each in before.items())
 
 
-def test_the_grid_leaves_values_that_are_too_large_for_it():
+def test_rounding_to_the_grid_leaves_huge_and_non_finite_values_unchanged():
     odd = [1e30, -3e38, *NOT_FINITE]
     weights = gridded(Weights({"w": torch.tensor([2.0**-33 * 1.5, *odd])}))["w"]
     assert weights[0] == 2.0**-32

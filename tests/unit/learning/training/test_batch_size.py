@@ -20,7 +20,9 @@ META = torch.device("meta")
 
 
 class Wide(nn.Module):
-    """Its largest activation, 64 x 4096 values a row, comes from no submodule; its largest tensor does not grow with the rows."""
+    """Its largest activation, 64 x 4096 values a row, comes from no submodule; its largest tensor does not grow with
+    the rows.
+    """
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__()
@@ -58,19 +60,19 @@ def test_the_batch_follows_the_models_activations_and_the_workers_memory(
 
 
 @pytest.mark.thorough
-def test_a_users_module_is_measured(monkeypatch: pytest.MonkeyPatch):
+def test_the_evaluation_batch_of_a_custom_module_follows_its_measured_activations(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("support.backends.Wide", Wide, raising=False)
     backend = backend_for(replace(JOB, model={"import": "support.backends:Wide"}), allow_models=["support.backends"])
     assert evaluated(backend)[0] == [64] * 5 + [39]
 
 
-def test_the_key_sets_the_batch_and_changes_only_rounding():
-    (whole, numbers), (parts, same) = (
+def test_evaluation_batch_size_sets_the_batch_and_changes_only_rounding():
+    (whole, metrics), (parts, same) = (
         evaluated(backend_for()),
         evaluated(backend_for(replace(JOB, evaluation=Evaluation(batch_size=100)))),
     )
     assert (whole, parts) == ([359], [100, 100, 100, 59])
-    assert same == pytest.approx(numbers, rel=1e-6)
+    assert same == pytest.approx(metrics, rel=1e-6)
 
 
 def test_rows_stay_in_host_memory_and_batches_move(monkeypatch: pytest.MonkeyPatch):

@@ -18,7 +18,7 @@ def photos(folder: Path, *parts: str) -> Path:
     return folder / "photos"
 
 
-def test_a_slot_beyond_the_subfolders_is_told_which_one_is_missing(tmp_path: Path):
+def test_the_error_for_a_slot_without_a_subfolder_names_the_missing_one(tmp_path: Path):
     place = photos(tmp_path, "central", *(f"slot-{slot}" for slot in range(11)))
     assert Context(10, 12, data_folder=str(tmp_path)).data("photos") == place / "slot-10"
     with pytest.raises(
@@ -30,8 +30,8 @@ def test_a_slot_beyond_the_subfolders_is_told_which_one_is_missing(tmp_path: Pat
 
 def test_subfolders_that_count_from_one_serve_neither_slot_0_nor_the_central_evaluation(tmp_path: Path):
     photos(tmp_path, "slot-1", "slot-2")
-    for central, lack in ((False, "slot-0 for slot 0"), (True, "central for central evaluation")):
-        with pytest.raises(ConfigError, match=lack):
+    for central, message in ((False, "slot-0 for slot 0"), (True, "central for central evaluation")):
+        with pytest.raises(ConfigError, match=message):
             Context(0, 2, central=central, data_folder=str(tmp_path)).data("photos")
 
 

@@ -61,7 +61,7 @@ def test_arrays_with_names_go_by_name(named):
         (lambda net: {"fc.weight": np.zeros((2, 2))}, "the app shares fc.weight, which it does not have"),
     ],
 )
-def test_another_model_is_refused(named, change, reason):
+def test_arrays_of_a_different_model_are_refused(named, change, reason):
     with pytest.raises(ConfigError, match=reason):
         named("normed").with_weights(change(named("normed").build()))
 

@@ -1,4 +1,6 @@
-"""A GPU counts only once an operation has run on it. These tests have none, so a stand-in for torch gives the answers."""
+"""A GPU counts only once an operation has run on it. These tests have none, so a stand-in for torch
+gives the answers.
+"""
 
 from __future__ import annotations
 

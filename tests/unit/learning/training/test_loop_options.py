@@ -103,7 +103,7 @@ def test_a_schedule_runs_over_the_whole_job_as_torchs_does(schedule: Any, make: 
     assert_same(trained(backend, number=4)[0], plain(backend, range(18, 24), rates=rates))
 
 
-def test_a_cosine_stays_at_its_end():
+def test_a_cosine_schedule_stays_at_min_lr_after_its_end():
     assert Schedule("cosine", min_lr=0.01).lr_at(0.1, 100, STEPS, ROUNDS) == 0.01
 
 
@@ -128,7 +128,7 @@ def test_a_cosine_stays_at_its_end():
         ),
     ],
 )
-def test_a_key_does_what_torch_does(keys: dict[str, Any], theirs: dict[str, Any]):
+def test_each_train_option_matches_a_plain_torch_loop(keys: dict[str, Any], theirs: dict[str, Any]):
     backend = backend_with(**keys)
     assert_same(trained(backend)[0], plain(backend, **theirs))
 

@@ -44,7 +44,7 @@ def test_cross_entropy_scores_the_rows_whose_class_has_the_largest_output():
 
 @pytest.mark.parametrize("kind", ["torch", "standin"])
 @pytest.mark.parametrize("name", LOSSES)
-def test_a_rating_has_the_metrics_of_the_loss(name: str, kind: str):
+def test_an_evaluation_reports_the_metrics_of_the_loss(name: str, kind: str):
     job = msgspec.structs.replace(JOB, loss=name, data=Data())
     job = msgspec.structs.replace(job, model={"name": "autoencoder"}) if job.finds_anomalies else job
     backend = backend_for(job) if kind == "torch" else StandinBackend(job, {}, 4)

@@ -53,7 +53,7 @@ def test_class_counts_takes_booleans_small_integers_and_nothing():
         (None, None, "labels hold 'None'"),
     ],
 )
-def test_class_counts_names_what_is_no_class(labels, predictions, text):
+def test_class_counts_refuses_values_that_are_not_classes(labels, predictions, text):
     with pytest.raises(ValueError, match=re.escape(text)):
         class_counts(labels, predictions)
 
@@ -75,7 +75,7 @@ def test_counts_of_batches_add_up_although_their_forms_differ():
     assert to_op_metrics(total, training=False) == to_op_metrics(whole, training=False)
 
 
-def test_metrics_are_named_for_the_protocols():
+def test_training_metrics_and_counts_get_their_prefixes():
     values = {
         "loss": torch.tensor(0.5, requires_grad=True),
         "acc": np.float32(0.25),
@@ -117,12 +117,12 @@ def test_metrics_are_named_for_the_protocols():
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_what_is_no_metric_is_refused(metrics, training, text):
+def test_invalid_metrics_are_refused_with_the_reason(metrics, training, text):
     with pytest.raises(ValueError, match=re.escape(text)):
         to_op_metrics(metrics, training)
 
 
-def test_signs_in_a_name_become_underscores():
+def test_punctuation_in_a_metric_name_becomes_underscores():
     assert [*to_op_metrics({"val/acc": 1, "mAP@0.5": 1, "top-1 (%)": 1, "a__b_": 1}, False)] == [
         "val_acc",
         "mAP_0_5",
@@ -136,11 +136,11 @@ def test_a_mean_without_a_value_is_nan(value):
     assert np.isnan(to_op_metrics({"auc": value}, False)["auc"])
 
 
-def test_no_metric_can_hide_behind_a_column_of_the_history():
+def test_names_of_history_columns_are_reserved():
     assert {*RoundInfo.__struct_fields__, *COST_COLUMNS, *REMARK_COLUMNS} - OVERRIDABLE_ROUND_FIELDS <= RESERVED
 
 
-def test_a_column_that_is_younger_than_a_learners_metric_gives_way_to_it():
+def test_a_learner_metric_takes_precedence_over_an_overridable_history_column():
     assert to_op_metrics({"evaluated_peer": 0.5}, False) == {"evaluated_peer": 0.5}
     spec = learner_spec()
     job_from({**spec, "learner": {**spec["learner"], "metrics": {"evaluated_peer": "max"}}})

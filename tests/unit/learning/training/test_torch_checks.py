@@ -1,4 +1,6 @@
-"""TorchLearner compares model, optimiser and loader, and its trial stops no code that works on the real loader."""
+"""TorchLearner checks that model, optimiser and loader fit together, and its dry run accepts any code that works on the
+real loader.
+"""
 
 import copy
 import random
@@ -101,7 +103,7 @@ def test_a_trained_extra_without_kept_state_is_named():
     assert [text.partition(",")[0] for text in take_warnings()] == ["extras.loss is reset in every round"]
 
 
-def test_a_detectors_batches_count_their_images():
+def test_examples_in_object_detection_batches_are_counted_by_image():
     assert learner(loader=[([torch.zeros(3, 8, 8)] * 16, [{"boxes": X}] * 16)] * 5).num_examples() == 80
 
 
@@ -150,7 +152,7 @@ class Part:
 
 
 @pytest.mark.parametrize(
-    ("loader", "said"),
+    ("loader", "message"),
     [
         (Part(), "100 examples are counted"),
         (DataLoader([ROWS[at : at + 10] for at in range(0, 100, 10)], batch_size=None), "10 examples are counted"),
@@ -158,9 +160,9 @@ class Part:
         ([ROWS[:1], ROWS[1:2], ROWS[2:]], None),
     ],
 )
-def test_a_count_that_the_batches_contradict_is_reported(loader, said):
+def test_a_count_that_the_batches_contradict_is_reported(loader, message):
     trained(learner(loader=loader), Round(trial=True))
-    assert [text.partition(",")[0] for text in take_warnings()] == ([said] if said else [])
+    assert [text.partition(",")[0] for text in take_warnings()] == ([message] if message else [])
 
 
 def progress_line(model, loader, optimizer):
@@ -192,12 +194,12 @@ def accumulating(model, loader, optimizer):
 
 
 @pytest.mark.parametrize("train", [accumulating, progress_line, by_index, by_next, shuffled, every_tenth])
-def test_code_that_works_on_its_loader_passes_the_trial(train):
+def test_code_that_works_on_its_loader_passes_the_dry_run(train):
     _, metrics = trained(learner(loader=list(DataLoader(ROWS, 5)), train=train), Round(trial=True))
     assert metrics["loss"] > 0
 
 
-def test_the_trial_reports_an_error_that_the_real_loader_gives_too():
+def test_the_dry_run_reports_an_error_that_the_real_loader_gives_too():
     with pytest.raises(IndexError, match="20 batches"):
         trained(learner(train=lambda model, loader, optimizer: _fail(len([*loader]))), Round(trial=True))
 
@@ -206,7 +208,7 @@ def _fail(batches):
     raise IndexError(f"{batches} batches")
 
 
-def test_a_trial_leaves_no_trace_in_a_global_model_and_optimiser():
+def test_a_dry_run_leaves_no_trace_in_a_global_model_and_optimiser():
     def parts():
         optimizer = SGD((model := network()).parameters(), 0.1, momentum=0.9)
         return {"model": model, "optimizer": optimizer, "scheduler": lr_scheduler.StepLR(optimizer, 1)}
@@ -247,7 +249,7 @@ def test_a_scheduler_that_the_loop_cannot_step_is_refused():
 
 
 @pytest.mark.parametrize(
-    ("make", "keep_state", "said"),
+    ("make", "keep_state", "message"),
     [
         (lambda optimizer: lr_scheduler.StepLR(optimizer, 1), False, "pass keep_state=True"),
         (lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=60), True, "made for 60 steps"),
@@ -259,9 +261,9 @@ def test_a_scheduler_that_the_loop_cannot_step_is_refused():
     ],
 )
 @pytest.mark.filterwarnings("ignore:Detected call of")
-def test_a_schedule_without_its_effect_is_reported(make, keep_state, said):
+def test_a_scheduler_that_cannot_work_as_intended_gets_a_warning(make, keep_state, message):
     trained(scheduled(make, keep_state=keep_state))
-    assert [said in text for text in take_warnings()] == [True]
+    assert [message in text for text in take_warnings()] == [True]
 
 
 @pytest.mark.parametrize(("example", "warned"), [(None, True), (torch.zeros(2, 2), False)])

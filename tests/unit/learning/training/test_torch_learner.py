@@ -78,7 +78,7 @@ def test_trainable_tensors_and_running_statistics_are_shared_once() -> None:
     assert one.example_input().shape == (8, 4) and torch.equal(module(ROWS[:][0]), one.model.eval()(ROWS[:][0]))
 
 
-def test_the_digest_covers_what_stays_on_the_node() -> None:
+def test_the_base_digest_covers_frozen_parameters_and_constant_buffers() -> None:
     trained, other_base = learner(), learner()
     run(trained, trained.initial_weights(), Round())
     other_base.model.base.bias[0] += 1
@@ -161,7 +161,7 @@ class Stream(IterableDataset):
         return (ROWS[row] for row in range(40))
 
 
-def test_a_trial_trains_on_two_batches_and_counts_the_warm_up_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_dry_run_trains_on_two_batches_and_counts_the_warm_up_once(monkeypatch: pytest.MonkeyPatch) -> None:
     class Streaming(TorchLearner):
         def count_examples(self, loader: Any) -> int:
             return 40
@@ -206,7 +206,7 @@ def test_a_buffer_that_training_changes_must_be_shared() -> None:
     assert [run(one, one.initial_weights(), Round())["scale"] for _ in range(2)] == [4, 4]
 
 
-def test_mistakes_are_named() -> None:
+def test_misuse_of_torch_learner_raises_an_error_that_names_the_mistake() -> None:
     one, weights = learner(), learner().initial_weights()
     unfrozen = learner()
     unfrozen.model.base.requires_grad_(True)
@@ -237,5 +237,5 @@ def test_mistakes_are_named() -> None:
         [{"x": ROWS[:][0]}],
     ],
 )
-def test_rows_are_counted_and_not_batches(loader: Any):
+def test_num_examples_counts_rows_and_not_batches(loader: Any):
     assert TorchLearner(Context(), Net(), loader).num_examples() == 40

@@ -49,7 +49,7 @@ def torch_training(
     ],
 )
 @pytest.mark.thorough
-def test_training_is_what_torch_optim_does(train: Train, optimizer: Any, prox_mu: float):
+def test_training_matches_torch_optim(train: Train, optimizer: Any, prox_mu: float):
     backend = backend_for(msgspec.structs.replace(JOB, train=msgspec.structs.replace(train, dtype="float64")))
     outputs, numbers = backend.run(
         "train", "t2", {"weights": initial_weights_of(backend)}, {"round": 2, "steps": 10, "prox_mu": prox_mu}
@@ -80,15 +80,15 @@ def test_no_steps_changes_nothing():
     assert numbers["loss"] == 0
 
 
-def test_named_layers_are_shared_and_the_others_stay():
+def test_named_layers_are_shared_and_the_others_stay_on_the_node():
     backend = backend_for()
-    whole = initial_weights_of(backend)
+    full_model = initial_weights_of(backend)
     shared = backend.run("init", "server", {}, {"layers": "fc1"})[0]["weights"]
     assert list(shared) == ["fc1.linear.weight", "fc1.linear.bias"]
     numbers = {"round": 1, "steps": 5, "layers": "fc1"}
     one = backend.run("train", "t0", {"weights": shared}, numbers)[0]
     assert list(one["own"]) == ["head.linear.weight", "head.linear.bias"]
-    reference = backend.run("train", "t0", {"weights": whole}, {"round": 1, "steps": 5})[0]["weights"]
+    reference = backend.run("train", "t0", {"weights": full_model}, {"round": 1, "steps": 5})[0]["weights"]
     assert weights_equal(Weights({**one["weights"], **one["own"]}), reference)
     two = backend.run("train", "t0", {"weights": shared, "own": one["own"]}, {**numbers, "round": 2})[0]
     reference = backend.run("train", "t0", {"weights": Weights({**shared, **one["own"]})}, {"round": 2, "steps": 5})[0][
@@ -97,22 +97,22 @@ def test_named_layers_are_shared_and_the_others_stay():
     assert weights_equal(Weights({**two["weights"], **two["own"]}), reference)
 
 
-def test_blocks_that_an_update_is_without_come_back_as_own():
+def test_blocks_excluded_from_an_update_are_returned_as_local_weights():
     backend, numbers = backend_for(), {"round": 1, "slot": 1, "steps": 3}
     weights = initial_weights_of(backend)
-    whole = backend.run("train", "t1", {"weights": weights}, numbers)[0]["weights"]
+    full_model = backend.run("train", "t1", {"weights": weights}, numbers)[0]["weights"]
     parts, _ = backend.run("train", "t1", {"weights": weights}, {**numbers, "without": "fc1"})
     assert {name.split(".")[0] for name in parts["weights"]} == {"head"}
     assert {name.split(".")[0] for name in parts["own"]} == {"fc1"}
-    assert weights_equal({**parts["own"], **parts["weights"]}, whole)
+    assert weights_equal({**parts["own"], **parts["weights"]}, full_model)
     again, _ = backend.run("train", "t1", {"weights": parts["weights"], "own": parts["own"]}, {**numbers, "round": 2})
     assert weights_equal(
-        again["weights"], backend.run("train", "t1", {"weights": whole}, {**numbers, "round": 2})[0]["weights"]
+        again["weights"], backend.run("train", "t1", {"weights": full_model}, {**numbers, "round": 2})[0]["weights"]
     )
-    assert backend.run("evaluate", "t1", parts, {})[1] == backend.run("evaluate", "t1", {"weights": whole}, {})[1]
+    assert backend.run("evaluate", "t1", parts, {})[1] == backend.run("evaluate", "t1", {"weights": full_model}, {})[1]
 
 
-def test_gradient_tracking_corrects_every_step_and_tells_the_mean_of_the_steps():
+def test_gradient_tracking_corrects_every_step_and_reports_the_mean_gradient():
     backend = backend_for(
         JobFile("digits", {"name": "gossip"}, {"name": "mlp", "hidden": [16]}, train=Train(lr=0.1, dtype="float64"))
     )
@@ -135,7 +135,7 @@ def test_gradient_tracking_corrects_every_step_and_tells_the_mean_of_the_steps()
     )  # c - (z + c) + z
 
 
-def test_divergence_is_said():
+def test_diverged_training_fails_with_advice_to_lower_the_learning_rate():
     backend = backend_for(msgspec.structs.replace(JOB, train=Train(lr=1e30)))
     with pytest.raises(OpError, match=r"training diverged: .* lower train\.lr"):
         backend.run("train", "t0", {"weights": initial_weights_of(backend)}, {"round": 1, "steps": 20})

@@ -1,4 +1,4 @@
-"""The time limit of the preflight's trial."""
+"""The time limit of the preflight's dry run."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 from fog_learning.training.process.child import _time_limit
 
 
-def test_the_limit_lets_an_import_end_first(tmp_path, monkeypatch):
+def test_the_time_limit_does_not_interrupt_an_import(tmp_path, monkeypatch):
     (tmp_path / "slow_import.py").write_text("import signal\n\nsignal.raise_signal(signal.SIGALRM)\nDONE = True\n")
     monkeypatch.syspath_prepend(tmp_path)
     handler = signal.getsignal(signal.SIGALRM)

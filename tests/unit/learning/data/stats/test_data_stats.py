@@ -1,4 +1,4 @@
-"""Statistics over the fleet, from the nodes' files to the findings: what is right, what stays on a node, and what is believed."""
+"""Fleet-wide data statistics: their accuracy, what stays on a node, and which answers are rejected."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ def column(stats: Any, name: str) -> ColumnStats:
     return next(each for each in stats.columns if each.name == name)
 
 
-def said(stats: DataStats) -> list[str]:
+def finding_texts(stats: DataStats) -> list[str]:
     return [finding.text.partition(" (")[0] for finding in stats.findings]
 
 
-def told(fleet: DirectStatsClient) -> DatasetSummary:
+def last_summary(fleet: DirectStatsClient) -> DatasetSummary:
     """The last answer of an unsealed fleet."""
     last = fleet.messages[-1]
     assert isinstance(last, StatsAnswer) and isinstance(last.figures, bytes)
@@ -48,7 +48,7 @@ def authority() -> CertificateAuthority:
     return CertificateAuthority.new("main")
 
 
-def test_the_figures_are_those_of_the_pooled_rows(tmp_path: Path):
+def test_fleet_statistics_equal_those_of_the_pooled_rows(tmp_path: Path):
     tables = [sensor_columns(seed, rows) for seed, rows in enumerate((150, 400, 900))]
     stats = fleet_of(tmp_path, *tables).stats()
     values, found = np.concatenate([table["pressure"] for table in tables]), column(stats, "pressure")
@@ -63,9 +63,9 @@ def test_the_figures_are_those_of_the_pooled_rows(tmp_path: Path):
     assert all(node.distance is not None and node.distance < 0.15 for node in stats.nodes)
 
 
-def test_odd_nodes_are_named(tmp_path: Path):
+def test_findings_name_the_nodes_whose_data_differs(tmp_path: Path):
     stats = DirectStatsClient(write_skewed_tables(tmp_path)).stats()
-    assert said(stats) == [
+    assert finding_texts(stats) == [
         "pi-2: pressure is missing in 40 of 400 rows",
         "pi-2: class fault is missing, or in fewer than 10 rows",
         "pi-3: temperature looks like another unit",
@@ -86,21 +86,21 @@ def test_odd_nodes_are_named(tmp_path: Path):
     ],
 )
 @pytest.mark.parametrize("nodes", [2, 4])
-def test_another_unit_is_told_from_another_place(
+def test_a_different_unit_is_distinguished_from_a_shifted_distribution(
     tmp_path: Path, mean: float, factor: float, offset: float, finding: str, nodes: int
 ):
     tables = [{"v": np.random.default_rng(seed).normal(mean, 3, 100)} for seed in range(nodes)]
     tables[-1]["v"] = tables[-1]["v"] * factor + offset
-    assert said(fleet_of(tmp_path, *tables).stats()) == ([f"pi-{nodes}: v {finding}"] if finding else [])
+    assert finding_texts(fleet_of(tmp_path, *tables).stats()) == ([f"pi-{nodes}: v {finding}"] if finding else [])
 
 
-def test_columns_that_are_constant_missing_empty_or_of_another_kind(tmp_path: Path):
+def test_constant_missing_empty_and_mistyped_columns_are_reported(tmp_path: Path):
     tables = [sensor_columns(seed) | {"site": ["hall"] * 400} for seed in range(4)]
     tables[0]["pressure"] = np.full(400, 0.1)
     del tables[1]["mode"]
     tables[2]["temperature"] = tables[2]["mode"]
     tables[3] |= {"pressure": np.full(400, np.nan), "extra": range(400)}
-    assert said(fleet_of(tmp_path, *tables).stats()) == [
+    assert finding_texts(fleet_of(tmp_path, *tables).stats()) == [
         "pi-2: no column mode",
         "pi-4: a column extra that the other nodes lack",
         "pi-3: temperature holds words, but numbers on other nodes",
@@ -110,21 +110,21 @@ def test_columns_that_are_constant_missing_empty_or_of_another_kind(tmp_path: Pa
     ]
 
 
-def test_the_label_may_be_absent_named_whole_numbers_or_measurements(tmp_path: Path):
+def test_the_label_column_may_be_absent_integer_or_continuous(tmp_path: Path):
     fleet = fleet_of(tmp_path, {"state": [0, 1.0] * 20, "power": np.arange(40) / 3})
     assert (fleet.stats().label, fleet.stats().findings) == ("", ())
     assert column(fleet.stats(label="state"), "state").counts == {"0": 20, "1": 20}
     assert column(fleet.stats(label="power"), "power").mean == pytest.approx(6.5)
-    assert said(fleet.stats(label="status")) == ["pi-1: no column status"]
+    assert finding_texts(fleet.stats(label="status")) == ["pi-1: no column status"]
 
 
 def test_a_class_or_word_that_is_rare_everywhere_is_reported_without_its_name(tmp_path: Path):
     fleet = fleet_of(tmp_path, {"label": ["idle", "run"] * 20 + ["Idle"]})
-    assert said(fleet.stats()) == [
+    assert finding_texts(fleet.stats()) == [
         "pi-1: some classes have fewer than 10 rows; they may be misspelt"
     ] and "Idle" not in repr(fleet.messages)
     fleet = fleet_of(tmp_path, {"mode": ["idle", "run"] * 20 + ["Idle"], "v": range(41)})
-    assert said(fleet.stats()) == ["pi-1: mode has words in fewer than 10 rows; they may be misspelt"]
+    assert finding_texts(fleet.stats()) == ["pi-1: mode has words in fewer than 10 rows; they may be misspelt"]
 
 
 def test_daily_files_and_the_test_part_are_read_with_times_and_booleans(tmp_path: Path):
@@ -146,11 +146,11 @@ def test_images_are_measured_per_channel(tmp_path: Path):
     stats = fleet.stats()
     assert column(stats.nodes[0], "channel 2").mean == pytest.approx(images[0][:, 1].mean())
     assert column(stats, "label").counts == {"0": 120, "1": 120}
-    assert said(stats) == [
+    assert finding_texts(stats) == [
         "pi-4: the examples are arrays of shape [3, 6, 8], but arrays of shape [3, 8, 8] on other nodes",
         *(f"pi-3: channel {at} looks like another unit" for at in (1, 2, 3)),
     ]
-    assert min(count for *_, count in told(fleet).columns["channel 1"].bin_runs) >= 10 * 6 * 8
+    assert min(count for *_, count in last_summary(fleet).columns["channel 1"].bin_runs) >= 10 * 6 * 8
 
 
 def test_small_counts_rare_words_and_extremes_stay_on_the_node(tmp_path: Path):
@@ -158,17 +158,17 @@ def test_small_counts_rare_words_and_extremes_stay_on_the_node(tmp_path: Path):
     table["temperature"][:3] = np.nan
     table["pressure"][0] = 5000.5
     fleet = fleet_of(tmp_path, table)
-    stats, columns = fleet.stats(), told(fleet).columns
+    stats, columns = fleet.stats(), last_summary(fleet).columns
     assert (columns["name"].category_counts, columns["temperature"].missing, columns["rare"].moments) == (
         {"nobody": 391},
         None,
         None,
     )
     assert columns["pressure"].bin_runs[-1][1] < 34
-    assert "pi-1: temperature is missing in fewer than 10 rows" in said(stats)
+    assert "pi-1: temperature is missing in fewer than 10 rows" in finding_texts(stats)
 
 
-def test_joined_bins_hold_ten_values_and_do_not_show_where_the_smallest_lies():
+def test_merged_bins_hold_ten_values_and_hide_the_minimum():
     assert merge_small_bins([0, 0, 1, 4, 6, 3, 50, 10, 9, 0, 1, 2, 0], 10) == (
         (0, 5, 11),
         (6, 7, 50),
@@ -177,14 +177,14 @@ def test_joined_bins_hold_ten_values_and_do_not_show_where_the_smallest_lies():
     )
 
 
-def test_a_node_with_few_rows_tells_nothing_of_them(tmp_path: Path):
+def test_a_node_with_too_few_rows_shares_no_statistics(tmp_path: Path):
     assert Data(name="any").min_rows == MIN_ROWS
     fleet = fleet_of(tmp_path, sensor_columns(1, 19), sensor_columns(2, 9))
     stats = fleet.stats()
-    assert [(node.rows, node.columns) for node in stats.nodes] == [(19, ()), (None, ())] and told(
+    assert [(node.rows, node.columns) for node in stats.nodes] == [(19, ()), (None, ())] and last_summary(
         fleet
     ) == DatasetSummary()
-    assert said(stats) == ["all nodes: fewer than 20 rows, which is too few to share statistics"]
+    assert finding_texts(stats) == ["all nodes: fewer than 20 rows, which is too few to share statistics"]
     assert fleet.stats(min_rows=10).rows == 19
 
 
@@ -193,7 +193,9 @@ def test_withheld_class_counts_do_not_leave_under_another_label(tmp_path: Path, 
     fleet = fleet_of(tmp_path, sensor_columns(1) | {"code": np.arange(400) % 3}, withholding=("pi-1",))
     fleet.stats(label=label)
     described = {
-        name for name, each in told(fleet).columns.items() if each.category_counts or each.moments or each.bin_runs
+        name
+        for name, each in last_summary(fleet).columns.items()
+        if each.category_counts or each.moments or each.bin_runs
     }
     assert described == {"temperature", "pressure"} - {label}
 
@@ -209,7 +211,7 @@ def test_unreadable_files_are_a_finding_that_quotes_no_value(tmp_path: Path):
     assert "line 401" in stats.findings[0].text and "secret" not in repr(fleet.messages)
 
 
-def test_a_row_does_not_leave_as_the_header(tmp_path: Path):
+def test_skip_rows_cannot_leak_a_data_row_as_column_names(tmp_path: Path):
     fleet = fleet_of(tmp_path, {"name": [f"person-{at}" for at in range(40)], "weight": np.arange(40) + 60.5})
     for format in ({"skip_rows": 3, "header": True}, {"skip_rows": 3, "header": True, "separator": "|"}):
         assert fleet.stats(format=format).columns[0].name == "column 1"
@@ -218,7 +220,7 @@ def test_a_row_does_not_leave_as_the_header(tmp_path: Path):
     assert [each.name for each in fleet.stats(format={"skip_rows": 1}).columns] == ["name", "weight"]
 
 
-def test_the_first_row_of_words_without_a_header_does_not_leave_as_names(tmp_path: Path):
+def test_the_first_row_of_a_headerless_text_table_is_not_sent_as_column_names(tmp_path: Path):
     (file := tmp_path / "a.csv").write_text("".join(f"person-{at},{('flu', 'cold')[at % 2]}\n" for at in range(40)))
     fleet = DirectStatsClient({"pi-1": file})
     assert [each.name for each in fleet.stats().columns] == ["column 1", "column 2"] and "person-" not in repr(
@@ -234,24 +236,26 @@ def test_the_first_row_of_words_without_a_header_does_not_leave_as_names(tmp_pat
     ],
     ids=["unclear", "cut"],
 )
-def test_a_problem_keeps_its_remedy_and_loses_its_value(tmp_path: Path, rows: str, kept: str, value: str):
+def test_a_read_error_keeps_its_remedy_but_quotes_no_value(tmp_path: Path, rows: str, kept: str, value: str):
     (file := tmp_path / "a.csv").write_text("a;b\n" + rows)
     (finding,) = DirectStatsClient({"pi-1": file}).stats().findings
     assert kept in finding.text and value not in finding.text.replace(str(file), "")
 
 
-def test_a_message_about_an_unclear_number_does_not_tell_it(tmp_path: Path):
+def test_a_message_about_an_ambiguous_number_omits_the_number(tmp_path: Path):
     (file := tmp_path / "a.csv").write_text("a;b\n" + "7,654;1\n" * 20 + "1.5;1\n")
     fleet = DirectStatsClient({"pi-1": file})
     fleet.stats()
-    assert "654" not in "".join((told(fleet).problem, *told(fleet).notes)).replace(str(file), "")
+    assert "654" not in "".join((last_summary(fleet).problem, *last_summary(fleet).notes)).replace(str(file), "")
     assert (
         _without_values("/d/2026 a.csv, line 12: '7,654' may be 7.654 or -7654; 3 fields")
         == "/d/2026 a.csv, line 12: '…' may be … or …; 3 fields"
     )
 
 
-def test_sealed_figures_are_the_same_and_cannot_be_read_on_their_way(tmp_path: Path, authority: CertificateAuthority):
+def test_sealed_statistics_equal_plain_ones_and_are_unreadable_in_transit(
+    tmp_path: Path, authority: CertificateAuthority
+):
     plain, sealed = (
         DirectStatsClient(write_skewed_tables(tmp_path)),
         DirectStatsClient(write_skewed_tables(tmp_path), authority),
@@ -261,7 +265,7 @@ def test_sealed_figures_are_the_same_and_cannot_be_read_on_their_way(tmp_path: P
     assert not any(b"pressure" in msgspec.msgpack.encode(each) for each in sealed.messages)
 
 
-def test_what_is_changed_on_the_way_is_not_believed(tmp_path: Path, authority: CertificateAuthority):
+def test_a_query_or_answer_altered_in_transit_is_rejected(tmp_path: Path, authority: CertificateAuthority):
     fleet = fleet_of(tmp_path, sensor_columns(1), authority=authority)
     other = keyring(authority, "pi-9").certificate
     for kind, change, text in [
@@ -303,17 +307,17 @@ def test_what_is_changed_on_the_way_is_not_believed(tmp_path: Path, authority: C
         {"kind": "word", "words": {"a": 51}},
     ],
 )
-def test_impossible_figures_cost_only_their_node(tmp_path: Path, wrong: dict[str, Any]):
+def test_impossible_statistics_exclude_only_the_node_that_sent_them(tmp_path: Path, wrong: dict[str, Any]):
     fleet = fleet_of(tmp_path, sensor_columns(1, 100), sensor_columns(2, 20))
-    figures = msgspec.msgpack.encode({"rows": 50, "columns": {"pressure": {"kind": "number"} | wrong}})
+    encoded_summary = msgspec.msgpack.encode({"rows": 50, "columns": {"pressure": {"kind": "number"} | wrong}})
     fleet.intercept = lambda message: (
-        replace(message, figures=figures) if getattr(message, "node", "") == "pi-2" else message
+        replace(message, figures=encoded_summary) if getattr(message, "node", "") == "pi-2" else message
     )
     stats = fleet.stats()
-    assert stats.rows == 100 and said(stats)[0].startswith("pi-2: the answer fails its check")
+    assert stats.rows == 100 and finding_texts(stats)[0].startswith("pi-2: the answer fails its check")
 
 
-def test_names_and_words_stay_text(tmp_path: Path):
+def test_control_codes_and_markup_in_names_and_values_are_not_interpreted(tmp_path: Path):
     stats = fleet_of(tmp_path, {"a\x1b[2J[red]": ["\x1b]0x\x07"] * 20, "v": range(20)}).stats()
     assert stats.findings[0].text == "pi-1: a�[2J[red] is constant (�]0x�)"
     assert "[red]" in stats_lines(stats)[3] and column_lines(stats, stats.columns[0].name)

@@ -14,7 +14,7 @@ def own_block(observations: np.ndarray) -> np.ndarray:
     return np.tile(1 + np.arange(observations.shape[1]), (len(observations), 1))
 
 
-def test_a_step_is_what_a_loop_over_the_links_gives() -> None:
+def test_a_step_equals_a_plain_loop_over_the_links() -> None:
     links, draws = open_environment(BlocksSettings(blocks=2, load=1.0, queue=4), 3), np.random.default_rng(0)
     seen, collisions = links.reset(range(4)).observations, 0
     for actions in draws.integers(3, size=(25, 4, 3)):

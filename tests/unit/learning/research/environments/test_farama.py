@@ -52,7 +52,7 @@ def test_each_copy_of_cartpole_has_gymnasiums_own_episode() -> None:
         ({"id": "CartPole-v1", "arguments": {"poles": 2}}, "TypeError.*poles"),
     ],
 )
-def test_a_gymnasium_environment_that_cannot_run_is_told(settings: dict[str, Any], text: str) -> None:
+def test_a_gymnasium_environment_that_cannot_run_is_refused(settings: dict[str, Any], text: str) -> None:
     with pytest.raises(ConfigError, match=text):
         open_environment(GymnasiumSettings(steps=5, **settings), 1)
 

@@ -41,7 +41,7 @@ def test_the_record_is_the_episode_of_its_seed() -> None:
     assert record_flight(FIELD, 2, lambda seen: np.array([[1 + 2 * 5]]), 3, joint=True) == FLIGHT
 
 
-def test_the_svg_moves_each_uav_and_counts(tmp_path: Path) -> None:
+def test_the_svg_animates_each_uav_and_counts_served_requests(tmp_path: Path) -> None:
     root = ElementTree.parse(write_flight(FLIGHT, "a <b> & c", tmp_path / "a.svg")).getroot()
     paths = {move.get("values") for move in root.findall(".//{*}animateTransform")}
     assert len(paths) == 2 and all(len(set(path.split(";"))) == 3 for path in paths)

@@ -53,12 +53,12 @@ def repeat(observations: np.ndarray) -> np.ndarray:
         ),
     ],
 )
-def test_a_wrong_section_is_told(section: Any, text: str) -> None:
+def test_a_wrong_environment_section_is_refused(section: Any, text: str) -> None:
     with pytest.raises(ConfigError, match=text):
         opened(section)
 
 
-def test_no_agents_and_too_many_joint_actions_are_told() -> None:
+def test_zero_agents_and_too_many_joint_actions_are_refused() -> None:
     with pytest.raises(ConfigError, match="needs at least one agent"):
         opened({"name": "blocks"}, 0)
     with pytest.raises(ConfigError, match=r"5\^7 actions"):
@@ -107,7 +107,7 @@ def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         ("exits", 1, "step 1: it raised SystemExit: 3"),
     ],
 )
-def test_a_fault_is_told_with_its_place(fault: str, at: int, text: str) -> None:
+def test_a_faulty_environment_is_reported_with_the_step_and_the_field(fault: str, at: int, text: str) -> None:
     with pytest.raises(OpError, match=f"^environment {SIGNALS}, {text}"):
         play_episodes(opened(signals(fault=fault, at=at)), repeat, [7, 8])
 

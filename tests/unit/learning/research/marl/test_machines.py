@@ -1,4 +1,4 @@
-"""Mixer, agents and world by plain calls, with ops that only name their results."""
+"""The mixer, agent and world state machines, driven directly with stub ops."""
 
 from __future__ import annotations
 
@@ -53,7 +53,9 @@ PEERS = {
 
 
 class Team:
-    """Events of a task keep their order, messages do not: `rng` chooses the next one, and may deliver it again later."""
+    """Events of a task keep their order, messages do not: `rng` chooses the next one, and may deliver it
+    again later.
+    """
 
     def __init__(self, rng: random.Random | None = None, **keys: Any) -> None:
         method = {"name": "marl", "agents": 2, "environment": {"name": "uav"}, "updates": UPDATES, **keys}
@@ -66,7 +68,7 @@ class Team:
         self.own: dict[str, deque[Event]] = {task: deque() for task in PEERS}
         self.mail: list[tuple[str, Delivered]] = []
         self.done: dict[str, list[Any]] = defaultdict(list)
-        """Task -> its commands, apart from messages and alarms."""
+        """Task -> its commands, apart from messages and timers."""
         self.sent: list[tuple[str, Any]] = []
         self._steps = 0
         for task in PEERS:
@@ -132,13 +134,13 @@ KINDS = [
 
 @settings(max_examples=example_count(40))
 @given(st.sampled_from(KINDS), st.integers(0, 2**32))
-def test_messages_in_any_order_and_several_times_lead_to_the_same_ops_saves_and_rounds(keys: dict[str, Any], seed: int):
+def test_reordered_and_duplicated_messages_give_the_same_ops_checkpoints_and_rounds(keys: dict[str, Any], seed: int):
     orderly, shuffled = Team(**keys).run(), Team(random.Random(seed), **keys).run()
     assert shuffled.done == orderly.done
     assert isinstance(orderly.done["mixer"][-1], Finish) and not orderly.done["mixer"][-1].why
 
 
-def test_the_first_round_only_plays_and_the_sums_are_those_of_the_rounds():
+def test_the_first_round_has_no_updates_and_totals_accumulate_over_rounds():
     history = Team().run().history
     assert [(record.round, record.updates, record.examples) for record in history] == [
         (1, 0, 10),
@@ -159,7 +161,7 @@ def test_agents_that_learn_alone_send_nothing_for_an_update():
     assert not [message for _, message in Team(mix="team").run().sent if isinstance(message, QValues | QGradients)]
 
 
-def test_an_agent_reports_its_round_only_behind_its_save():
+def test_an_agent_reports_its_round_only_after_its_checkpoint():
     team = Team().run(until=RoundCheckpointed)
     assert team.done["agent-0"][-1] == SaveCheckpoint(1) and not team.history
 
@@ -184,7 +186,7 @@ def test_a_job_without_any_update_fails_and_gives_no_untrained_networks():
     assert "no round had 4 transitions" in team.run().done["mixer"][-1].why
 
 
-def test_the_mixer_says_for_whom_it_waits():
+def test_the_mixer_reports_which_tasks_it_waits_for():
     team = Team().run(until=QValues)
     team.give(*team.mail.pop(0))
     waiting = team.machines["mixer"].waiting(0.0)
@@ -197,14 +199,12 @@ def test_the_mixer_says_for_whom_it_waits():
     ("task", "until", "back"),
     [("agent-1", QValues, 1), ("agent-1", Actions, 0), ("world", Actions, 0), ("world", QValues, None)],
 )
-def test_the_mixer_goes_back_to_its_save_if_a_task_begins_anew_that_has_a_part_in_the_phase(
-    task: str, until: type, back: int | None
-):
+def test_the_mixer_rolls_back_if_a_task_in_the_current_phase_restarts(task: str, until: type, back: int | None):
     commands = Team().run(until).give("mixer", Joined(PEERS[task]))
     assert [command.label for command in commands if isinstance(command, RollBack)] == ([] if back is None else [back])
 
 
-def test_an_agent_that_begins_anew_during_the_muster_is_called_alone_and_its_old_answer_is_dropped():
+def test_an_agent_that_restarts_while_a_round_is_prepared_is_asked_again_alone():
     team = Team().run(until=AgentReady)
     team.give(*team.mail.pop(0))
     assert [command.to for command in team.give("mixer", Joined(PEERS["agent-0"])) if isinstance(command, Send)] == [
@@ -214,7 +214,7 @@ def test_an_agent_that_begins_anew_during_the_muster_is_called_alone_and_its_old
     assert len(team.run().history) == ROUNDS
 
 
-def test_an_agent_goes_back_for_a_new_attempt_only_if_it_has_changed_and_never_for_an_old_one():
+def test_an_agent_rolls_back_only_for_a_newer_attempt_and_with_unsaved_changes():
     team = Team().run(until=QValues)
     agent = team.machines["agent-0"]
     life, generation = agent.attempt
@@ -226,7 +226,7 @@ def test_an_agent_goes_back_for_a_new_attempt_only_if_it_has_changed_and_never_f
     ] == ["recall"]
 
 
-def test_only_the_mixer_conducts_and_only_the_world_shows():
+def test_messages_from_the_wrong_role_are_ignored():
     team = Team().run(until=Observations)
     attempt = team.machines["agent-0"].attempt
     assert team.give("agent-0", Delivered("world", PrepareRound((1, 99), (0, 0, 0, 0)))) == []
@@ -239,7 +239,7 @@ def test_only_the_mixer_conducts_and_only_the_world_shows():
     assert not team.machines["mixer"].answers
 
 
-def test_a_failed_op_ends_the_job_with_task_round_and_reason_unless_its_attempt_is_over():
+def test_a_failed_op_ends_the_job_unless_it_belongs_to_another_attempt():
     team = Team().run(until=Actions)
     life, generation = team.machines["mixer"].attempt
     assert team.give("mixer", Delivered("world", TaskFailed((life, generation + 7), "old"))) == []

@@ -1,4 +1,4 @@
-"""Parameters and bytes of a model over several sources by formula are those of its tensors."""
+"""The formulas for a multi-source model's parameters and bytes match its actual tensors."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def leaf(method: dict[str, Any], **model: Any) -> int:
     return joint_sizes(job, plan, resolve_model(job.model, (1, 28, 28), 62), 5).parameters
 
 
-def test_parameters_by_hand() -> None:
+def test_parameter_counts_match_a_calculation_by_hand() -> None:
     narrow = {"channels": [8, 16], "hidden": 128}
     conv, f1, f2 = 8 * 25 + 8 + 16 * 8 * 25 + 16, 784 * 128 + 128, 128 * 62 + 62
     assert leaf({"name": "fpl", "junction": {"before": "f1"}}, **narrow) == 5 * conv + (5 * 784 + 1) * 784 + f1 + f2
@@ -56,7 +56,7 @@ def test_parameters_by_hand() -> None:
     "method",
     [{"junction": {"before": "f1"}}, {"junction": {"before": "c2"}, "stages": ["head"], "share_branches_every": 5}],
 )
-def test_formulas_are_what_the_tensors_need(tmp_path: Path, method: dict[str, Any]) -> None:
+def test_formulas_match_the_actual_parameters_and_bytes_sent(tmp_path: Path, method: dict[str, Any]) -> None:
     job = job_for("cnn", "sgd", 3, steps=20, **method)
     backend = TorchBackend(
         job, {f"source-{slot}": slot for slot in range(3)}, 3, {"toy": str(uncut.write_toy_data(tmp_path))}, env={}
@@ -66,21 +66,21 @@ def test_formulas_are_what_the_tensors_need(tmp_path: Path, method: dict[str, An
     plan, spec = resolve_method(job)[1], backend.models.spec
     assert isinstance(plan, JointSettings)
     assert joint_sizes(job, plan, spec, 3).parameters == sum(tensor.numel() for tensor in inline.weights().values())
-    told = traffic(job, plan, spec, list(inline.closed_rounds.values()), None)
+    predicted = traffic(job, plan, spec, list(inline.closed_rounds.values()), None)
     sent = sum(
         inline.sent_bytes[kind]
         for kind in ("Forward", "Backward", "Parameters", "MeanBranch")
         if kind in inline.sent_bytes
     )
-    assert told is not None
-    assert told.formula_bytes == pytest.approx(sent, rel=0.02)  # headers of the tensors
+    assert predicted is not None
+    assert predicted.formula_bytes == pytest.approx(sent, rel=0.02)  # headers of the tensors
 
 
-def test_auto_offers_every_place() -> None:
+def test_junction_auto_offers_every_block_as_an_option() -> None:
     job = job_for("cnn", "sgd", 3, junction={"before": "auto"})
-    ways = requirements(job, plan_of(job)[1], resolve_model(job.model, None, None), 3, 100)
-    assert [way.title for way in ways] == [f"sources joined before {block}" for block in ("c2", "f1", "head")]
-    assert [way.settings["junction"]["before"] for way in ways] == [1, 2, 3]
+    options = requirements(job, plan_of(job)[1], resolve_model(job.model, None, None), 3, 100)
+    assert [option.title for option in options] == [f"sources joined before {block}" for block in ("c2", "f1", "head")]
+    assert [option.settings["junction"]["before"] for option in options] == [1, 2, 3]
     with pytest.raises(ConfigError, match="there is no place to join the sources"):
         requirements(job, plan_of(job)[1], resolve_model({"name": "mlp", "hidden": []}, (4,), 2), 3, 100)
 
@@ -93,7 +93,9 @@ def test_auto_offers_every_place() -> None:
     ],
 )
 def test_joining_the_sources_takes_flops(method: dict[str, Any], more: int) -> None:
-    """Two per weight and example: of the junction layer, or of the wider part of the first shared block. In placement and in the simulator."""
+    """Two per weight and example: of the junction layer, or of the wider part of the first shared block. In placement
+    and in the simulator.
+    """
     model = {"name": "leaf_cnn", "channels": [8, 16], "hidden": 128}
     job = job_from(
         {"name": "leaf", "method": method, "model": model, "data": {"name": "emnist-byclass", "views": VIEWS}}
@@ -102,6 +104,6 @@ def test_joining_the_sources_takes_flops(method: dict[str, Any], more: int) -> N
     shared = 2 * more + sum(block.flops for block in spec.facts()[2:])
     assert described.segments is not None
     assert described.segments.flops(job, plan, spec, 5)[1] == shared
-    (way,) = requirements(job, plan, spec, 5, 100)
-    junction = next(phase for phase in way.cycle if phase.role == "junction")
-    assert junction.flops + way.beside[0].flops == pytest.approx(3 * 32 * shared, rel=0.08)  # and the optimiser
+    (option,) = requirements(job, plan, spec, 5, 100)
+    junction = next(phase for phase in option.cycle if phase.role == "junction")
+    assert junction.flops + option.beside[0].flops == pytest.approx(3 * 32 * shared, rel=0.08)  # and the optimiser

@@ -1,4 +1,4 @@
-"""Training one model over several sources on several nodes is training the same network in one process: every loss, wherever it is divided."""
+"""Distributed training of a multi-source model gives the same losses as one process, wherever the model is divided."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_rows_that_sources_lack_count_as_zeros(toy: Path, dtype: str) -> None:
     assert max_relative_error(expected, whole) > 1e-3, "the missing rows matter"
 
 
-def test_the_cases_hold_every_place_with_every_optimizer_and_any_number_of_sources() -> None:
+def test_the_cases_cover_every_junction_position_optimizer_and_source_count() -> None:
     assert {case[:3] for case in CASES} == {(*place, optimizer) for place in PLACES for optimizer in OPTIMIZERS}
     assert {case[3] for case in CASES} == set(range(1, 7))
     assert {case[4:6] for case in CASES} == {(share, stages) for share in (0, 1, 4) for stages in (0, 1, 2)}

@@ -1,4 +1,6 @@
-"""Sources, segments and the junction die and come back: the model is that of one process with the same sources in the same rounds."""
+"""Sources, segments and the junction die and come back: the model is that of one process with the same sources in the
+same rounds.
+"""
 
 from __future__ import annotations
 
@@ -25,61 +27,65 @@ def toy(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def run(
-    toy: Path, acts: dict[int, tuple[str, bool]], optimizer: str = "adam", order: Random | None = None, **method: object
+    toy: Path,
+    events: dict[int, tuple[str, bool]],
+    optimizer: str = "adam",
+    order: Random | None = None,
+    **method: object,
 ) -> tuple[ChurningRun, float]:
     """The run, and the largest relative distance of its rounds' losses from those of one process."""
     job = job_for(
         "mlp", optimizer, SOURCES, "float64", steps=STEPS, round_steps=ROUND, junction={"before": 2}, **method
     )
     backend = TorchBackend(job, {f"source-{slot}": slot for slot in range(SOURCES)}, SOURCES, {"toy": str(toy)}, env={})
-    storm = ChurningRun(job, backend, SOURCES)
-    storm.order_rng = order
-    storm.drive(acts)
-    assert sorted(storm.closed_rounds) == list(range(1, STEPS // ROUND + 1)), "every round is closed"
+    churning = ChurningRun(job, backend, SOURCES)
+    churning.order_rng = order
+    churning.drive(events)
+    assert sorted(churning.closed_rounds) == list(range(1, STEPS // ROUND + 1)), "every round is closed"
     absent = {
         number: [slot for slot in range(SOURCES) if not Slots.in_bits(slot, record.slots)]
-        for number, record in storm.closed_rounds.items()
+        for number, record in churning.closed_rounds.items()
     }
     losses, _ = train_reference(job, backend, 2, SOURCES, lambda step: absent[(step - 1) // ROUND + 1])
     means = [sum(losses[first : first + ROUND]) / ROUND for first in range(0, STEPS, ROUND)]
-    return storm, max_relative_error(
-        [storm.closed_rounds[number].numbers["loss"] for number in sorted(storm.closed_rounds)], means
+    return churning, max_relative_error(
+        [churning.closed_rounds[number].numbers["loss"] for number in sorted(churning.closed_rounds)], means
     )
 
 
 @pytest.mark.thorough
 def test_a_source_that_returns_in_time_changes_nothing(toy: Path) -> None:
-    storm, distance = run(toy, {400: ("source-1", True), 401: ("source-1", False)})
-    assert all(record.updates == SOURCES for record in storm.closed_rounds.values())
+    churning, distance = run(toy, {400: ("source-1", True), 401: ("source-1", False)})
+    assert all(record.updates == SOURCES for record in churning.closed_rounds.values())
     assert distance < 1e-9
 
 
 @pytest.mark.thorough
 def test_a_lost_source_counts_as_zero_until_it_is_back(toy: Path) -> None:
-    storm, distance = run(toy, {400: ("source-1", True), 700: ("source-1", False)})
-    assert {record.updates for record in storm.closed_rounds.values()} == {SOURCES - 1, SOURCES}
+    churning, distance = run(toy, {400: ("source-1", True), 700: ("source-1", False)})
+    assert {record.updates for record in churning.closed_rounds.values()} == {SOURCES - 1, SOURCES}
     assert distance < 1e-9
 
 
 @pytest.mark.thorough
-def test_a_source_that_is_forgotten_begins_anew(toy: Path) -> None:
-    acts = {300: ("source-1", True), 650: ("source-1", False)}
-    storm, distance = run(toy, acts, sources={"forget_after": 5})
-    assert {record.updates for record in storm.closed_rounds.values()} == {SOURCES - 1, SOURCES}
+def test_a_source_absent_beyond_forget_after_rejoins_with_new_junction_columns(toy: Path) -> None:
+    events = {300: ("source-1", True), 650: ("source-1", False)}
+    churning, distance = run(toy, events, sources={"forget_after": 5})
+    assert {record.updates for record in churning.closed_rounds.values()} == {SOURCES - 1, SOURCES}
     assert distance > 1e-6, "the columns of the junction were removed"
-    assert "junction.columns.1" in storm.weights()
+    assert "junction.columns.1" in churning.weights()
 
 
 @pytest.mark.parametrize("seed", tiered_cases(range(40), 0, 2))
-def test_any_order_of_deaths_and_returns(toy: Path, seed: int) -> None:
+def test_any_order_of_crashes_and_rejoins_gives_the_single_process_losses(toy: Path, seed: int) -> None:
     random = Random(seed)
     tasks = ["source-0", "source-1", "source-2", "junction", "segment"]
-    acts = {random.randrange(60, 1500): (random.choice(tasks), random.random() < 0.6) for _ in range(10)}
-    _, distance = run(toy, acts, order=random, stages=["head"], share_branches_every=random.choice((0, 3)))
+    events = {random.randrange(60, 1500): (random.choice(tasks), random.random() < 0.6) for _ in range(10)}
+    _, distance = run(toy, events, order=random, stages=["head"], share_branches_every=random.choice((0, 3)))
     assert distance < 1e-9
 
 
 @pytest.mark.thorough
-def test_weights_are_finite(toy: Path) -> None:
-    storm, _ = run(toy, {})
-    assert all(bool(torch.isfinite(tensor).all()) for tensor in storm.weights().values())
+def test_weights_are_finite_after_a_run_without_faults(toy: Path) -> None:
+    churning, _ = run(toy, {})
+    assert all(bool(torch.isfinite(tensor).all()) for tensor in churning.weights().values())

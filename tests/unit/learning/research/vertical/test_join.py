@@ -1,4 +1,6 @@
-"""A source that joins a running job changes no output; one that leaves counts as zeros. What cannot be trained is said before the first step."""
+"""A source that joins a running job changes no output, and one that leaves counts as zeros. A job that cannot be
+trained is refused before the first step.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +90,7 @@ def test_a_source_that_leaves_counts_as_zeros(toy: Path) -> None:
     assert torch.allclose(model.output(model.weights, 0, 1, 2), without, atol=1e-6)
 
 
-def test_one_source_is_enough(toy: Path) -> None:
+def test_a_job_trains_with_a_single_source(toy: Path) -> None:
     job = job_for("mlp", "sgd", 1, steps=10)
     inline = InlineRun(job, backend_of(job, toy, 1), 1)
     inline.run()
@@ -121,7 +123,7 @@ def spec(**method: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("method", "said"),
+    ("method", "message"),
     [
         (
             {"junction": {"before": "f7"}},
@@ -144,13 +146,13 @@ def spec(**method: Any) -> dict[str, Any]:
         ),
     ],
 )
-def test_a_place_that_does_not_exist_is_refused_in_the_job_file(method: dict[str, Any], said: str) -> None:
+def test_an_invalid_junction_or_stage_is_refused_in_the_job_file(method: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError) as refused:
         job_from(spec(**method))
-    assert said in str(refused.value)
+    assert message in str(refused.value)
 
 
-def test_sources_with_other_labels_or_no_common_example_are_refused_before_the_first_step(toy: Path) -> None:
+def test_sources_with_conflicting_labels_or_no_common_example_are_refused(toy: Path) -> None:
     job = job_for("mlp", "sgd", 2)
     backend = backend_of(job, toy, 2)
     rows = [backend.run("branch_init", "", {}, {"slot": slot})[0]["rows"] for slot in range(2)]
@@ -163,7 +165,7 @@ def test_sources_with_other_labels_or_no_common_example_are_refused_before_the_f
 
 
 @pytest.mark.parametrize("labels", ["view-1", "junction"])
-def test_labels_may_come_from_one_place(toy: Path, labels: str) -> None:
+def test_labels_from_one_source_or_the_junction_give_the_same_losses(toy: Path, labels: str) -> None:
     losses = []
     for each in ("", labels):
         job = job_for("mlp", "sgd", 2, steps=10, labels=each)
@@ -174,7 +176,7 @@ def test_labels_may_come_from_one_place(toy: Path, labels: str) -> None:
 
 
 @pytest.mark.parametrize("share", [0, 5])
-def test_sources_with_files_of_their_own_rate_the_branches_that_they_go_on_with(
+def test_sources_with_local_data_evaluate_the_branches_that_they_keep_training(
     toy: Path, tmp_path: Path, share: int
 ) -> None:
     files = dict(np.load(toy / "toy.npz" if toy.is_dir() else toy))
@@ -184,19 +186,19 @@ def test_sources_with_files_of_their_own_rate_the_branches_that_they_go_on_with(
     backend = TorchBackend(job, {"source-0": 0, "source-1": 1}, 2, {"mine": str(tmp_path / "mine.npz")}, env={})
     inline = InlineRun(job, backend, 2)
     inline.run()
-    told, whole = inline.closed_rounds[2].numbers, inline.weights()
+    reported, full_model = inline.closed_rounds[2].numbers, inline.weights()
     junction = inline.machines["junction"]
     rows = inline._value("junction", junction.held_out_examples)  # type: ignore[attr-defined]
     assert len(rows["ids"]) == 28, "a quarter of 112; the files have no test part, so a fifth is left out"
     parts: dict[str, Any] = {
         "rows": rows,
-        "segment0": Weights({name: value for name, value in whole.items() if not name.startswith("branches.")}),
+        "segment0": Weights({name: value for name, value in full_model.items() if not name.startswith("branches.")}),
     }
     for slot in range(2):
         branch = Weights(
             {
                 name.removeprefix(f"branches.{slot}."): value
-                for name, value in whole.items()
+                for name, value in full_model.items()
                 if name.startswith(f"branches.{slot}.")
             }
         )
@@ -205,8 +207,8 @@ def test_sources_with_files_of_their_own_rate_the_branches_that_they_go_on_with(
         )[0]["features"]
         parts |= {f"branch{slot}": branch, f"held{slot}": held}
     _, numbers = backend.run("joint_rate", "", parts, {})
-    assert told["accuracy"] == numbers["accuracy"]
-    assert told["rated_loss"] == pytest.approx(numbers["loss"], rel=1e-6)
+    assert reported["accuracy"] == numbers["accuracy"]
+    assert reported["rated_loss"] == pytest.approx(numbers["loss"], rel=1e-6)
 
 
 def test_rows_without_ids_are_refused_by_the_preflight(tmp_path: Path) -> None:

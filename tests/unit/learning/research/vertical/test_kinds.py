@@ -82,9 +82,9 @@ def test_losses_are_those_of_one_process(tmp_path: Path, dtype: str) -> None:
 def test_each_data_set_is_scaled_by_its_own_rows(tmp_path: Path) -> None:
     backend = backend_of(job_from(mixed_sources.spec()), tmp_path)
     assert backend.preflight() == []
-    told = backend.examples
-    assert told is not None
-    assert [(each.data, each.shape, sorted(each.rows)) for each in (told, *told.other_datasets)] == [
+    summary = backend.examples
+    assert summary is not None
+    assert [(each.data, each.shape, sorted(each.rows)) for each in (summary, *summary.other_datasets)] == [
         ("", (1, 12, 12), [0, 1]),
         ("readings", (6,), [2]),
     ]
@@ -99,7 +99,7 @@ FLOOR = {"data": "readings", "model": mixed_sources.FLOOR_MODEL}
 
 
 @pytest.mark.parametrize(
-    ("data", "said"),
+    ("data", "message"),
     [
         (
             {"views": {"a": "none", "b": {"data": "readings"}}},
@@ -132,13 +132,13 @@ FLOOR = {"data": "readings", "model": mixed_sources.FLOOR_MODEL}
         ),
     ],
 )
-def test_a_source_that_cannot_be_is_refused_in_the_job_file(data: dict[str, Any], said: str) -> None:
+def test_an_invalid_source_is_refused_in_the_job_file(data: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError) as refused:
         job_from(mixed_sources.spec(data={"name": "pictures", "local": True, **data}))
-    assert said in str(refused.value)
+    assert message in str(refused.value)
 
 
-def test_what_needs_equal_blocks_is_refused(tmp_path: Path) -> None:
+def test_settings_that_do_not_fit_sources_with_different_models_are_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="share_branches_every: the sources have blocks of different shapes"):
         job_from(mixed_sources.spec(method={"name": "fpl", "share_branches_every": 5}))
     job = job_from(mixed_sources.spec(method={"name": "split", "before": "c2"}))

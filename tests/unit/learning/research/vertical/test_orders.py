@@ -1,4 +1,6 @@
-"""Any order of messages, deaths and returns, with ops on digests: each round is that of one process with the same sources, bit for bit."""
+"""Any order of messages, deaths and returns, with ops on digests: each round is that of one process with the same
+sources, bit for bit.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +19,8 @@ from support.few import tiered_cases
 SOURCES, ROUNDS, ROUND = 3, 12, 5
 
 
-def drawn(random: Random) -> JobFile:
-    """A job with one to three segments, whose branches, Saves and ratings go at different paces."""
+def random_job(random: Random) -> JobFile:
+    """Return a job with one to three segments, and random intervals for branch averaging, checkpoints and evaluation."""
     method = {
         "name": "fpl",
         "junction": {"before": "fc2"},
@@ -39,48 +41,52 @@ def drawn(random: Random) -> JobFile:
     )
 
 
-def storm_of(job: JobFile) -> ChurningRun:
+def churning_run(job: JobFile) -> ChurningRun:
     return ChurningRun(job, StandinBackend(job, {f"source-{slot}": slot for slot in range(SOURCES)}, SOURCES), SOURCES)
 
 
-def compare(storm: ChurningRun, job: JobFile) -> list[set[int]]:
-    """Each round of the ended job with that of one process; gives the slots in each."""
-    records = [storm.closed_rounds[number] for number in sorted(storm.closed_rounds)]
+def compare(run: ChurningRun, job: JobFile) -> list[set[int]]:
+    """Check each round of the finished job against single-process training, and return the slots of each round."""
+    records = [run.closed_rounds[number] for number in sorted(run.closed_rounds)]
     assert [record.round for record in records] == list(range(1, ROUNDS + 1))
     present = [{slot for slot in range(SOURCES) if Slots.in_bits(slot, record.slots)} for record in records]
-    weights, figures = train_reference(present, job.method, SOURCES)
-    for record, (loss, accuracy) in zip(records, figures, strict=True):
+    weights, metrics = train_reference(present, job.method, SOURCES)
+    for record, (loss, accuracy) in zip(records, metrics, strict=True):
         assert record.numbers["loss"] == loss, f"round {record.round} of {present}"
-        rated = job.evaluation.where != "none" and (record.round % job.evaluation.every == 0 or record.round == ROUNDS)
+        evaluated = job.evaluation.where != "none" and (
+            record.round % job.evaluation.every == 0 or record.round == ROUNDS
+        )
         lost = (
             job.evaluation.where == "federated" and "accuracy" not in record.numbers
-        )  # features that a Save does not hold
-        assert record.numbers.get("accuracy") == (accuracy if rated and not lost else None), (
+        )  # features that a checkpoint does not hold
+        assert record.numbers.get("accuracy") == (accuracy if evaluated and not lost else None), (
             f"round {record.round} of {present}"
         )
     if len(present[-1]) == SOURCES:
-        assert list(storm.weights().values) == weights
+        assert list(run.weights().values) == weights
     return present
 
 
 @pytest.mark.parametrize("seed", tiered_cases(range(400), 4, 20))
 def test_rounds_are_those_of_one_process_with_the_same_sources(seed: int) -> None:
     random = Random(seed)
-    job = drawn(random)
-    storm = storm_of(job)
-    storm.order_rng = random
-    tasks = sorted(storm.machines)
-    storm.drive(
+    job = random_job(random)
+    run = churning_run(job)
+    run.order_rng = random
+    tasks = sorted(run.machines)
+    run.drive(
         {
             random.randrange(10, 2500): (random.choice(tasks), random.random() < 0.55)
             for _ in range(random.choice((2, 6, 12, 24)))
         }
     )
-    compare(storm, job)
+    compare(run, job)
 
 
-def test_a_branch_keeps_its_steps_if_source_and_junction_die_around_a_save() -> None:
-    """The junction has a Save that the source lacks: without the source it goes on from an older one, which both have."""
+def test_a_branch_keeps_its_steps_if_source_and_junction_crash_around_a_checkpoint() -> None:
+    """The junction has a checkpoint that the source lacks: without the source it goes on from an older one, which both
+    have.
+    """
     method = {"name": "fpl", "junction": {"before": "fc2"}, "round_steps": ROUND}
     job = JobFile(
         "orders",
@@ -89,27 +95,27 @@ def test_a_branch_keeps_its_steps_if_source_and_junction_die_around_a_save() -> 
         train=Train(rounds=ROUNDS),
         evaluation=Evaluation("none"),
     )
-    storm = storm_of(job)
-    while "junction" not in storm.records or storm.records["junction"].label < 3:
-        storm.step()
-    assert storm.records["source-0"].label == 2
-    storm.leave("source-0")
-    while storm.records["source-1"].label + storm.records["source-2"].label < 6:
-        storm.step()
-    storm.leave("junction")
-    storm.rejoin("junction")
-    while storm.records["junction"].label < 6:
-        storm.step()
-    storm.rejoin("source-0")
-    storm.drive({})
-    assert compare(storm, job) == [{0, 1, 2}] * 2 + [{1, 2}] * 5 + [{0, 1, 2}] * 5
+    run = churning_run(job)
+    while "junction" not in run.records or run.records["junction"].label < 3:
+        run.step()
+    assert run.records["source-0"].label == 2
+    run.leave("source-0")
+    while run.records["source-1"].label + run.records["source-2"].label < 6:
+        run.step()
+    run.leave("junction")
+    run.rejoin("junction")
+    while run.records["junction"].label < 6:
+        run.step()
+    run.rejoin("source-0")
+    run.drive({})
+    assert compare(run, job) == [{0, 1, 2}] * 2 + [{1, 2}] * 5 + [{0, 1, 2}] * 5
 
 
-def test_the_junction_sends_gradients_before_its_own_update_and_fails_with_it() -> None:
-    storm = storm_of(drawn(Random(0)))
-    while not (isinstance(event := storm.queue[0][1], OpCompleted) and event.tag[0] == "stepped"):
-        storm.step()
-    junction = storm.machines[storm.root]
+def test_the_junction_sends_gradients_before_updating_and_a_failed_update_ends_the_job() -> None:
+    run = churning_run(random_job(Random(0)))
+    while not (isinstance(event := run.queue[0][1], OpCompleted) and event.tag[0] == "stepped"):
+        run.step()
+    junction = run.machines[run.root]
     *sent, update = (command for command in junction.step(event, 0.0) if isinstance(command, Send | RunOp))
     assert isinstance(update, RunOp)
     assert (len(sent), update.op) == (SOURCES, "segment_update")

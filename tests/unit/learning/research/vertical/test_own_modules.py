@@ -1,4 +1,6 @@
-"""A custom module over several sources trains as the same network does in one piece, and its result loads, predicts and exports."""
+"""A custom module over several sources trains as the same network does in one piece, and its result loads, predicts and
+exports.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +66,9 @@ def started(folder: Path, module: str, method: dict[str, Any]) -> tuple[JobFile,
 
 
 class OnePiece(nn.Module):
-    """Three copies of the module, of which each uses only its part. wide: name and first values of the layer that takes concatenated features."""
+    """Three copies of the module, of which each uses only its part. wide: name and first values of the layer that takes
+    concatenated features.
+    """
 
     def __init__(self, name: str, backend: TorchBackend, wide: tuple[str, Tensor] | None) -> None:
         super().__init__()
@@ -179,7 +183,7 @@ def test_dropout_repeats_after_a_crash_and_is_off_in_evaluation_and_export(
 @pytest.mark.parametrize(
     "method", [{"name": "fpl", "junction": {"before": "fc2"}}, {"name": "split", "before": "fc2"}], ids=str
 )
-def test_placement_prices_the_measured_blocks_of_a_module_as_those_of_a_built_in_model(method: dict[str, Any]) -> None:
+def test_placement_costs_of_a_custom_module_equal_those_of_a_built_in_model(method: dict[str, Any]) -> None:
     job = replace(job_for("mlp", "sgd", 2), method={**method, "stages": ["head"]})
     (descriptor, plan), spec = resolve_method(job), resolve_model(job.model, None, None)
     measured = ModelSpec("own:Net", spec.input_shape, spec.classes, factory="own:Net", told=spec.facts())
@@ -189,7 +193,7 @@ def test_placement_prices_the_measured_blocks_of_a_module_as_those_of_a_built_in
 
 
 @pytest.mark.parametrize(
-    ("module", "method", "said"),
+    ("module", "method", "message"),
     [
         (
             "Residual",
@@ -206,8 +210,8 @@ def test_placement_prices_the_measured_blocks_of_a_module_as_those_of_a_built_in
     ],
     ids=str,
 )
-def test_the_preflight_says_why_a_module_cannot_be_joined_there(
-    tmp_path: Path, module: str, method: dict[str, Any], said: str
+def test_the_preflight_explains_why_a_module_cannot_be_joined_at_a_block(
+    tmp_path: Path, module: str, method: dict[str, Any], message: str
 ) -> None:
     (problem,) = started(tmp_path, module, method)[1].preflight()
-    assert said in problem
+    assert message in problem

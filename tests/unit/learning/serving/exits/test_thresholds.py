@@ -1,4 +1,4 @@
-"""From scores on held-out rows to thresholds, and the promise that these make."""
+"""Choosing early-exit thresholds from held-out scores, and the accuracy that they guarantee."""
 
 from __future__ import annotations
 
@@ -19,13 +19,15 @@ FILE = StoredFile("0" * 64, 1)
 TENSORS = (TensorSpec("x", "FP32", (-1, 2)),)
 
 
-def export_of(heads: dict[str, Any], whole: Any) -> Export:
+def export_of(heads: dict[str, Any], full_model: Any) -> Export:
     """Heads and whole model by their probability of class 0, which is that of all rows."""
 
     def scores(right: Any) -> Any:
         return np.log(np.c_[right, 1 - right]) + 3
 
-    table = exit_table({name: scores(each) for name, each in heads.items()}, scores(whole), np.zeros(len(whole), int))
+    table = exit_table(
+        {name: scores(each) for name, each in heads.items()}, scores(full_model), np.zeros(len(full_model), int)
+    )
     return Export(
         "float32", FILE, Signature(TENSORS, TENSORS), exits=dict.fromkeys(heads, ExitHead(FILE)), exit_table=table
     )
@@ -38,7 +40,7 @@ def two_heads() -> Export:
 
 
 @pytest.mark.parametrize(
-    ("blocks", "most_lost", "expected"),
+    ("blocks", "max_accuracy_loss", "expected"),
     [
         (None, 0.005, [("a", 0.72, 0.5), ("b", 0.72, 0.3)]),
         (["b", "a"], 0.005, [("a", 0.72, 0.5), ("b", 0.72, 0.3)]),
@@ -48,14 +50,14 @@ def two_heads() -> Export:
         ([], 0.005, []),
     ],
 )
-def test_the_lowest_threshold_that_keeps_the_promise_is_chosen(
-    blocks: list[str] | None, most_lost: float, expected: list[Any]
+def test_the_lowest_threshold_within_the_allowed_accuracy_loss_is_chosen(
+    blocks: list[str] | None, max_accuracy_loss: float, expected: list[Any]
 ):
-    assert [msgspec.structs.astuple(each) for each in choose_exits(two_heads(), blocks, most_lost)] == expected
+    assert [msgspec.structs.astuple(each) for each in choose_exits(two_heads(), blocks, max_accuracy_loss)] == expected
 
 
 @pytest.mark.thorough
-def test_the_promise_holds_on_new_rows_and_is_not_timid():
+def test_the_accuracy_guarantee_holds_on_new_rows_and_is_not_too_conservative():
     random, lost = np.random.default_rng(0), []
     for _ in range(100):
         sure = random.uniform(0.5, 1, 2000)  # the head is right as often as it says, the whole model always
@@ -68,24 +70,24 @@ def test_the_promise_holds_on_new_rows_and_is_not_timid():
 
 def test_each_refusal_names_its_remedy():
     export = two_heads()
-    for changed, blocks, most_lost, said in (
+    for changed, blocks, max_accuracy_loss, message in (
         (replace(export, exits={}), None, 0.01, r"train it with `model: \{exits"),
         (export, ["c"], 0.01, "after 'c'; name some of a, b"),
         (replace(export, exit_table=None), None, 0.01, "`fogctl model export MODEL --precision float32`"),
         (export, None, 0.002, "1000 held-out examples cannot guarantee .* allow 0.28 or more"),
         (export, None, float("nan"), "from 0 to 100 points"),
     ):
-        with pytest.raises(ConfigError, match=said):
-            choose_exits(changed, blocks, most_lost)
+        with pytest.raises(ConfigError, match=message):
+            choose_exits(changed, blocks, max_accuracy_loss)
     assert choose_exits(export, None, 0.0028)
 
 
-def test_a_table_that_cannot_be_true_is_found():
+def test_an_inconsistent_exit_table_is_detected():
     export = two_heads()
     table = export.exit_table
     assert table is not None and table_problem(export) is None
     first, *others = table.counts
-    for changes, said in (
+    for changes, message in (
         ({"counts": tuple(others)}, "not that of the model's side heads"),
         ({"rows": 0}, "fewer than 100"),
         ({"rows": 999}, "contradict"),
@@ -94,7 +96,7 @@ def test_a_table_that_cannot_be_true_is_found():
         ({"counts": (replace(first, mended=first.mended[1:]), *others)}, "lacks numbers"),
         ({"counts": (replace(first, mended=(501,) * len(first.mended)), *others)}, "contradict"),
     ):
-        assert said in table_problem(replace(export, exit_table=replace(table, **changes)))
+        assert message in table_problem(replace(export, exit_table=replace(table, **changes)))
 
 
 def test_the_largest_table_has_a_few_kilobytes():
@@ -102,7 +104,7 @@ def test_the_largest_table_has_a_few_kilobytes():
     assert len(msgspec.msgpack.encode(export_of(heads, heads["a"][::-1]).exit_table)) < 4000
 
 
-def test_a_row_is_held_out_wherever_it_stands_and_however_it_is_stored():
+def test_whether_a_row_is_held_out_depends_on_neither_position_nor_dtype():
     rows = np.arange(10_000).reshape(-1, 1)
     held = is_held_out(rows, 0.1)
     assert held.mean() == pytest.approx(0.1, abs=0.01)

@@ -10,7 +10,7 @@ from fog_learning.serving.runtime.block_ops import fuse_blocks
 from support.exported import small_export
 
 
-def test_joined_blocks_take_what_the_first_takes_and_give_what_the_last_gives() -> None:
+def test_fused_blocks_chain_together_and_compute_the_full_model() -> None:
     files = small_export(shape=(1, 12, 12), model={"name": "cnn"})
     blocks = [files.contents[file.digest] for file in files.export.blocks.values()]
     rows = np.random.default_rng(0).random((2, 1, 12, 12), np.float32)
@@ -23,6 +23,6 @@ def test_joined_blocks_take_what_the_first_takes_and_give_what_the_last_gives() 
 
 
 @pytest.mark.parametrize("content", [b"", b"\x80", b"\x0d1234"])
-def test_other_content_is_refused(content: bytes) -> None:
+def test_fusing_bytes_that_are_not_a_graph_is_refused(content: bytes) -> None:
     with pytest.raises((ValueError, IndexError)):
         fuse_blocks([content])

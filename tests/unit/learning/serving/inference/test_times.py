@@ -12,11 +12,9 @@ SEEN = ServedColumn("seen", "time")
 
 
 def test_iso_times_and_datetimes_give_their_seconds():
-    draw = random.Random(1)
+    rng = random.Random(1)
     for _ in range(500):
-        moment = datetime.fromtimestamp(
-            draw.uniform(-3e9, 6e9), timezone(timedelta(minutes=15 * draw.randint(-48, 56)))
-        )
+        moment = datetime.fromtimestamp(rng.uniform(-3e9, 6e9), timezone(timedelta(minutes=15 * rng.randint(-48, 56))))
         utc = moment.astimezone(UTC).replace(tzinfo=None)
         given = [
             moment,
@@ -43,6 +41,6 @@ def test_iso_times_and_datetimes_give_their_seconds():
         "20260301",
     ],
 )
-def test_what_is_no_time_is_refused(text):
+def test_an_invalid_timestamp_is_refused(text):
     with pytest.raises(ValueError, match="column 'seen', value 1: expected a time"):
         convert_cells([text], SEEN)

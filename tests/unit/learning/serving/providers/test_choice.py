@@ -61,12 +61,12 @@ def test_only_local_providers_are_candidates():
 
 
 @pytest.mark.parametrize(("named", "runs"), [(None, {}), (["cpu"], {"cuda": right})])
-def test_without_an_accelerator_the_graph_is_the_cpus_own(named, runs):
+def test_without_an_accelerator_the_cpu_session_is_used_directly(named, runs):
     node = Node(named, **runs)
     assert node.graph is node.cpu and node.state() == ProviderState(("cpu",))
 
 
-def test_the_first_provider_that_works_computes_and_the_others_say_why_not():
+def test_the_first_working_provider_is_used_and_skipped_ones_give_a_reason():
     node = Node(["tensorrt", "openvino", "cuda"], openvino=fails, cuda=right)
     assert node.state() == ProviderState(
         ("cuda",), "tensorrt: the installed build of ONNX Runtime lacks it; openvino: no driver"
@@ -75,7 +75,7 @@ def test_the_first_provider_that_works_computes_and_the_others_say_why_not():
 
 
 @pytest.mark.parametrize(
-    ("precision", "run", "said"),
+    ("precision", "run", "message"),
     [
         ("float32", lambda feed: [2.00001 * feed["x"]], ""),
         (
@@ -92,10 +92,10 @@ def test_the_first_provider_that_works_computes_and_the_others_say_why_not():
         ("float32", lambda feed: [2 * feed["x"].astype("f8")], "other types or shapes"),
     ],
 )
-def test_answers_are_compared_with_the_cpus(precision, run, said):
+def test_a_provider_is_used_only_if_its_outputs_match_those_of_the_cpu(precision, run, message):
     node = Node(precision=precision, cuda=run)
     state = node.state()
-    assert state.names == (("cpu",) if said else ("cuda",)) and said in state.note
+    assert state.names == (("cpu",) if message else ("cuda",)) and message in state.note
 
 
 def test_a_provider_that_could_not_be_compared_is_not_used():
@@ -112,16 +112,16 @@ def test_the_cpu_answers_while_a_provider_loads():
 
 
 @pytest.mark.parametrize(
-    ("wrong", "said"),
+    ("wrong", "message"),
     [(fails, "it failed on a request: no driver"), (lambda feed: [feed["x"] * np.inf], "it gave NaN")],
 )
-def test_a_request_at_which_the_provider_fails_is_answered_and_the_next_takes_over(wrong, said):
+def test_if_a_provider_fails_the_request_is_answered_and_the_next_provider_takes_over(wrong, message):
     node = Node(tensorrt=on_requests(wrong), cuda=right)
     assert node.state().names == ("tensorrt",) and node.answers()
-    assert node.state().names == ("cuda",) and node.state().note.startswith(f"tensorrt: {said}")
+    assert node.state().names == ("cuda",) and node.state().note.startswith(f"tensorrt: {message}")
 
 
-def test_neither_a_bad_request_nor_a_late_answer_costs_the_provider():
+def test_neither_a_bad_request_nor_a_late_answer_disables_the_provider():
     node = Node(cuda=on_requests(lambda feed: right(feed) and None))
     node.state()
     with pytest.raises(ProviderError, match="no such index"):

@@ -13,7 +13,7 @@ TRAINING = [name for name in BACKENDS if name not in ("onnx", "standin_sessions"
 
 
 @pytest.mark.parametrize("name", TRAINING)
-def test_every_training_backend_goes_from_the_preflight_to_bytes_and_back(name: str):
+def test_every_training_backend_passes_preflight_trains_and_round_trips_weights(name: str):
     backend = open_backend(name, JOB, {"trainer-0": 0}, 2, paths={}, weights={}, allow_models=())
     assert backend.preflight() == []
     backend.assign({"trainer-0": 0, "trainer-1": 1}, 2)

@@ -1,4 +1,6 @@
-"""Nodes whose labels do not mean the same do not train together: what a worker says of its files, what the coordinator makes of it."""
+"""Nodes whose labels differ in meaning do not train together: workers report their classes, and the coordinator
+compares them.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +57,7 @@ def outcome(*classes: ClassSet) -> tuple[str, str]:
     return status["state"], status["line"]
 
 
-def test_two_nodes_with_other_words_are_refused_with_both_lists(tmp_path: Path):
+def test_nodes_with_different_class_names_are_refused_with_both_lists(tmp_path: Path):
     state, line = outcome(reported(tmp_path / "a", "cat dog"), reported(tmp_path / "b", "ant dog"))
     assert state == "failed"
     assert "pi-1 has cat, dog; pi-2 has ant, dog" in line
@@ -63,7 +65,7 @@ def test_two_nodes_with_other_words_are_refused_with_both_lists(tmp_path: Path):
     assert "\n" not in line
 
 
-def test_other_public_rows_end_a_job_before_it_begins_and_keep_a_later_worker_outside():
+def test_differing_public_rows_fail_a_new_job_and_exclude_a_late_worker():
     ours, theirs = ClassSet(3, 3, public_data_digest="aa"), ClassSet(3, 3, public_data_digest="bb")
     state, line = outcome(ours, theirs, ours)
     assert state == "failed" and "data.public are not the same on all nodes: pi-1, pi-3 have aa; pi-2 has bb" in line
@@ -84,26 +86,26 @@ def test_nodes_that_agree_are_named_together(tmp_path: Path):
     assert "pi-1, pi-3 have cat, dog; pi-2 has ant, dog" in outcome(one, other, one)[1]
 
 
-def test_the_same_words_in_another_order_are_the_same(tmp_path: Path):
+def test_the_order_of_class_names_does_not_matter(tmp_path: Path):
     assert outcome(reported(tmp_path / "a", "cat dog"), reported(tmp_path / "b", "dog cat"))[0] == "running"
 
 
-def test_words_and_numbers_do_not_mix(tmp_path: Path):
+def test_nodes_with_named_and_numbered_classes_are_refused(tmp_path: Path):
     state, line = outcome(reported(tmp_path / "a", "cat dog"), reported(tmp_path / "b", "0 1"))
     assert state == "failed" and "pi-1 has cat, dog; pi-2 has the numbers 0 to 1" in line
 
 
-def test_of_numbers_a_node_may_lack_some(tmp_path: Path):
+def test_a_node_may_lack_some_numbered_classes(tmp_path: Path):
     assert outcome(reported(tmp_path / "a", "0 2"), reported(tmp_path / "b", "0 1"))[0] == "running"
 
 
-def test_large_whole_numbers_are_names(tmp_path: Path):
+def test_large_integer_labels_are_compared_as_class_names(tmp_path: Path):
     one, other = reported(tmp_path / "a", "10001 10002"), reported(tmp_path / "b", "10002 10003")
     state, line = outcome(one, other)
     assert state == "failed" and "pi-1 has 10001, 10002; pi-2 has 10002, 10003" in line
 
 
-def test_what_was_read_otherwise_than_it_seems_is_in_the_jobs_log_once(tmp_path: Path):
+def test_notes_of_the_table_reader_appear_once_in_the_job_log(tmp_path: Path):
     assert reported(tmp_path / "a", "cat mouse").notes == ()
     (tmp_path / "a" / "pets.csv").write_text(
         ",a,b,label\n" + "".join(f"{row},{row},3,{'cat' if row % 2 else 'dog'}\n" for row in range(20))
@@ -130,7 +132,7 @@ def test_models_of_two_sizes_are_refused(tmp_path: Path):
     assert "3 on pi-1; 2 on pi-2; set model.classes: 3 or more" in line
 
 
-def test_of_many_classes_the_first_are_named(tmp_path: Path):
+def test_a_long_class_list_is_truncated_in_the_error(tmp_path: Path):
     words = [f"w{number:03}" for number in range(50)]
     many, more = (
         reported(tmp_path / "a", " ".join(words), classes=60),
@@ -147,15 +149,15 @@ def test_a_label_beyond_the_model_is_named_by_the_worker(tmp_path: Path):
 
 
 @pytest.mark.parametrize(
-    ("labels", "classes", "said"),
+    ("labels", "classes", "message"),
     [
         ("ant dog", 3, "its labels mean ant, dog, but those of the job mean cat, dog"),
         ("0 1", 3, "its labels mean the numbers 0 to 1, but those of the job mean cat, dog"),
         ("cat dog", 4, "its data has 4 classes, but the job's model has 3"),
     ],
 )
-def test_a_worker_that_comes_later_with_other_labels_waits_outside_and_is_named(
-    tmp_path: Path, labels: str, classes: int, said: str
+def test_a_late_worker_with_different_labels_is_excluded_and_named(
+    tmp_path: Path, labels: str, classes: int, message: str
 ):
     ours, theirs = reported(tmp_path / "a", "cat dog"), reported(tmp_path / "b", labels, classes=classes)
     nodes = [Owner(f"pi-{number}", classes=ours) for number in (1, 2)]
@@ -167,11 +169,11 @@ def test_a_worker_that_comes_later_with_other_labels_waits_outside_and_is_named(
     nodes[1].restart_worker(world.now, "digits")
     world.run(20.0)
     assert sorted(world.live_tasks()) == ["server", "trainer-0"]
-    assert any(said in wait["what"] for wait in world.status()["waits"]), world.status()["waits"]
+    assert any(message in wait["what"] for wait in world.status()["waits"]), world.status()["waits"]
 
 
 @pytest.mark.parametrize(("min_rows", "slots"), [(5, [0]), (50, [])])
-def test_a_node_with_few_rows_of_its_own_tells_no_class_counts(tmp_path: Path, min_rows: int, slots: list[int]):
+def test_a_node_with_few_local_rows_reports_no_class_counts(tmp_path: Path, min_rows: int, slots: list[int]):
     (tmp_path / "pets.csv").write_text("a,b,label\n" + "1,2,cat\n2,3,dog\n" * 15)
     job = job_from({"name": "pets", **JOB, "data": {**JOB["data"], "min_rows": min_rows}})
     backend = TorchBackend(job, {"trainer-0": 0}, 2, {"pets": str(tmp_path)}, env={})

@@ -1,4 +1,4 @@
-"""The shortcuts of the op `train` change no bit."""
+"""The fast paths of the op `train` give the same results bit for bit."""
 
 from __future__ import annotations
 
@@ -77,14 +77,14 @@ def test_without_a_private_kernel_autograd_trains_to_the_same_bits(name: str, mo
 
 @pytest.mark.parametrize("row_values", [64, 3000, 10**6])
 @pytest.mark.parametrize("batch", [7, 1000])
-def test_batches_that_are_taken_together_are_those_of_their_steps(row_values: int, batch: int):
+def test_iter_batches_gives_the_same_batches_as_batch_at(row_values: int, batch: int):
     batches, steps = backend_of({"name": "mlp"}, batch).batches, range(3, 25)
     torch.testing.assert_close(
         list(batches.iter_batches(0, steps, row_values)), [batches.batch_at(0, step) for step in steps], rtol=0, atol=0
     )
 
 
-def test_a_reused_generator_forgets_its_past():
+def test_a_reused_generator_gives_the_same_values_as_a_new_one():
     used = stream("other")
     used.normal()
     assert stream("a", 1, reuse=used).normal() == stream("a", 1).normal()

@@ -1,4 +1,4 @@
-"""A job that begins with weights from a file: what is read, what is refused, and that all nodes have the same one."""
+"""Initial weights from a file: what is read, what is refused, and that all nodes need the same file."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def other(tmp_path: Path) -> Weights:
     return drawn
 
 
-def test_the_weights_of_the_file_are_the_first_ones(tmp_path: Path, other: Weights):
+def test_initial_weights_come_from_the_named_file(tmp_path: Path, other: Weights):
     found = first(backend(job(weights="other"), tmp_path))
     assert all(torch.equal(found[name], other[name]) for name in other) and found.keys() == other.keys()
     assert not torch.equal(first(backend(job(), tmp_path))["fc1.linear.weight"], other["fc1.linear.weight"])
@@ -61,7 +61,7 @@ def test_the_agents_configuration_comes_before_the_folder(tmp_path: Path, other:
     assert torch.equal(found["fc1.linear.bias"], other["fc1.linear.bias"] + 1)
 
 
-def test_blocks_that_the_file_lacks_are_drawn_and_dtypes_are_the_jobs(tmp_path: Path, other: Weights):
+def test_blocks_missing_from_the_file_are_initialised_and_the_jobs_dtype_is_used(tmp_path: Path, other: Weights):
     part = Weights({name: tensor.half() for name, tensor in other.items() if name.startswith("fc1.")})
     (tmp_path / "front.safetensors").write_bytes(encode(part))
     found, drawn = first(backend(job(weights="front"), tmp_path)), first(backend(job(), tmp_path))
@@ -72,13 +72,13 @@ def test_blocks_that_the_file_lacks_are_drawn_and_dtypes_are_the_jobs(tmp_path: 
         )
 
 
-def test_training_changes_nothing_of_the_first_weights(tmp_path: Path, other: Weights):
+def test_training_does_not_modify_the_initial_weights(tmp_path: Path, other: Weights):
     at = backend(job(weights="other"), tmp_path)
     at.run("train", "trainer-0", {"weights": first(at)}, {"round": 1, "steps": 3, "slot": 0, "step": 0, "lr": 0.1})
     assert torch.equal(first(at)["fc1.linear.weight"], other["fc1.linear.weight"])
 
 
-def test_a_front_trained_elsewhere_stays_as_it_is(tmp_path: Path, other: Weights):
+def test_a_frozen_front_starts_with_the_pretrained_weights(tmp_path: Path, other: Weights):
     frozen = job_from(
         {
             **JOB,
@@ -93,7 +93,7 @@ def test_a_front_trained_elsewhere_stays_as_it_is(tmp_path: Path, other: Weights
 
 
 @pytest.mark.parametrize(
-    ("content", "said"),
+    ("content", "message"),
     [
         (b"nonsense", "cannot be read as safetensors"),
         (bytes(encode(Weights())), "holds no tensor"),
@@ -103,15 +103,15 @@ def test_a_front_trained_elsewhere_stays_as_it_is(tmp_path: Path, other: Weights
     ],
     ids=["nonsense", "empty", "name", "shape", "nan"],
 )
-def test_what_is_wrong_with_the_file_is_said_before_training(tmp_path: Path, content: bytes, said: str):
+def test_a_bad_weights_file_fails_the_preflight(tmp_path: Path, content: bytes, message: str):
     (tmp_path / "bad.safetensors").write_bytes(content)
     (problem,) = backend(job(weights="bad"), tmp_path).preflight()
     assert problem.startswith("model.weights bad") and "\n" not in problem
-    with pytest.raises(ConfigError, match=said):
+    with pytest.raises(ConfigError, match=message):
         backend(job(weights="bad"), tmp_path).models.initial_weights()
 
 
-def test_a_file_that_is_not_there_is_looked_for_where_the_message_says(tmp_path: Path):
+def test_the_error_for_a_missing_weights_file_says_where_to_put_it(tmp_path: Path):
     (problem,) = backend(job(weights="lost"), tmp_path).preflight()
     assert str(tmp_path / "lost.safetensors") in problem and "every node" in problem
     (problem,) = TorchBackend(job(weights="lost"), {}, 1, env={}).preflight()
@@ -133,7 +133,7 @@ class Owner(FakeNode):
 
 
 def owners(*digests: str) -> CoordinatorWorld:
-    """With a job that was submitted."""
+    """Return a fleet whose nodes report these weights digests, with a job submitted."""
     world = CoordinatorWorld(
         Owner("cloud-1", "cloud", "cloud", weights=digests[0]),
         *(Owner(f"pi-{at}", weights=each) for at, each in enumerate(digests[1:], 1)),
@@ -156,7 +156,7 @@ def test_nodes_with_two_files_of_one_name_do_not_train_together():
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_a_worker_that_comes_later_with_another_file_waits_outside_and_is_named(restarted: bool):
+def test_a_late_worker_with_a_different_weights_file_is_excluded_and_named(restarted: bool):
     world = owners("aa", "aa", "aa")
     node = world.nodes["pi-2"]
     assert isinstance(node, Owner)

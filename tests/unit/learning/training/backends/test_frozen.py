@@ -54,7 +54,7 @@ def test_only_tensors_that_never_change_are_frozen(module: str, arguments: dict[
         replace(job_of("Tuned"), method={"name": "ditto"}),
     ],
 )
-def test_jobs_without_a_base_that_they_could_leave_out(job: JobFile):
+def test_jobs_that_cannot_omit_a_frozen_base_have_no_digest(job: JobFile):
     assert opened(job).models.frozen_base.digest is UNSET
 
 
@@ -64,19 +64,19 @@ def test_a_job_that_shares_some_blocks_has_the_digest_and_leaves_nothing_out():
     assert not base.omitted_names(Inputs((64,), frozen=base.digest)) and base.complete(Arrays().encode()) is None
 
 
-def test_the_digest_follows_the_values():
+def test_the_base_digest_depends_on_the_frozen_values():
     digests = [opened(replace(job_of("Tuned"), seed=seed)).models.frozen_base.digest for seed in (1, 1, 2)]
     assert digests[0] == digests[1] != digests[2]
 
 
-def test_a_light_worker_knows_the_base_from_the_file_of_first_weights(tmp_path: Path):
+def test_a_light_worker_reads_the_frozen_base_from_the_initial_weights_file(tmp_path: Path):
     maker, file = opened(job_of("Unseeded")), tmp_path / "first.safetensors"
     file.write_bytes(encode_full_model(maker.initial_arrays(), maker.untrained_tensors, maker.models.frozen_names()))
     job, options = job_of("Unseeded", weights="first"), {"weights": {"first": str(file)}}
     light = PlainBackend(job, {}, 1, **options)
     assert light.preflight() == [] and light.frozen == opened(job, **options).models.frozen_base.digest
-    whole = light.run("init", "server", {}, {})[0]["weights"]
-    assert list(whole) == list(maker.initial_arrays()) and light.complete(whole.encode()) is None
+    full_model = light.run("init", "server", {}, {})[0]["weights"]
+    assert list(full_model) == list(maker.initial_arrays()) and light.complete(full_model.encode()) is None
     light.assign({}, 1, Inputs((64,), frozen=light.frozen))
     lean = light.run("init", "server", {}, {})[0]["weights"]
-    assert lean.keys() == HEAD and light.complete(lean.encode()) == whole.encode()
+    assert lean.keys() == HEAD and light.complete(lean.encode()) == full_model.encode()

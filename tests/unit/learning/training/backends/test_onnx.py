@@ -40,7 +40,7 @@ def values(reply: Any) -> Any:
     return feed_of(reply.outputs)["y"].tolist()
 
 
-def test_an_export_answers_with_the_nodes_own_scale_and_not_without():
+def test_an_export_with_per_node_scales_needs_and_uses_the_nodes_scale():
     scale, rows = Scale((1.0, 2.0, 3.0, 4.0), (2.0,)), np.arange(160, dtype=np.float32).reshape(40, 4)
     files, worker = small_export(scale="per_node", scales={"pi-1": scale}), ManualWorker("onnx")
     release = worker.release(1, files.full_model_bytes, files.export.signature)
@@ -89,7 +89,7 @@ def test_requests_are_not_joined_if_the_graph_mixes_rows():
     assert [values(reply) for reply in worker.replies_to([request()] * 3)] == [[[1, 1, 1]]] * 3
 
 
-def test_a_request_on_which_the_graph_fails_costs_no_other_and_is_quoted_nowhere(capfd: pytest.CaptureFixture[str]):
+def test_a_failing_request_spares_its_batch_and_its_values_are_never_quoted(capfd: pytest.CaptureFixture[str]):
     worker = serving(model("t = Constant<value = float[4] {5, 6, 7, 8}>() i = Cast<to = 7>(x) y = Gather(t, i)"))
     _, good, bad = worker.replies_to([request(), request(), request([[1, 2, 4711]])])
     assert (
@@ -126,7 +126,7 @@ def test_classes_agree_by_their_names_and_values_within_the_tolerance():
     assert shadowed(times(9.0), "", "", agree_by="class").agreed == 2
 
 
-def test_an_equal_model_of_microseconds_is_timed_as_equal_and_a_slower_one_is_not():
+def test_shadow_timing_tells_an_equal_tiny_model_from_a_slower_one():
     same = shadowed(times(1.0), count=200)
     assert 1 / 1.2 <= same.standby_p95_s / same.active_p95_s <= 1.2
     slow = shadowed(
@@ -135,7 +135,7 @@ def test_an_equal_model_of_microseconds_is_timed_as_equal_and_a_slower_one_is_no
     assert slow.standby_p95_s > 1.2 * slow.active_p95_s
 
 
-def test_scores_that_overflow_name_no_class_and_spare_their_batch():
+def test_a_request_whose_scores_overflow_fails_without_affecting_its_batch():
     worker = serving(model("t = Add(x, x) y = Sub(t, t)"))
     _, bad, good = worker.replies_to([request(), request([[1, 2, 3e38]]), request()])
     assert bad.reason == "failed" and "NaN" in bad.detail and values(good) == [[0, 0, 0]]
@@ -149,17 +149,17 @@ def test_a_request_whose_run_needs_too_much_memory_fails_alone():
         assert values(worker.reply_to(request(np.ones((rows, 3)))))[0] == [3 * rows] * 3
 
 
-def test_a_batch_for_which_nobody_waits_is_ended():
+def test_a_batch_is_interrupted_once_its_deadline_has_passed():
     worker = serving(
         model("""top = ReduceMax<keepdims=0>(x) turns = Cast<to=7>(top)
         y = Loop(turns, , x) <body = turn (int64 i, bool go, float[N,3] a) => (bool on, float[N,3] b) { on = Identity(go) b = Neg(a) }>""")
     )
-    ticket = worker.send_request(request([[1, 2, 1e8]]))  # minutes
+    request_id = worker.send_request(request([[1, 2, 1e8]]))  # minutes
     long = worker.pending_ops.pop()
     with ThreadPoolExecutor() as thread:
         running = thread.submit(hosting.run_op, worker.host, worker.job, worker.backend, long, worker.files)
         worker.wait(11.0)
-        assert worker.replies[ticket].reason == "deadline" and worker.run_op("interrupt")
+        assert worker.replies[request_id].reason == "deadline" and worker.run_op("interrupt")
         outputs, numbers = running.result()
     assert outputs["result"][0].reason == "failed"
     worker.core.on_op_completed(worker.now, long, outputs, numbers, 0.0)

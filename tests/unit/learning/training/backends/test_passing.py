@@ -24,7 +24,7 @@ def echo(backend: Any, task: str, inputs: dict[str, Any], numbers: dict[str, Any
 
 
 @pytest.mark.parametrize(("name", "engine"), [("plain", "plain"), ("torch", "plain"), ("torch", "torch")])
-def test_an_op_gets_and_gives_them_untouched(name: str, engine: Engine):
+def test_non_tensor_values_pass_through_an_op_unchanged(name: str, engine: Engine):
     backend: Any = open_backend(
         name, job_from({"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp"}}, "test"), {}, 1
     )

@@ -1,4 +1,4 @@
-"""The backend of a light worker gives the bytes that the one with torch gives, and opens that one when an op needs it."""
+"""The torch-free backend gives the same bytes as the torch backend, and opens that backend when an op needs it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from fog_learning.training.backends.numpy import PlainBackend
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 
-OWN = {"import": "support.odd_modules:BatchNormed"}
+CUSTOM_MODEL = {"import": "support.odd_modules:BatchNormed"}
 ALLOWED = ("support.odd_modules",)
 
 
@@ -48,29 +48,29 @@ def served(server: Backend, trainers: Backend) -> list[bytes]:
 
 
 @pytest.mark.parametrize(
-    ("model", "dtype"), [({"name": "cnn"}, "float32"), ({"name": "mlp"}, "float64"), (OWN, "float32")]
+    ("model", "dtype"), [({"name": "cnn"}, "float32"), ({"name": "mlp"}, "float64"), (CUSTOM_MODEL, "float32")]
 )
 def test_a_round_has_the_same_bytes_with_and_without_torch(model: dict[str, Any], dtype: str, tmp_path: Path):
     heavy = TorchBackend(job_of(model, train={"dtype": dtype}), {"t": 0}, 2, allow_models=ALLOWED)
     (tmp_path / "w").write_bytes(encode_full_model(heavy.initial_arrays(), heavy.untrained_tensors))
-    job = job_of({**model, "weights": "w"} if model is OWN else model, train={"dtype": dtype})
+    job = job_of({**model, "weights": "w"} if model is CUSTOM_MODEL else model, train={"dtype": dtype})
     light = PlainBackend(job, {}, 2, weights={"w": str(tmp_path / "w")})
     assert light.preflight() == heavy.preflight() == []
     assert light.layout == heavy.layout
     assert served(light, heavy) == served(heavy, heavy)
 
 
-def test_a_module_of_ones_own_needs_a_file_of_the_same_module(tmp_path: Path):
-    assert "fogctl models init" in PlainBackend(job_of(OWN), {}, 2).preflight()[0]
-    first = TorchBackend(job_of(OWN), {}, 2, allow_models=ALLOWED).initial_arrays()
-    job, files = job_of({**OWN, "weights": "w"}), {"w": str(tmp_path / "w")}
+def test_a_custom_module_needs_a_matching_initial_weights_file(tmp_path: Path):
+    assert "fogctl models init" in PlainBackend(job_of(CUSTOM_MODEL), {}, 2).preflight()[0]
+    first = TorchBackend(job_of(CUSTOM_MODEL), {}, 2, allow_models=ALLOWED).initial_arrays()
+    job, files = job_of({**CUSTOM_MODEL, "weights": "w"}), {"w": str(tmp_path / "w")}
     (tmp_path / "w").write_bytes(first.encode())
     assert not PlainBackend(job, {}, 2, weights=files).knows_model
     (tmp_path / "w").write_bytes(encode_full_model(first, ()))
     assert "another version" in TorchBackend(job, {"t": 0}, 2, weights=files, allow_models=ALLOWED).preflight()[0]
 
 
-def test_bfloat16_serves_as_first_weights_and_is_refused_as_an_update(tmp_path: Path):
+def test_bfloat16_is_accepted_as_initial_weights_and_refused_as_an_update(tmp_path: Path):
     first = TorchBackend(job_of({"name": "mlp"}), {}, 2).models.initial_weights()
     short = Weights({name: tensor.to(torch.bfloat16) for name, tensor in first.items()})
     (tmp_path / "w").write_bytes(encode(short))
@@ -80,7 +80,7 @@ def test_bfloat16_serves_as_first_weights_and_is_refused_as_an_update(tmp_path: 
         light.run("vet", "s", {"add": light.decode(encode(short)), "like": light.initial_arrays()}, {})
 
 
-def test_tasks_that_need_torch_may_come_later():
+def test_a_light_backend_can_later_be_assigned_tasks_that_need_torch():
     job = job_of({"name": "mlp"})
     light, heavy = PlainBackend(job, {}, 5), TorchBackend(job, {"t": 0}, 2)
     light.assign({"t": 0}, 2)
@@ -90,7 +90,7 @@ def test_tasks_that_need_torch_may_come_later():
     assert light.count_rows(0) == heavy.count_rows(0)
 
 
-def test_a_server_needs_no_data_until_it_is_to_rate():
+def test_a_server_needs_no_data_until_it_evaluates():
     reasons: list[str] = []
     light = PlainBackend(job_of({"name": "mlp"}, data={"name": "mnist"}), {}, 2, on_unfit=reasons.append, env={})
     assert light.preflight() == []

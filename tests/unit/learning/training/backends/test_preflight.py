@@ -1,4 +1,4 @@
-"""What a node says before a job starts on it."""
+"""The problems that a node's preflight reports before a job starts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_preflight_is_silent_when_all_is_well():
     assert backend_for().preflight() == []
 
 
-def test_a_node_tells_the_rows_of_its_slots_which_bound_what_its_updates_may_claim():
+def test_the_preflight_reports_the_row_counts_that_updates_later_claim():
     backend = backend_for()
     backend.preflight()
     assert backend.examples is not None
@@ -62,7 +62,7 @@ def test_a_node_tells_the_rows_of_its_slots_which_bound_what_its_updates_may_cla
         ({"model": {"import": "pkg.mod:Factory"}}, 2, "may not be imported on this node"),
     ],
 )
-def test_preflight_says_what_is_wrong_here(change: dict[str, Any], slots: int, message: str):
+def test_preflight_names_the_problem_on_this_node(change: dict[str, Any], slots: int, message: str):
 
     problems = backend_for(msgspec.structs.replace(JOB, **change), slots).preflight()
     assert len(problems) == 1
@@ -96,12 +96,15 @@ def test_a_node_without_data_tasks_needs_no_data_unless_it_evaluates():
     assert idle.preflight() == []
     assert initial_weights_of(idle)["fc1.linear.weight"].shape == (64, 4)
     assert TorchBackend(job, {}, 2, env={}).preflight()[0].startswith("data set maps not found")
-    unsaid = msgspec.structs.replace(job, model={"name": "mlp"})
-    said = {
-        evaluates: "or set model.input_shape" in TorchBackend(unsaid, {}, 2, env={}, evaluates=evaluates).preflight()[0]
+    without_shape = msgspec.structs.replace(job, model={"name": "mlp"})
+    suggests_shape = {
+        evaluates: "or set model.input_shape"
+        in TorchBackend(without_shape, {}, 2, env={}, evaluates=evaluates).preflight()[0]
         for evaluates in (False, True)
     }
-    assert said == {False: True, True: False}, "it helps only a node that does not need the data for anything else"
+    assert suggests_shape == {False: True, True: False}, (
+        "it helps only a node that does not need the data for anything else"
+    )
 
 
 @pytest.mark.parametrize(
@@ -113,7 +116,9 @@ def test_a_node_without_data_tasks_needs_no_data_unless_it_evaluates():
         (FixedScale([0.0], [1e-30]), [], ["column ms is beyond float32 after data.scale"]),
     ],
 )
-def test_what_a_jobs_own_scale_loses_is_said(scale: Any, notes: list[str], problems: list[str], tmp_path: Path):
+def test_preflight_reports_precision_loss_and_overflow_from_data_scale(
+    scale: Any, notes: list[str], problems: list[str], tmp_path: Path
+):
     rows = "".join(f"{1_700_000_000_000 + row},{row},{row % 2}\n" for row in range(40))
     (tmp_path / "log.csv").write_text("ms,number,label\n" + rows)
     job = msgspec.structs.replace(
@@ -122,8 +127,10 @@ def test_what_a_jobs_own_scale_loses_is_said(scale: Any, notes: list[str], probl
     backend = TorchBackend(job, {"trainer-0": 0}, 1, {"log": str(tmp_path)}, env={})
     found = backend.preflight()
     assert backend.classes is not None
-    for texts, said in ((backend.classes.notes, notes), (found, problems)):
-        assert len(texts) == len(said) and all(part in text for part, text in zip(said, texts, strict=True)), texts
+    for texts, expected in ((backend.classes.notes, notes), (found, problems)):
+        assert len(texts) == len(expected) and all(part in text for part, text in zip(expected, texts, strict=True)), (
+            texts
+        )
 
 
 def test_a_table_with_other_columns_than_the_model_takes_is_refused_with_their_names(tmp_path: Path):

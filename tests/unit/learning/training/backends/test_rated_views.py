@@ -1,4 +1,4 @@
-"""Rows by which a node without data rates a model over several sources."""
+"""The test rows with which a node without training data evaluates a multi-source model."""
 
 from __future__ import annotations
 

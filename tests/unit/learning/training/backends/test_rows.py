@@ -46,7 +46,7 @@ def test_a_slot_smaller_than_a_batch_gives_all_its_rows():
     assert [len(backend.batches.batch_at(slot, 0)[1]) for slot in (0, 1)] == [3, 2]
 
 
-def test_a_new_roster_divides_anew():
+def test_a_new_slot_count_repartitions_the_rows():
     backend = backend_for(slots=2)
     before = len(backend.rows.train(0))
     backend.assign({"t0": 0}, 4)
@@ -54,8 +54,8 @@ def test_a_new_roster_divides_anew():
 
 
 @pytest.mark.parametrize("dtype", [torch.uint8, torch.float32, torch.float64])
-def test_rows_that_are_taken_stay_as_they_are(dtype: torch.dtype):
-    """Of a slice of numbers in the job's dtype torch gives a view: scaled in place, every evaluation would have scaled the data once more."""
+def test_taking_rows_does_not_modify_the_stored_data(dtype: torch.dtype):
+    """A slice in the job's dtype is a view, so scaling it in place would rescale the data at every evaluation."""
     stored = torch.arange(8).reshape(4, 2).to(dtype)
     rows = Examples(
         stored.clone(),
@@ -69,7 +69,7 @@ def test_rows_that_are_taken_stay_as_they_are(dtype: torch.dtype):
     assert torch.equal(rows.x, stored)
 
 
-def test_rows_that_came_from_another_node_give_the_batches_that_they_give_there():
+def test_received_rows_give_the_same_batches_as_on_their_source_node():
     there, here = backend_for(SHARED_SAMPLES_JOB), backend_for(SHARED_SAMPLES_JOB, slots=0)
     sent = {slot: there.run("samples", f"t{slot}", {}, {"slot": slot})[0]["samples"] for slot in (0, 2)}
     source = ReceivedRows(sent, here.device, here.dtype, 10)
@@ -115,7 +115,7 @@ def owning(x: np.ndarray, y: np.ndarray | None = None, **data: Any) -> TorchBack
     return backend
 
 
-def test_rows_are_scaled_as_the_job_says_once_it_has_said_so():
+def test_rows_use_the_local_scale_until_the_job_assigns_one():
     x = np.arange(60.0).reshape(30, 2)
     backend = owning(x)
     before = backend.rows.train(0).take(slice(None))[0]
@@ -126,7 +126,7 @@ def test_rows_are_scaled_as_the_job_says_once_it_has_said_so():
 
 
 @pytest.mark.parametrize("dtype", [np.float64, np.int64])
-def test_a_large_offset_swallows_nothing(dtype: type):
+def test_scaling_keeps_small_differences_beside_a_large_offset(dtype: type):
     """In float32 both columns would be constant: timestamps in milliseconds, and 1e8 + 0 or 1."""
     rows = np.arange(40)
     x = np.column_stack([1_700_000_000_000 + rows, 100_000_000 + rows % 2]).astype(dtype)
@@ -136,7 +136,7 @@ def test_a_large_offset_swallows_nothing(dtype: type):
     assert scaled[:, 1].tolist() == [-1.0, 1.0] * 20
 
 
-def test_with_a_scale_per_node_each_keeps_its_own_and_the_targets_have_the_jobs():
+def test_with_per_node_scaling_a_node_keeps_its_local_scale():
     backend = owning(np.arange(60.0).reshape(30, 2), scale="per_node")
     before = backend.rows.train(0).take(slice(None))[0]
     backend.assign({"t0": 0}, 1, Inputs((2,)))
@@ -151,12 +151,12 @@ def test_values_that_must_not_be_scaled_stay_as_they_are():
     assert backend.examples is not None and backend.examples.moments is None
 
 
-def test_a_node_with_few_rows_keeps_its_means_to_itself():
+def test_a_node_with_few_rows_reports_no_moments():
     assert (few := owning(np.arange(38.0).reshape(19, 2)).examples) is not None and few.moments is None
     assert (enough := owning(np.arange(40.0).reshape(20, 2)).examples) is not None and enough.moments is not None
 
 
-def test_given_numbers_must_fit_the_columns():
+def test_a_fixed_scale_must_fit_the_number_of_channels():
     job = msgspec.structs.replace(JOB, data=Data(scale=FixedScale([1.0, 2.0], [1.0])))
     assert (
         "data.scale: shift and divide need one number, or one for each of the 1 channels"

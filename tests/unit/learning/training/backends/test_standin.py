@@ -42,7 +42,7 @@ def test_a_job_ends_with_the_expected_number_whatever_the_order():
     assert expected(7, range(9)) != expected(7, range(8)) != expected(6, range(9))
 
 
-def test_sums_of_parts_are_the_sum():
+def test_a_sum_of_partial_sums_equals_the_flat_sum():
     backend = StandinBackend(JOB, {}, 4, size=3)
     weights = backend.run("init", "server", {}, {})[0]["weights"]
     trained = [

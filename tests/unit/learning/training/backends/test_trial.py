@@ -1,4 +1,4 @@
-"""A job on a user's module trains, or is refused before its first step with a sentence that says why."""
+"""A job on a custom module either trains, or is refused with the reason before its first step."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def trained(job: JobFile) -> tuple[Weights, Weights]:
 
 @pytest.mark.parametrize("method", ANY)
 @pytest.mark.parametrize("kind", ["Buffered", "HalfFrozen"])
-def test_what_is_not_trained_stays_as_it_is(kind: str, method: str):
+def test_buffers_and_frozen_parameters_are_unchanged_by_training(kind: str, method: str):
     first, last = trained(job_for(kind, method))
     untrained = {"mask", "table", "wide", "flags"} if kind == "Buffered" else {"first.weight", "last.bias"}
     assert list(last) == list(first)
@@ -80,7 +80,7 @@ def test_what_is_not_trained_stays_as_it_is(kind: str, method: str):
 
 
 @pytest.mark.thorough
-def test_buffers_of_a_file_of_weights_count_in_the_parts_of_a_cut_model(tmp_path: Path):
+def test_buffers_from_a_weights_file_reach_the_segments_of_a_cut_model(tmp_path: Path):
     model = {"import": "support.odd_modules:Amplified", "weights": "begun"}
     given = {**backend_for(job_for("Amplified")).models.initial_weights(), "gain": torch.tensor(3.0)}
     (tmp_path / "begun.safetensors").write_bytes(encode(Weights(given)))
@@ -104,7 +104,7 @@ def test_lazy_layers_get_weights_that_follow_from_the_seed(method: str):
 
 
 @pytest.mark.parametrize("method", ["fedavg", "gossip", "centralized"])
-def test_running_statistics_are_those_of_the_nodes(method: str):
+def test_batchnorm_statistics_in_the_result_come_from_the_nodes(method: str):
     _, last = trained(job_for("BatchNormed", method))
     assert float(last["norm.running_var"].min()) > 0
     assert int(last["norm.num_batches_tracked"]) == 4
@@ -161,7 +161,7 @@ def test_a_front_without_trained_parameters_needs_a_frozen_front():
 
 
 @pytest.mark.parametrize("method", ANY)
-def test_the_trial_leaves_no_trace_in_the_training(method: str):
+def test_the_dry_run_does_not_affect_training(method: str):
     job = job_for("Plain", method)
     tried, fresh = backend_for(job), backend_for(job)
     assert tried.preflight() == []

@@ -1,4 +1,4 @@
-"""Plain ops on models of which only some hold a tensor of the frozen base."""
+"""Torch-free ops on updates of which only some include a tensor of the frozen base."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def values(arrays):
         )
     ),
 )
-def test_an_update_without_a_tensor_counts_with_its_first_value_in_any_order(updates):
+def test_a_tensor_missing_from_an_update_counts_with_its_initial_value_in_any_order(updates):
     total = None
     for update, examples in updates:
         total = run("accumulate", {"sum": total, "add": update, "like": SENT}, n=examples)[0]["sum"]
@@ -95,7 +95,7 @@ def test_the_slices_of_members_with_different_tensors_fit_together():
         run("join", {"like": SENT, **slices})
 
 
-def test_a_page_of_changes_leads_from_the_first_weights_to_the_reference_of_its_sender():
+def test_a_page_of_changes_rebuilds_the_senders_reference_from_the_initial_weights():
     reference, changes = SENT, {}
     for index, weights in enumerate(
         [model(a_w=1, b_w=1, b_frozen=4), model(a_w=2, b_w=2, a_frozen=1)]

@@ -1,4 +1,4 @@
-"""`nodes.device: auto` that ends on the CPU of a machine with a GPU says so."""
+"""`nodes.device: auto` warns if it falls back to the CPU on a machine with a GPU."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from support.boards import write_tree
         ("etc/os-release", "auto", None, ""),
     ],
 )
-def test_a_worker_and_a_learner_say_why(
+def test_a_worker_and_a_learner_warn_why_the_gpu_is_unused(
     tmp_path: Path, monkeypatch, caplog, sign: str, wanted: str, cuda: str | None, words: str
 ) -> None:
     monkeypatch.setattr(gpu, "unused_gpu_warning", partial(unused_gpu_warning, root=write_tree(tmp_path, **{sign: ""})))
@@ -34,5 +34,5 @@ def test_a_worker_and_a_learner_say_why(
     monkeypatch.setattr(torch.version, "cuda", cuda)
     opened = device.Device(JOB, wanted)
     assert opened.torch_device.type == opened.torch_device.type == child._resolve_device(wanted) == "cpu"
-    for said in (caplog.messages, take_warnings()):
-        assert [words in line and "computes on the CPU" in line for line in said] == ([True] if words else [])
+    for warnings in (caplog.messages, take_warnings()):
+        assert [words in line and "computes on the CPU" in line for line in warnings] == ([True] if words else [])

@@ -62,9 +62,9 @@ def test_an_example_looks_the_same_in_a_smaller_job():
     whole, some = views_of(), views_of(replace(TURNED, train_limit=50, test_limit=20))
     ids = some.rows.ids(2)
     for part, count in (("train", 50), ("held_out", 20)):
-        there = {row.tobytes() for row in getattr(whole.rows, part)(2).x.numpy()}
+        present = {row.tobytes() for row in getattr(whole.rows, part)(2).x.numpy()}
         rows = getattr(some.rows, part)(2).x.numpy()
-        assert len(rows) == count and all(row.tobytes() in there for row in rows)
+        assert len(rows) == count and all(row.tobytes() in present for row in rows)
     assert len(ids) == 50 and torch.equal(ids, ids.sort().values) and torch.equal(ids, some.rows.ids(0))
 
 
@@ -79,7 +79,7 @@ def test_channels_keep_their_scale():
     backend = sensors({"accelerometer": View(channels=[0, 1, 2]), "gyroscope": View(channels=[5, 3, 4])})
     assert backend.preflight() == [] and backend.models.spec.input_shape == (3, 128)
     assert backend.examples is not None and backend.examples.shape == (9, 128), (
-        "nodes tell whole examples, which are alike everywhere"
+        "nodes report the shape of full examples, which are alike everywhere"
     )
     backend.assign(backend.slots, 2, Inputs((9, 128), tuple(range(0, 90, 10)), tuple(range(1, 10))))
     scaled = (WINDOWS - np.arange(0, 90, 10)[:, None]) / np.arange(1, 10)[:, None]
@@ -109,7 +109,7 @@ def test_one_model_needs_views_of_one_shape():
         backend.rows.test()
 
 
-def test_a_view_that_the_files_do_not_have_is_told_before_the_job_starts():
+def test_a_view_that_does_not_fit_the_data_fails_the_preflight():
     dataset = Dataset("mine", WINDOWS, np.arange(60) % 6, WINDOWS[:0], np.arange(0), 6)
     job = replace(JOB, data=Data("mine", views={"a": "random_crop"}), evaluation=Evaluation("none"))
     assert "no view with random_crop" in backend_for(job, slots=1, read=lambda *places: dataset).preflight()[0]
@@ -123,8 +123,8 @@ def test_a_view_that_the_files_do_not_have_is_told_before_the_job_starts():
 def test_a_shared_batch_has_the_same_examples_at_all_slots():
     backend = views_of(replace(TURNED, train_limit=70))
     for step in (0, 1, 2, 9):
-        (one, y, there), (other, again, _) = (backend.batches.aligned_batch(slot, step) for slot in (0, 1))
-        assert there.all() and len(y) == 32 and torch.equal(y, again) and torch.equal(one.flip(3), other)
+        (one, y, present), (other, again, _) = (backend.batches.aligned_batch(slot, step) for slot in (0, 1))
+        assert present.all() and len(y) == 32 and torch.equal(y, again) and torch.equal(one.flip(3), other)
     seen_ids = torch.cat([backend.batches.aligned_batch(0, step)[0] for step in range(35)]).flatten(1)
     assert len(seen_ids) == 16 * 70 and set(torch.unique(seen_ids, dim=0, return_counts=True)[1].tolist()) == {16}, (
         "each once per pass"
@@ -139,20 +139,20 @@ def test_a_shared_batch_is_a_function_of_seed_and_step():
     assert not torch.equal(late[1], views_of(seed=4).batches.aligned_batch(1, 60)[1])
 
 
-def test_what_a_slot_lacks_is_zero_and_said():
+def test_examples_that_a_slot_lacks_are_zero_and_masked():
     """Parts of one data set: of each example exactly one slot has it."""
     backend = backend_for()
     ids = torch.cat([backend.rows.ids(slot) for slot in range(4)]).sort().values
     assert torch.equal(ids, torch.arange(len(DIGITS.train_y)))
     for step in (0, 50):
         batches = [backend.batches.aligned_batch(slot, step, ids) for slot in range(4)]
-        assert (sum(there.int() for _, _, there in batches) == 1).all()
-        for x, y, there in batches:
+        assert (sum(present.int() for _, _, present in batches) == 1).all()
+        for x, y, present in batches:
             assert (
                 len(x) == len(y) == 32
-                and not x[~there].any()
-                and not y[~there].any()
-                and x[there].flatten(1).any(1).all()
+                and not x[~present].any()
+                and not y[~present].any()
+                and x[present].flatten(1).any(1).all()
             )
         scaled = (torch.from_numpy(DIGITS.train_x).float() - 4.88) / 6.02
         known = {(row.numpy().tobytes(), label) for row, label in zip(scaled, DIGITS.train_y.tolist(), strict=True)}
@@ -162,13 +162,13 @@ def test_what_a_slot_lacks_is_zero_and_said():
         )
 
 
-def test_an_example_that_no_slot_has_is_there_nowhere():
+def test_find_by_ids_marks_unknown_ids_as_absent():
     rows = backend_for().rows
-    index, there = rows.find_by_ids(0, np.array([-5, int(rows.ids(0)[0]), 10**9]))
-    assert there.tolist() == [False, True, False] and len(index) == 1
+    index, present = rows.find_by_ids(0, np.array([-5, int(rows.ids(0)[0]), 10**9]))
+    assert present.tolist() == [False, True, False] and len(index) == 1
 
 
-def test_nodes_with_files_of_their_own_find_each_others_examples():
+def test_nodes_with_local_files_align_their_examples_by_id():
     """Each has its own order, and lacks some."""
     job = replace(
         JOB, data=Data("mine", local=True, scale="none"), model={"name": "mlp", "input_shape": [1], "classes": 2}
@@ -182,14 +182,14 @@ def test_nodes_with_files_of_their_own_find_each_others_examples():
         assert nodes[-1].rows.ids(0).tolist() == sorted(ids)
     known = torch.cat([node.rows.ids(0) for node in nodes]).unique()
     for step in range(6):
-        (one, y, there), (other, again, too) = (node.batches.aligned_batch(0, step, known) for node in nodes)
-        both = there & too
-        assert (there | too).all() and both.any() and not both.all()
+        (one, y, present), (other, again, too) = (node.batches.aligned_batch(0, step, known) for node in nodes)
+        both = present & too
+        assert (present | too).all() and both.any() and not both.all()
         assert torch.equal(one[both] + 1000, other[both]) and torch.equal(y[both], again[both])
-        assert not one[~there].any() and not other[~too].any()
+        assert not one[~present].any() and not other[~too].any()
 
 
-def test_rows_without_ids_say_what_to_do():
+def test_the_error_for_rows_without_ids_names_data_id():
     labels = np.arange(60) % 6
     dataset = Dataset("mine", WINDOWS, labels, WINDOWS[:2], labels[:2], 6)
     job = replace(JOB, data=Data("mine", local=True), model={"name": "mlp", "input_shape": [9, 128], "classes": 6})
@@ -201,6 +201,6 @@ def test_rows_without_ids_say_what_to_do():
         backend.rows.ids(0)
 
 
-def test_seen_is_what_the_backend_shows():
+def test_the_backend_gives_the_same_rows_as_apply_view():
     crops = apply_view(DIGITS.train_x, np.arange(len(DIGITS.train_x)), View("random_crop"), "view", JOB.seed, "cropped")
     assert np.array_equal(views_of().rows.train(2).x.numpy(), crops)

@@ -1,4 +1,4 @@
-"""What the reader says of a table that it can read travels in heartbeats, which are not sealed."""
+"""The table reader's notes must quote no values, because they travel in heartbeats, which are not sealed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fog_learning.data.tables.reader import open_table
 
 
 @pytest.mark.parametrize(
-    ("kind", "value", "said"),
+    ("kind", "value", "message"),
     [
         ("number", "1,987.5", "the decimal mark is a point, and commas group digits"),
         ("number", "1.987,5", "the decimal mark is a comma, and points group digits"),
@@ -20,7 +20,7 @@ from fog_learning.data.tables.reader import open_table
         ("time", "03.04.1987", "the day first"),
     ],
 )
-def test_a_note_quotes_no_value(tmp_path: Path, kind: ColumnKind, value: str, said: str) -> None:
+def test_a_note_quotes_no_value(tmp_path: Path, kind: ColumnKind, value: str, message: str) -> None:
     (file := tmp_path / "a.csv").write_text("a;b\n" + f"{value};x\n" * 3)
     notes = " ".join(open_table([file]).read({0: kind}).notes).replace(str(file), "")
-    assert said in notes and "987" not in notes
+    assert message in notes and "987" not in notes

@@ -36,7 +36,7 @@ def plain(column: Column) -> list[Any]:
     return [None if missing else value for value, missing in zip(values, column.missing, strict=True)]
 
 
-def of(
+def read_files(
     *files: Path, kind: Any = None, expected: tuple[str, ...] = (), **format: Any
 ) -> tuple[dict[Any, list[Any]], Table]:
     opened = open_table(files, TableFormat(**format), expected)
@@ -48,7 +48,7 @@ def of(
 def read(tmp_path: Path) -> Any:
     def read(content: str | bytes, name: str = "t.csv", **options: Any) -> Any:
         (tmp_path / name).write_bytes(content.encode() if isinstance(content, str) else content)
-        return of(tmp_path / name, **options)
+        return read_files(tmp_path / name, **options)
 
     return read
 
@@ -59,7 +59,7 @@ def column(*texts: str, separator: str = ",") -> str:
 
 # -- layout --------------------------------------------------------------------------------
 
-WRITTEN = {
+LAYOUTS = {
     "plain": (HEADER + ROWS, ""),
     "no last line end": ((HEADER + ROWS).rstrip(), ""),
     "sep line": ("sep=:\n" + (HEADER + ROWS).replace(",", ":"), ""),
@@ -82,9 +82,9 @@ WRITTEN = {
 }
 
 
-@pytest.mark.parametrize("way", WRITTEN)
-def test_each_way_to_write_a_table_gives_its_values_and_is_said(read: Any, way: str):
-    content, note = WRITTEN[way]
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_each_file_layout_gives_the_same_values_and_the_expected_note(read: Any, layout: str):
+    content, note = LAYOUTS[layout]
     values, table = read(content)
     assert values == CLEAN
     assert note in " ".join(table.notes) and bool(table.notes) == bool(note)
@@ -115,7 +115,7 @@ def test_each_way_to_write_a_table_gives_its_values_and_is_said(read: Any, way: 
         ("a,b\n", {}, {"a": [], "b": []}),
     ],
 )
-def test_the_header_and_the_rows_are_told_apart(
+def test_the_header_is_distinguished_from_data_rows(
     read: Any, content: str, options: dict[str, Any], values: dict[Any, Any]
 ):
     assert read(content, **options)[0] == values
@@ -152,7 +152,7 @@ def test_a_broken_file_is_refused_with_its_line(read: Any, content: str | bytes,
 
 @pytest.mark.parametrize("labels", [("ham", "spam"), (0, 1)])
 @pytest.mark.parametrize("row", ["{text},{label}\n", "{label},{text}\n"])
-def test_a_text_over_several_lines_is_told_from_rows_between_stray_quotes(read: Any, row: str, labels: tuple[Any, Any]):
+def test_a_multiline_text_is_distinguished_from_rows_between_stray_quotes(read: Any, row: str, labels: tuple[Any, Any]):
     def table(*texts: str) -> str:
         return row.format(text="text", label="label") + "".join(
             row.format(text=text, label=labels[at % 2]) for at, text in enumerate(texts)
@@ -174,7 +174,7 @@ def test_a_text_over_several_lines_is_told_from_rows_between_stray_quotes(read: 
     assert len(read(stray, multiline=True)[0]["text"]) == 4
 
 
-def test_a_whole_last_line_with_an_odd_value_is_read(read: Any):
+def test_a_terminated_last_line_with_an_unusual_value_is_read(read: Any):
     assert read(HEADER + ROWS + "18.5,17,worn b\n")[0]["label"][-1] == "worn b"
 
 
@@ -238,7 +238,7 @@ def test_each_spelling_of_a_time_gives_the_same_second(read: Any, text: str):
         (column("01/02/1970", "02/02/1970"), "day_first", False, 86400),
     ],
 )
-def test_what_is_ambiguous_is_refused_with_the_key_that_settles_it(
+def test_an_ambiguous_value_is_refused_with_the_key_that_resolves_it(
     read: Any, content: str, key: str, given: Any, value: float
 ):
     with pytest.raises(Unclear, match=rf"line 2, column v: .* set data\.format\.{key}"):
@@ -246,7 +246,7 @@ def test_what_is_ambiguous_is_refused_with_the_key_that_settles_it(
     assert read(content, **{key: given})[0]["v"][0] == value
 
 
-def test_the_keys_name_what_cannot_be_inferred(read: Any):
+def test_format_keys_set_the_time_format_encoding_and_separator(read: Any):
     assert read(column("197001020100"), time_format="%Y%m%d%H%M")[0]["v"] == [90_000]
     assert read("a:b\n1:Łódź\n".encode("cp1250"), encoding="windows-1250", separator=":")[0] == {
         "a": [1],
@@ -257,9 +257,9 @@ def test_the_keys_name_what_cannot_be_inferred(read: Any):
 
 
 def test_numbers_are_those_of_pythons_float(read: Any):
-    draw = random.Random(1)
+    rng = random.Random(1)
     texts = [
-        f"{draw.uniform(-1, 1) * 10 ** draw.randint(-30, 30):.{draw.randint(1, 25)}{draw.choice('efg')}}"
+        f"{rng.uniform(-1, 1) * 10 ** rng.randint(-30, 30):.{rng.randint(1, 25)}{rng.choice('efg')}}"
         for _ in range(500)
     ]
     for each in (texts, [*texts, "+1", " 2 ", "1_000", ".5", "5.", "-0", "1E5", "9007199254740993", "\u0663"]):
@@ -267,7 +267,7 @@ def test_numbers_are_those_of_pythons_float(read: Any):
         assert values.tobytes() == np.array([float(text) for text in each]).tobytes()
 
 
-def test_what_stands_late_in_a_file_counts_too(read: Any, monkeypatch: pytest.MonkeyPatch):
+def test_late_rows_also_decide_the_column_types_and_the_encoding(read: Any, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(delimited, "BLOCK_CHARS", 4096)
     values, table = read(
         ("a,b,c\n" + "1,07,x\n" * 10_000 + "2,room,x\n" * 11_000 + '"1,234.5",room,Köln\n').encode("cp1252")
@@ -283,11 +283,11 @@ def test_several_files_are_matched_by_the_names_of_their_columns(tmp_path: Path)
     files = [tmp_path / f"{day}.csv" for day in range(4)]
     for file, text in zip(files, ["a,b\n1.5,01/02/2026\n", "", "b;a\n\n13/02/2026;2,5\n", "a,c\n1,2\n"], strict=True):
         file.write_text(text)
-    values, table = of(*files[:3])
+    values, table = read_files(*files[:3])
     assert values["a"] == [1.5, 2.5] and values["b"][1] - values["b"][0] == 12 * 86400
     assert table.locate_row(1) == f"{files[2]}, line 3" and table.notes[0] == f"{files[1]} is empty, and is left out"
     with pytest.raises(DataError, match=r"3\.csv has no column 'b', which .*0\.csv has"):
-        of(*files)
+        read_files(*files)
 
 
 def test_parquet_is_read_by_its_types(tmp_path: Path, read: Any):
@@ -300,7 +300,7 @@ def test_parquet_is_read_by_its_types(tmp_path: Path, read: Any):
         "w": pa.array(["x", None]).dictionary_encode(),
     }
     parquet.write_table(pa.table(columns), file := tmp_path / "t.parquet")
-    values, table = of(file)
+    values, table = read_files(file)
     assert values == {
         "n": [7, None],
         "f": [np.float32(0.1), 2],
@@ -308,10 +308,10 @@ def test_parquet_is_read_by_its_types(tmp_path: Path, read: Any):
         "t": [NOON.timestamp(), None],
         "w": ["x", None],
     }
-    assert table.locate_row(1) == f"{file}, row 2" and of(file, kind="word")[0]["n"] == ["7", None]
+    assert table.locate_row(1) == f"{file}, row 2" and read_files(file, kind="word")[0]["n"] == ["7", None]
     parquet.write_table(pa.table({"l": [[1], [2]]}), file)
     with pytest.raises(DataError, match="column l: values of type list"):
-        of(file)
+        read_files(file)
     with pytest.raises(DataError, match="cannot be read as Parquet"):
         read(HEADER, "t.parquet")
 
@@ -379,7 +379,7 @@ def test_numbers_that_are_stored_as_text_have_a_decimal_mark_too(read: Any):
 def test_durations_are_seconds_whatever_unit_parquet_stores(tmp_path: Path):
     spans = {unit: pa.array([timedelta(seconds=1.5), None], pa.duration(unit)) for unit in ("ms", "ns")}
     parquet.write_table(pa.table(spans), file := tmp_path / "t.parquet")
-    assert of(file)[0] == {"ms": [1.5, None], "ns": [1.5, None]}
+    assert read_files(file)[0] == {"ms": [1.5, None], "ns": [1.5, None]}
 
 
 def test_dates_that_seem_to_begin_with_a_short_year_are_refused(read: Any):
@@ -389,7 +389,9 @@ def test_dates_that_seem_to_begin_with_a_short_year_are_refused(read: Any):
     assert read(content, time_format="%y/%m/%d %H:%M:%S")[0]["v"][0] == NOON.timestamp()
 
 
-def test_what_is_past_a_limit_is_refused_before_it_is_read(tmp_path: Path, read: Any, monkeypatch: pytest.MonkeyPatch):
+def test_a_file_beyond_a_size_limit_is_refused_before_reading(
+    tmp_path: Path, read: Any, monkeypatch: pytest.MonkeyPatch
+):
     with (sparse := tmp_path / "large.csv").open("wb") as stream:
         stream.truncate(source.MAX_TABLE_BYTES + 1)
     with pytest.raises(DataError, match="more than 2,000,000,000 bytes"):
@@ -418,34 +420,34 @@ def test_a_missing_library_is_named_with_its_extra(read: Any, monkeypatch: pytes
 
 
 def check_random_dialect(seed: int, read: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    draw = random.Random(seed)
-    monkeypatch.setattr(delimited, "BLOCK_CHARS", draw.choice([64, 300, 1 << 20]))
-    separator, decimal, mark = draw.choice(",;\t|"), draw.choice(".,"), draw.choice(["", "NA", "#N/A", "null"])
-    clock = draw.choice(["%Y-%m-%dT%H:%M:%SZ", "%d.%m.%Y %H:%M:%S", "%m/%d/%Y %I:%M:%S %p", "%d %b %Y %H:%M:%S"])
-    truth, grouped = draw.choice([("false", "true"), ("NO", "YES"), ("Off", "On")]), draw.choice(["", ","])
+    rng = random.Random(seed)
+    monkeypatch.setattr(delimited, "BLOCK_CHARS", rng.choice([64, 300, 1 << 20]))
+    separator, decimal, mark = rng.choice(",;\t|"), rng.choice(".,"), rng.choice(["", "NA", "#N/A", "null"])
+    clock = rng.choice(["%Y-%m-%dT%H:%M:%SZ", "%d.%m.%Y %H:%M:%S", "%m/%d/%Y %I:%M:%S %p", "%d %b %Y %H:%M:%S"])
+    truth, grouped = rng.choice([("false", "true"), ("NO", "YES"), ("Off", "On")]), rng.choice(["", ","])
     swap = str.maketrans(".,", ",.") if decimal == "," else {}
-    count = draw.randint(6, 40)
+    count = rng.randint(6, 40)
     columns: dict[str, tuple[list[Any], Any]] = {
         "heat °C": (
-            [draw.randint(-500_000, 500_000) / 100 for _ in range(count)],
+            [rng.randint(-500_000, 500_000) / 100 for _ in range(count)],
             lambda value: f"{value:{grouped}.2f}".translate(swap),
         ),
-        "speed": ([draw.choice([None, 0, 1, 250, 999]) if row else 5 for row in range(count)], str),
-        "valve": ([draw.randrange(2) for _ in range(count)], truth.__getitem__),
+        "speed": ([rng.choice([None, 0, 1, 250, 999]) if row else 5 for row in range(count)], str),
+        "valve": ([rng.randrange(2) for _ in range(count)], truth.__getitem__),
         "when": (
             [(NOON + timedelta(hours=row)).timestamp() for row in range(count)],
             lambda value: f"{datetime.fromtimestamp(value, UTC):{clock}}",
         ),
-        "state": (draw.choices(["idle", "Köln, süd", 'a 5" pipe', "a;b|c", "two\nlines"], k=count), str),
+        "state": (rng.choices(["idle", "Köln, süd", 'a 5" pipe', "a;b|c", "two\nlines"], k=count), str),
     }
-    names = draw.sample(list(columns), draw.randint(2, 5))
+    names = rng.sample(list(columns), rng.randint(2, 5))
     names += ["heat °C"] * ("heat °C" not in names)
-    out, tail = io.StringIO(), [""] * (draw.random() < 0.2)
+    out, tail = io.StringIO(), [""] * (rng.random() < 0.2)
     writer = csv.writer(
-        out, delimiter=separator, lineterminator="\n", quoting=draw.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
+        out, delimiter=separator, lineterminator="\n", quoting=rng.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
     )
     out.write(
-        draw.choice(
+        rng.choice(
             [
                 "",
                 "",
@@ -459,15 +461,15 @@ def check_random_dialect(seed: int, read: Any, monkeypatch: pytest.MonkeyPatch) 
     writer.writerow(names)
     lines = []
     for row in range(count):
-        if row and draw.random() < 0.1:
-            writer.writerow(draw.choice([[], [""] * len(names), names]))
+        if row and rng.random() < 0.1:
+            writer.writerow(rng.choice([[], [""] * len(names), names]))
         lines.append(out.getvalue().count("\n") + 1)
         writer.writerow(
             [mark if columns[name][0][row] is None else columns[name][1](columns[name][0][row]) for name in names]
             + tail
         )
-    text = out.getvalue().replace("\n", draw.choice(["\n", "\r\n", "\r"])) + "\0" * draw.choice([0, 0, 100])
-    values, table = read(text.encode(draw.choice(["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp1252"])))
+    text = out.getvalue().replace("\n", rng.choice(["\n", "\r\n", "\r"])) + "\0" * rng.choice([0, 0, 100])
+    values, table = read(text.encode(rng.choice(["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp1252"])))
     assert values == {name: columns[name][0] for name in names}, seed
     assert [int(table.locate_row(row).rpartition(" ")[2]) for row in range(count)] == lines, seed
 

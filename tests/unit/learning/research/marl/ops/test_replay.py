@@ -1,4 +1,4 @@
-"""The replay of one task, and its way back from the log."""
+"""The replay buffer of one task, and how it is restored from the log."""
 
 from __future__ import annotations
 
@@ -35,19 +35,19 @@ def report(mark: int, lengths: tuple[int, int] = (3, 2)) -> Arrays:
     )
 
 
-def recalled(log: MemoryLog, cursor: tuple[int, ...], replay: ReplayBuffer | None = None) -> ReplayBuffer:
+def restore_replay(log: MemoryLog, cursor: tuple[int, ...], replay: ReplayBuffer | None = None) -> ReplayBuffer:
     found: ReplayBuffer = recall(BACKEND, "t", {"replay": replay, "log": log, "argument": cursor}, {})[0]["replay"]
     return found
 
 
-def played(replay: ReplayBuffer, log: MemoryLog, attempt: int, told: Arrays | None = None) -> ReplayBuffer:
-    told = told or report(attempt)
-    cursor = (replay.cursor[0] + 1, replay.end_id + int(told["lengths"].sum()), 1, attempt)
-    remember(BACKEND, "t", {"replay": replay, "log": log, "argument": (cursor, bytes(told.encode()))}, {})
+def record_round(replay: ReplayBuffer, log: MemoryLog, attempt: int, episodes: Arrays | None = None) -> ReplayBuffer:
+    episodes = episodes or report(attempt)
+    cursor = (replay.cursor[0] + 1, replay.end_id + int(episodes["lengths"].sum()), 1, attempt)
+    remember(BACKEND, "t", {"replay": replay, "log": log, "argument": (cursor, bytes(episodes.encode()))}, {})
     return replay
 
 
-def held(replay: ReplayBuffer) -> list[float]:
+def stored_observations(replay: ReplayBuffer) -> list[float]:
     return (
         replay.get_transitions(np.arange(replay.first_id, replay.end_id)).observations[:, 0].tolist()
         if replay.first_id < replay.end_id
@@ -55,7 +55,7 @@ def held(replay: ReplayBuffer) -> list[float]:
     )
 
 
-def test_an_episode_that_ends_early_has_no_further_transitions_and_only_a_terminal_step_looks_no_further():
+def test_an_early_end_adds_no_transitions_and_only_terminal_steps_stop_bootstrapping():
     rows = transitions_of(report(0))
     assert (64 * rows.observations[:, 0]).tolist() == [0, 1, 8, 9, 16]
     assert (64 * rows.next_observations[:, 0]).tolist() == (-64 * rows.rewards).tolist() == [8, 9, 16, 17, 24]
@@ -70,30 +70,35 @@ def test_an_episode_that_ends_early_has_no_further_transitions_and_only_a_termin
         max_size=10,
     )
 )
-def test_it_holds_the_newest_transitions_of_the_rounds_that_count_each_once(rounds: list[tuple[int, int, str]]):
+def test_the_replay_holds_the_newest_transitions_of_committed_rounds_once_each(rounds: list[tuple[int, int, str]]):
     """crash: the memory is lost after the round. again: the round is played anew."""
-    log, cursor, replay, due = MemoryLog(), (0, 0, 0, 0), None, []
+    log, cursor, replay, expected = MemoryLog(), (0, 0, 0, 0), None, []
     for attempt, (one, other, fate) in enumerate(rounds, 1):
-        replay = played(recalled(log, cursor, replay), log, attempt, told := report(attempt, (one, other)))
+        replay = record_round(
+            restore_replay(log, cursor, replay), log, attempt, episodes := report(attempt, (one, other))
+        )
         if fate != "again":
-            cursor, due = replay.cursor, due + transitions_of(told).observations[:, 0].tolist()
-        replay = recalled(log, cursor, None if fate == "crash" else replay)
-        assert held(replay) == due[-CAPACITY:]
+            cursor, expected = replay.cursor, expected + transitions_of(episodes).observations[:, 0].tolist()
+        replay = restore_replay(log, cursor, None if fate == "crash" else replay)
+        assert stored_observations(replay) == expected[-CAPACITY:]
         assert len(log.entry_numbers()) <= CAPACITY // 2 + 2
 
 
-def test_an_old_log_of_a_task_that_returns_does_not_count_if_its_last_round_was_played_again_elsewhere():
+def test_an_old_log_is_ignored_if_its_last_round_was_replayed_elsewhere():
     log = MemoryLog()
-    old = played(played(recalled(log, (0, 0, 0, 0)), log, 1), log, 2)
-    replay = recalled(log, (*old.cursor[:3], 3))
+    old = record_round(record_round(restore_replay(log, (0, 0, 0, 0)), log, 1), log, 2)
+    replay = restore_replay(log, (*old.cursor[:3], 3))
     assert (replay.first_id, replay.end_id) == (10, 10)
-    assert held(recalled(log, played(replay, log, 4).cursor)) == transitions_of(report(4)).observations[:, 0].tolist()
+    assert (
+        stored_observations(restore_replay(log, record_round(replay, log, 4).cursor))
+        == transitions_of(report(4)).observations[:, 0].tolist()
+    )
 
 
-def test_a_round_that_the_disk_refused_is_held_in_memory_and_is_a_gap_after_a_crash():
+def test_a_round_that_was_not_logged_stays_in_memory_and_is_lost_in_a_crash():
     log, lost = MemoryLog(), MemoryLog()
-    replay = played(played(played(recalled(log, (0, 0, 0, 0)), log, 1), lost, 2), log, 3)
-    assert (recalled(log, replay.cursor, replay).first_id, recalled(log, replay.cursor).first_id) == (3, 10)
+    replay = record_round(record_round(record_round(restore_replay(log, (0, 0, 0, 0)), log, 1), lost, 2), log, 3)
+    assert (restore_replay(log, replay.cursor, replay).first_id, restore_replay(log, replay.cursor).first_id) == (3, 10)
 
 
 @pytest.mark.parametrize(
@@ -107,9 +112,9 @@ def test_a_round_that_the_disk_refused_is_held_in_memory_and_is_a_gap_after_a_cr
 )
 def test_a_malformed_report_changes_nothing(change: dict[str, Any], words: str):
     log = MemoryLog()
-    replay = recalled(log, (0, 0, 0, 0))
+    replay = restore_replay(log, (0, 0, 0, 0))
     with pytest.raises(OpError, match=words):
-        played(replay, log, 1, Arrays({**report(1), **change}))
+        record_round(replay, log, 1, Arrays({**report(1), **change}))
     assert (replay.end_id, log.entry_numbers()) == (0, [])
 
 
