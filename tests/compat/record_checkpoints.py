@@ -2,8 +2,9 @@
 
     python tests/compat/record_checkpoints.py [NAME ...]
 
-It writes checkpoints/vFORMAT/NAME.xz with the code of this checkout, and never replaces a file. Run it before `FORMAT` is raised.
-A recording is msgpack of plain values, and includes its job file, so a later change of JOBS does not affect it.
+It writes checkpoints/vFORMAT/NAME.xz with the code of this checkout, and never replaces a file. Run it before `FORMAT`
+is raised. A recording is msgpack of plain values, and includes its job file, so a later change of JOBS does not affect
+it.
 """
 
 from __future__ import annotations
@@ -130,7 +131,9 @@ _LINKS: Final[dict[str, Section]] = {
     **dict.fromkeys(("buffered", "buffered-topk", "gossip-topk", "network-aware"), _FAST_LINKS),
     "fedavg-auto": {"link": {"up_bytes_s": 5e3, "down_bytes_s": 5e3, "latency_s": 0.001}},
 }
-"""Of jobs whose weights depend on times. On fast links the length of a message does not change the order of events; `auto` needs slow ones."""
+"""Of jobs whose weights depend on times. On fast links the length of a message does not change the order of events;
+`auto` needs slow ones.
+"""
 
 
 class Disk(Struct):
@@ -159,10 +162,11 @@ class Outcome(Struct):
 
 
 class Case(Struct):
-    """One way to resume a job. lost: the node whose disk is empty, or ''. kept: the number of rounds that must not be run again.
+    """One way to resume a job. lost: the node whose disk is empty, or ''. kept: the number of rounds that must not be
+    run again.
 
-    deviating: its end, if the recording release itself does not reach that of the uninterrupted job. A lean replica lacks the residual of
-    error feedback, and an interruption changes the order of asynchronous updates.
+    deviating: its end, if the recording release itself does not reach that of the uninterrupted job. A lean replica
+    lacks the residual of error feedback, and an interruption changes the order of asynchronous updates.
     """
 
     moment: str
@@ -172,10 +176,12 @@ class Case(Struct):
 
 
 class Recording(Struct):
-    """One job. nodes: (name, tier, site). links: None for the preset `lan`. checkpoints: every file that the job wrote, replicas included.
+    """One job. nodes: (name, tier, site). links: None for the preset `lan`. checkpoints: every file that the job wrote,
+    replicas included.
 
-    In the case `closed`, all machines lose power when the root has saved a round. In `open` they do so late in the next round, when the other tasks
-    have saved their work. In `ROLE-replica`, the disk of a task with that role is lost as well.
+    In the case `closed`, all machines lose power when the root has saved a round. In `open` they do so late in the next
+    round, when the other tasks have saved their work. In `ROLE-replica`, the disk of a task with that role is lost as
+    well.
     """
 
     spec: Section
@@ -221,7 +227,9 @@ def kept_rounds(found: Outcome, wanted: Outcome) -> int:
 
 
 def difference(found: Outcome, wanted: Outcome) -> str:
-    """Say how the weights, or the losses of the rounds, differ by more than another processor's rounding; '' if they do not."""
+    """Say how the weights, or the losses of the rounds, differ by more than another processor's rounding; '' if they do
+    not.
+    """
     if found.weights.keys() != wanted.weights.keys():
         return f"the result has the weights {sorted(found.weights)} instead of {sorted(wanted.weights)}"
     pairs = {f"weight {name}": (found.weights[name], values) for name, values in wanted.weights.items()}
@@ -280,7 +288,9 @@ def _fleet(nodes: list[tuple[str, str, str]], links: Section | None) -> Simulati
 
 
 def _live_backend(job: Any, slots: dict[str, int], roster_size: int) -> Any:
-    """The ops of a live worker. Those of the simulator keep the values behind sketches in memory, where no recording has them."""
+    """The ops of a live worker. Those of the simulator keep the values behind sketches in memory, where no recording
+    has them.
+    """
     backend, costs = torch_backend(job, slots, roster_size)
     if isinstance(backend, TorchBackend):
         backend = TorchBackend(job, slots, roster_size, device="cpu", threads=1, evaluates=True)

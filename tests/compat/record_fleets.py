@@ -2,10 +2,11 @@
 
     python tests/compat/record_fleets.py VERSION COMMIT [NAME ...]
 
-Each job of the table runs twice on real processes of that commit. The first run ends, so the coordinator's folder holds the result of an
-undisturbed run. The second is killed. The state folders go to fleets/vVERSION/NAME.tar.xz, with what the coordinator said about the first run.
-Version 3 is release 0.2.0 (4b06a47d). Its fleet `postgresql` needs CLUSTER_ENGINES, a folder whose `bin` has PostgreSQL's programs.
-A recording stands for users' disks: add new ones for a new format version, and never make an old one again to get a test to pass.
+Each job of the table runs twice on real processes of that commit. The first run ends, so the coordinator's folder holds
+the result of an undisturbed run. The second is killed. The state folders go to fleets/vVERSION/NAME.tar.xz, with what
+the coordinator said about the first run. Version 3 is release 0.2.0 (4b06a47d). Its fleet `postgresql` needs
+CLUSTER_ENGINES, a folder whose `bin` has PostgreSQL's programs. A recording stands for users' disks: add new ones for a
+new format version, and never make an old one again to get a test to pass.
 """
 
 from __future__ import annotations
@@ -159,10 +160,12 @@ THIRD = {
     "postgresql": LINEAR,
 }
 JOBS = {1: FIRST, 2: SECOND, 3: THIRD}
-"""Format version -> name -> the sections of the job that differ from COMMON. Projects are relative to the folder `common` of the commit.
+"""Format version -> name -> the sections of the job that differ from COMMON. Projects are relative to the folder
+`common` of the commit.
 
-The fleet of `sealed` also serves the result of its first run. That of `loop` serves a model, which its first run retrains by hand and its second
-as a cycle of a loop. In place of the coordinator's folder, `backup` has backup.tgz. `postgresql` has its journal in journal.sql, and a shared store.
+The fleet of `sealed` also serves the result of its first run. That of `loop` serves a model, which its first run
+retrains by hand and its second as a cycle of a loop. In place of the coordinator's folder, `backup` has backup.tgz.
+`postgresql` has its journal in journal.sql, and a shared store.
 """
 SERVED = "parts"
 """The model of the fleet `loop`."""
@@ -235,10 +238,11 @@ def send(processes, action):
 
 
 def kill_midway(folder: Path, job: str, rounds: int, needed: str = "*") -> bool:
-    """Kill all processes at one moment, once half of the rounds are done. Returns False if the job was too quick for it.
+    """Kill all processes at one moment, once half of the rounds are done. Returns False if the job was too quick for
+    it.
 
-    Gossip peers that are behind skip to the round of the foremost, so the moment is one at which they all stand in the same round.
-    needed: a pattern of files in the folder, of which one must exist at that moment.
+    Gossip peers that are behind skip to the round of the foremost, so the moment is one at which they all stand in the
+    same round. needed: a pattern of files in the folder, of which one must exist at that moment.
     """
     end, processes = time.monotonic() + PATIENCE_S, []
     while time.monotonic() < end:
@@ -268,7 +272,9 @@ def submit(version: int, client, spec: dict[str, Any]) -> None:
 
 
 def capture_rows(client, spec: dict[str, Any]) -> None:
-    """Train and serve a model, and send each serving node two windows of rows. The second has new labels, from which a retraining can learn."""
+    """Train and serve a model, and send each serving node two windows of rows. The second has new labels, from which a
+    retraining can learn.
+    """
     from foglearn.fleet.loop_demo import post_json
 
     from foglearn import jobfile, submission

@@ -1,8 +1,9 @@
 """How a recorded job ends on this processor, according to a release.
 
-Processors round differently. That usually moves a weight by less than 1e-6, but a choice can amplify it: top-k sends another entry, a quantiser
-takes the next level, an argmax or a ReLU flips. A tolerance that allowed for this would also hide a lost residual. So a job that misses its
-recorded end must instead reach, within the same tolerance, the end that release 0.2.0 computes here from the same recording.
+Processors round differently. That usually moves a weight by less than 1e-6, but a choice can amplify it: top-k sends
+another entry, a quantiser takes the next level, an argmax or a ReLU flips. A tolerance that allowed for this would also
+hide a lost residual. So a job that misses its recorded end must instead reach, within the same tolerance, the end that
+release 0.2.0 computes here from the same recording.
 """
 
 from __future__ import annotations
@@ -35,7 +36,8 @@ class Reference(ExitStack):
         self._folder = folder
 
     def end_of(self, recording: Path, case: str) -> Any:
-        """Resume a recording, and return its end in plain values, or None if that fails. Skips the test in a clone without the history.
+        """Resume a recording, and return its end in plain values, or None if that fails. Skips the test in a clone
+        without the history.
 
         case: the name of a case of recorded checkpoints, or the job of a recorded fleet.
         """
@@ -49,8 +51,8 @@ class Reference(ExitStack):
     ) -> str:
         """Return the job's difference from its recorded end, unless rounding explains it; '' if there is none.
 
-        compare: describes how the job differs from a result of `end_of`. spec: the job file. Without the history, the test is
-        skipped for a job that is known to amplify rounding, and for any other the difference stands.
+        compare: describes how the job differs from a result of `end_of`. spec: the job file. Without the history, the
+        test is skipped for a job that is known to amplify rounding, and for any other the difference stands.
         """
         if not difference:
             return ""
@@ -72,5 +74,7 @@ class Reference(ExitStack):
 
 
 def _amplifies_rounding(spec: dict[str, Any]) -> bool:
-    """Compression and marl choose in every round, and the weights of fmtl move by more than the tolerance from one kernel to another."""
+    """Compression and marl choose in every round, and the weights of fmtl move by more than the tolerance from one
+    kernel to another.
+    """
     return bool(spec.get("compression")) or spec["method"]["name"] in ("marl", "fmtl")

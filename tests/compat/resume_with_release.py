@@ -1,6 +1,8 @@
-"""Resume recordings with the code of release 0.2.0. `reference.py` starts this script, and its imports come from that release, not this checkout.
+"""Resume recordings with the code of release 0.2.0. `reference.py` starts this script, and its imports come from that
+release, not this checkout.
 
-It reads pickled requests `(path of a recording, case)` from standard input, and answers each with the pickled end of the job.
+It reads pickled requests `(path of a recording, case)` from standard input, and answers each with the pickled end of
+the job.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ from support.surface_imports import resolve
 LINK = "up_bytes_s: 1e6, down_bytes_s: 1e6, latency_s: 0.01"
 FLOWER = "fog_learning.training.flower."
 """Its modules import Flower, which has an environment of its own."""
-quietly = pytest.mark.filterwarnings("ignore::FutureWarning")
+ignore_deprecation = pytest.mark.filterwarnings("ignore::FutureWarning")
 
 
 @pytest.fixture(autouse=True)
@@ -93,7 +93,7 @@ def test_a_package_gives_the_objects_of_the_module_that_had_its_name() -> None:
                 assert getattr(importlib.import_module(old), name) is getattr(successor, name)
 
 
-def test_every_old_name_gives_its_object_or_says_why_not() -> None:
+def test_every_old_name_gives_its_object_or_says_what_replaces_it() -> None:
     for old, row in NAMES.items():
         home, _, name = old.rpartition(".")
         with pytest.warns(FutureWarning) if home in MODULES and home not in sys.modules else nullcontext():
@@ -108,15 +108,15 @@ def test_every_old_name_gives_its_object_or_says_why_not() -> None:
         assert caught[0].filename == __file__
 
 
-def test_every_row_of_keys_names_a_present_struct_without_these_keys() -> None:
+def test_every_entry_of_deprecated_keys_names_a_struct_that_no_longer_has_them() -> None:
     for name, keys in KEYS.items():
         struct = resolve(name)
         assert f"{struct.__module__}.{struct.__qualname__}" == name
         assert not keys.keys() & set(struct.__struct_encode_fields__)
 
 
-@quietly
-def test_unknown_names_fail_as_usual() -> None:
+@ignore_deprecation
+def test_unknown_modules_and_names_raise_the_usual_import_errors() -> None:
     for module in ("fog_common.machines", "fog_common.machine.inner"):
         with pytest.raises(ModuleNotFoundError):
             importlib.import_module(module)
@@ -124,7 +124,7 @@ def test_unknown_names_fail_as_usual() -> None:
         assert not hasattr(importlib.import_module(module), "Nothing")
 
 
-@quietly
+@ignore_deprecation
 def test_star_imports_and_assignments_reach_the_successor(monkeypatch: pytest.MonkeyPatch) -> None:
     names: dict[str, Any] = {}
     exec("from fog_common.machine import *", names)
@@ -133,7 +133,7 @@ def test_star_imports_and_assignments_reach_the_successor(monkeypatch: pytest.Mo
     assert resolve("fog_common.telemetry.http_server.CLIENT_TIMEOUT_S") == 0.5
 
 
-def test_the_row_of_a_package_holds_for_its_modules(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_alias_of_a_package_also_covers_its_modules(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(MODULES, "fog_common.former", "fog_common.wire.control")
     with pytest.warns(FutureWarning) as caught:
         assert importlib.import_module("fog_common.former.peers").Peer is Peer
@@ -142,7 +142,7 @@ def test_the_row_of_a_package_holds_for_its_modules(monkeypatch: pytest.MonkeyPa
     ]
 
 
-@quietly
+@ignore_deprecation
 def test_a_module_taken_from_its_old_package_has_its_old_names() -> None:
     new = importlib.import_module("fog_learning.protocols.evaluator.remote")
     from fog_learning.rater import remote
@@ -168,7 +168,7 @@ def test_an_old_module_runs_as_a_program() -> None:
     assert "python -m fog_sim.chaos is deprecated; use python -m fog_lab.campaigns.chaos instead" in done.stderr
 
 
-def test_the_agent_loads_the_table_only_for_an_old_key_and_never_numpy() -> None:
+def test_the_agent_imports_the_alias_table_only_for_an_old_key_and_never_numpy() -> None:
     program = """
 import sys, fog_agent.app
 from fog_common import config
@@ -179,7 +179,7 @@ for energy in ({}, {"joules_per_byte": {}}):
     assert python("-c", program).stdout.splitlines() == ["[]", "['fog_common.compat.aliases']"]
 
 
-@quietly
+@ignore_deprecation
 def test_old_radios_keep_their_joules_per_byte() -> None:
     radios = importlib.import_module("fog_common.energy.radios")
     assert (radios.LTE.send_j, radios.LTE.receive_j) == pytest.approx(
@@ -193,7 +193,7 @@ def test_old_radios_keep_their_joules_per_byte() -> None:
     )
 
 
-@quietly
+@ignore_deprecation
 def test_the_old_table_of_needs_gives_demands() -> None:
     from fog_learning.core.registry import plan_of
     from fog_learning.models import resolve_model
@@ -205,7 +205,7 @@ def test_the_old_table_of_needs_gives_demands() -> None:
         assert needs[name](job, plan_of(job)[1], resolve_model(job.model, (64,), 10), 4, 100)[0].cycle
 
 
-@quietly
+@ignore_deprecation
 def test_the_old_functions_of_robust_rules_give_shares() -> None:
     from fog_learning.job.aggregation import applied
     from fog_learning.ops.combine import clipped, krum
@@ -222,7 +222,7 @@ def test_the_old_functions_of_robust_rules_give_shares() -> None:
     ]
 
 
-@quietly
+@ignore_deprecation
 def test_the_old_descriptor_of_asynchronous_rounds_takes_its_old_arguments() -> None:
     from fog_learning.buffered import costs, descriptor
     from fog_learning.core.job_reader import job_from
@@ -244,7 +244,7 @@ def test_the_old_descriptor_of_asynchronous_rounds_takes_its_old_arguments() -> 
     assert costs.demands(job, plan, spec, 4, 100) == method.demands(job, plan, spec, 4, 100)
 
 
-@quietly
+@ignore_deprecation
 def test_old_constants_keep_their_values() -> None:
     from fog_agent.worker import RETRY_SAVE_S
     from fog_common.metrics import OP_FAMILIES, REFUSED_UPDATES
@@ -300,7 +300,7 @@ tiers: {{fog: {{d2d: {{{LINK}, joules_per_byte: 1e-6}}, node: {{flops: 1e10, jou
     assert len(caught) == 4 and document.root == config.compose(text).root
 
 
-@quietly
+@ignore_deprecation
 @pytest.mark.parametrize(
     ("text", "error"),
     [
@@ -340,7 +340,7 @@ class Steps(Struct, forbid_unknown_fields=True):
     steps: tuple[Step, ...] = ()
 
 
-def test_a_key_is_renamed_by_its_row(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_deprecated_key_is_renamed_by_its_entry_in_the_alias_table(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(aliases.KEYS, f"{__name__}.Step", {"old": "new"})
     with pytest.warns(FutureWarning, match=r"steps\[1\]\.old: this key is deprecated; write `new` instead"):
         assert config.parse("steps: [{new: 1}, {old: 2}]", Steps) == Steps((Step(1), Step(2)))
@@ -349,7 +349,7 @@ def test_a_key_is_renamed_by_its_row(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.filterwarnings("default::FutureWarning")
-def test_the_warning_is_in_the_log_of_the_agent(
+def test_a_deprecation_warning_appears_in_the_agents_log(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def stop(*_: object) -> None:

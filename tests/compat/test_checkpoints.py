@@ -1,4 +1,6 @@
-"""Checkpoints that releases wrote in the middle of jobs (record_checkpoints.py): all their fields are read, and the jobs go on to the same end."""
+"""Checkpoints that releases wrote in the middle of jobs (record_checkpoints.py): all their fields are read, and the
+jobs go on to the same end.
+"""
 
 from __future__ import annotations
 
@@ -37,19 +39,21 @@ def _beside_the_learner(monkeypatch):
     monkeypatch.chdir(CHECKPOINTS)
 
 
-def losses(stored: Any, read: Any, path: str) -> Iterator[str]:
-    """Name the parts of a stored value that are missing or different after it was decoded and encoded again. New parts do not count."""
+def lost_parts(stored: Any, read: Any, path: str) -> Iterator[str]:
+    """Name the parts of a stored value that are missing or different after it was decoded and encoded again. New parts
+    do not count.
+    """
     if isinstance(stored, dict) and isinstance(read, dict):
         for key, value in stored.items():
             if key in read:
-                yield from losses(value, read[key], f"{path}.{key}")
+                yield from lost_parts(value, read[key], f"{path}.{key}")
             elif value is not None or f"{path}.{key}" not in REMOVED:
                 yield f"{path}.{key} is dropped"
     elif isinstance(stored, list) and isinstance(read, list):
         if len(read) < len(stored):
             yield f"{path} has {len(read)} of its {len(stored)} items"
         for index, (one, other) in enumerate(zip(stored, read, strict=False)):
-            yield from losses(one, other, f"{path}[{index}]")
+            yield from lost_parts(one, other, f"{path}[{index}]")
     elif stored != read and encode(stored) != encode(read):  # NaN differs from itself
         yield f"{path} turns from {stored!r:.60} into {read!r:.60}"
 
@@ -70,27 +74,27 @@ def test_every_job_has_a_recording():
 def test_every_stored_field_is_read_and_every_awaited_op_exists(name):
     """The decoder skips a field that it does not know, so a renamed field would silently get its default."""
     job = job_from(recorded(name).spec)
-    codebook, ops = saves.MethodCodec(program_of(job)), {op.name for op in method_of(job).ops}
+    codec, ops = saves.MethodCodec(program_of(job)), {op.name for op in method_of(job).ops}
     problems = set()
     for content in recorded(name).checkpoints:
-        record = migrate_checkpoint(job, codebook, saves.read(content, name))
-        rest = codebook.decode_pending_commands(record)
+        record = migrate_checkpoint(job, codec, saves.read(content, name))
+        pending = codec.decode_pending_commands(record)
         for part, read in {
-            "machine": codebook.decode_machine(record),
-            "pending_commands": rest,
-            "spool": codebook.decode_spool(record),
+            "machine": codec.decode_machine(record),
+            "pending_commands": pending,
+            "spool": codec.decode_spool(record),
         }.items():
             problems.update(
-                losses(
+                lost_parts(
                     without_unused_fields(decode(getattr(record, part)), read),
                     decode(encode(read)),
                     f"{record.role}: {part}",
                 )
             )
         if record.replica_machine:
-            lean = codebook.decode_machine(replace(record, machine=record.replica_machine))
+            lean = codec.decode_machine(replace(record, machine=record.replica_machine))
             problems.update(
-                losses(
+                lost_parts(
                     without_unused_fields(decode(record.replica_machine), lean),
                     decode(encode(lean)),
                     f"{record.role}: lean",
@@ -98,32 +102,36 @@ def test_every_stored_field_is_read_and_every_awaited_op_exists(name):
             )
         problems.update(
             f"{record.role} waits for the op {run.op!r}, which is gone"
-            for run in rest
+            for run in pending
             if hasattr(run, "op") and run.op not in ops
         )
     assert not problems, f"{name}: {'; '.join(sorted(problems)[:10])}; {REMEDY}"
 
 
-@pytest.mark.parametrize(("name", "way"), list(cases()))
-def test_a_resumed_job_keeps_its_rounds_and_ends_as_recorded(name, way, reference):
+@pytest.mark.parametrize(("name", "case_name"), list(cases()))
+def test_a_resumed_job_keeps_its_rounds_and_ends_as_recorded(name, case_name, reference):
     recording = recorded(name)
-    case, whole = recording.cases[way], recording.uninterrupted
+    case, uninterrupted = recording.cases[case_name], recording.uninterrupted
     outcome = resume(recording, case)
-    assert [row["round"] for row in outcome.history] == [row["round"] for row in whole.history]
-    assert kept_rounds(outcome, whole) >= case.kept, "rounds that the checkpoints had closed were lost or run again"
+    assert [row["round"] for row in outcome.history] == [row["round"] for row in uninterrupted.history]
+    assert kept_rounds(outcome, uninterrupted) >= case.kept, (
+        "rounds that the checkpoints had closed were lost or run again"
+    )
     if recording.spec["name"] not in BY_LENGTH:
         wrong = reference.confirm(
-            difference(outcome, case.deviating or whole),
+            difference(outcome, case.deviating or uninterrupted),
             CHECKPOINTS / f"{name}.xz",
-            way,
+            case_name,
             lambda end: difference(outcome, convert(end, Outcome)),
             recording.spec,
         )
         assert not wrong, f"{name} ends otherwise than in the release that recorded it: {wrong}"
 
 
-def test_the_reference_resumes_both_kinds_of_recordings_on_this_processor(reference, tmp_path):
-    """Other tests ask it only where rounding differs, so on the recording's processor they would not notice that it is broken."""
+def test_the_reference_release_resumes_both_kinds_of_recordings_on_this_processor(reference, tmp_path):
+    """Other tests ask it only where rounding differs, so on the recording's processor they would not notice that it is
+    broken.
+    """
     recording = recorded("v3/fedavg-topk")
     end = convert(reference.end_of(CHECKPOINTS / "v3/fedavg-topk.xz", "open"), Outcome)
     assert not difference(resume(recording, recording.cases["open"]), end)

@@ -1,4 +1,6 @@
-"""What release 0.2.0 stores besides its journal and checkpoints opens whole: ledgers, task logs, captured rows, drift, assignments and backups."""
+"""What release 0.2.0 stores besides its journal and checkpoints is read without loss: privacy ledgers, task logs,
+captured rows, drift references, assignments and backups.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,7 @@ def loop(tmp_path):
 
 
 @pytest.mark.parametrize("node", NODES[1:])
-def test_the_privacy_ledger_opens_whole(tmp_path, node):
+def test_a_recorded_privacy_ledger_loses_no_field(tmp_path, node):
     ledgers = FolderLedgerStore(Recording(3, "dp", tmp_path).folder / node)
     _header, *stored = map(json.loads, (tmp_path / node / "ledgers/table.jsonl").read_text().splitlines())
     assert lost_fields(stored, msgspec.to_builtins(ledgers.read("table"))) == []
@@ -53,7 +55,7 @@ def test_the_privacy_ledger_opens_whole(tmp_path, node):
     assert state.jobs == 2 and 3 < state.epsilon_spent < 6, "one job has spent its ε of 3, and the other a part of it"
 
 
-def test_the_saved_results_of_private_trainings_open_whole(tmp_path):
+def test_recorded_results_of_private_trainings_lose_no_field(tmp_path):
     logs = [LogFolder(path) for path in Recording(3, "dp", tmp_path).folder.glob(f"*/jobs/{KILLED}/logs/*-dp")]
     entries = [log.read(number) for log in logs for number in log.entry_numbers()]
     assert len(entries) >= len(NODES[1:])
@@ -61,7 +63,7 @@ def test_the_saved_results_of_private_trainings_open_whole(tmp_path):
         assert lost_fields(decode(content), decode(encode(decode(content, type=_SavedTraining)))) == []
 
 
-def test_the_secrets_of_secure_aggregation_open_whole(tmp_path):
+def test_recorded_secrets_of_secure_aggregation_lose_no_field(tmp_path):
     logs = [LogFolder(path) for path in Recording(3, "secure", tmp_path).folder.glob(f"agent-*/jobs/{KILLED}/logs/*")]
     assert len(logs) == len(NODES[1:])
     for log in logs:
@@ -73,7 +75,7 @@ def test_the_secrets_of_secure_aggregation_open_whole(tmp_path):
 
 
 @pytest.mark.parametrize("node", SERVERS)
-def test_the_captured_rows_open_whole(loop, node):
+def test_recorded_captured_rows_lose_no_field(loop, node):
     store = CaptureStore(loop.folder / node, SERVED)
     (facts,), stored = (
         rows_of(loop.folder / node / "captured" / f"{SERVED}.sqlite", query)
@@ -94,8 +96,10 @@ def test_the_captured_rows_open_whole(loop, node):
     assert (state.rows, state.labelled, state.labels_total) == (2 * CAPTURED_ROWS, CAPTURED_ROWS, CAPTURED_ROWS)
 
 
-def test_the_capture_store_takes_further_rows_and_labels(loop):
-    """Writing uses the columns and tables that reading does not. A new row must also join the old ones, which a changed `form` would hide."""
+def test_a_recorded_capture_store_accepts_new_rows_and_labels(loop):
+    """Writing uses the columns and tables that reading does not. A new row must also join the old ones, which a changed
+    `form` would hide.
+    """
     store = CaptureStore(loop.folder / "agent-1", SERVED)
     old = store.rows("unlabelled")[0]
     new = msgspec.structs.replace(old, key="new", id="new", row=None)
@@ -106,7 +110,7 @@ def test_the_capture_store_takes_further_rows_and_labels(loop):
     assert store.state(1).labelled == CAPTURED_ROWS + 1
 
 
-def test_the_copy_of_the_rows_on_which_the_job_trains_opens_whole(loop):
+def test_a_recorded_training_snapshot_matches_the_captured_rows(loop):
     store = CaptureStore(loop.folder / "agent-1", SERVED)
     rows = store.rows("training")[::-1]
     inputs = store.inputs(row.key for row in rows)
@@ -116,7 +120,7 @@ def test_the_copy_of_the_rows_on_which_the_job_trains_opens_whole(loop):
 
 
 @pytest.mark.parametrize("node", SERVERS)
-def test_the_reference_for_drift_opens_whole(loop, node):
+def test_a_recorded_drift_reference_loses_no_field(loop, node):
     file = loop.folder / node / "jobs/serving/drift.json"
     watch, stored = DriftMonitor(Drift(), file), json.loads(file.read_text())["records"]
     assert stored["1"]["edges"] and stored["1"]["reference"]
@@ -131,7 +135,7 @@ def test_the_reference_for_drift_opens_whole(loop, node):
 
 
 @pytest.mark.parametrize("name", ["loop", "strategy", "pretrained"])
-def test_the_assignments_of_the_agents_open_whole(tmp_path, name):
+def test_recorded_assignments_of_agents_lose_no_field(tmp_path, name):
     recording = Recording(3, name, tmp_path)
     for node in recording.nodes():
         stored = {
@@ -158,13 +162,13 @@ def test_the_assignments_of_the_agents_open_whole(tmp_path, name):
         )
 
 
-def test_the_cached_features_of_a_pretrained_base_open_whole(tmp_path):
+def test_a_recorded_feature_cache_returns_every_stored_value(tmp_path):
     file = Recording(3, "pretrained", tmp_path).folder / "agent-1/features.sqlite"
     stored = {row["key"]: row["value"] for row in rows_of(file, "SELECT * FROM features")}
     assert stored and FeatureCache(file).get(list(stored)) == stored
 
 
-def test_a_backup_is_restored_whole(tmp_path):
+def test_a_recorded_backup_is_restored_byte_for_byte(tmp_path):
     file = Recording(3, "backup", tmp_path).folder / "backup.tgz"
     manifest = restore(file, tmp_path / "state", tmp_path / "config")
     with tarfile.open(file) as archive:

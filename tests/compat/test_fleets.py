@@ -1,4 +1,7 @@
-"""Fleets of earlier format versions, killed in the middle of a job: all that they stored opens, and the job goes on from its round to its end."""
+"""Recorded fleets of earlier format versions, killed in the middle of a job.
+
+Everything that they stored must be read without loss, and the job must resume from its round and finish.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,9 @@ ONLY_LIVE = [(2, "sealed"), (3, "loop")]
 """The simulator has neither real certificates nor captured rows."""
 LIVE = [(1, "fedavg"), *ONLY_LIVE]
 UNREPEATABLE = {"async-buffered", "network-aware", "dp"}
-"""Even two undisturbed runs of these differ: timing decides which updates meet in a buffer and which rows move, and noise is secret."""
+"""Even two undisturbed runs of these differ: timing decides which updates meet in a buffer and which rows move, and
+noise is secret.
+"""
 MOVED = {
     "jobs": (".top:", ".rewind:", ".rewind_view:", ".unfit:", ".link:"),
     "rounds": (".bytes:", ".joules:"),
@@ -84,12 +89,12 @@ def plain(body):
 
 
 @pytest.mark.parametrize(("version", "name"), ALL)
-def test_the_journal_and_the_checkpoints_open_whole(recording):
-    assert_journal_opens_whole(recording)
-    assert_checkpoints_open_whole(recording)
+def test_recorded_journals_and_checkpoints_lose_no_field(recording):
+    assert_journal_loses_no_field(recording)
+    assert_checkpoints_lose_no_field(recording)
 
 
-def assert_journal_opens_whole(recording):
+def assert_journal_loses_no_field(recording):
     with closing(sqlite3.connect(recording.folder / "coordinator" / "journal.sqlite")) as database:
         names = [name for (name,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table'")]
         stored = {
@@ -111,18 +116,18 @@ def assert_journal_opens_whole(recording):
             assert [place for place in places if not any(field in place for field in moved)] == []
 
 
-def assert_checkpoints_open_whole(recording):
+def assert_checkpoints_lose_no_field(recording):
     job = job_from(recording.job(recording.killed).worker_spec)
-    codebook = MethodCodec(program_of(job))
+    codec = MethodCodec(program_of(job))
     assert recording.checkpoints
     for path, stored in recording.checkpoints.items():
         assert lost_fields(decode(path.read_bytes()), {"wake_at": None, **decode(encode(stored))}, path.name) == []
-        record = migrate_checkpoint(job, codebook, stored)
+        record = migrate_checkpoint(job, codec, stored)
         assert record.digests() <= stored.digests()
         for part, typed in (
-            (record.machine, codebook.decode_machine),
-            (record.pending_commands, codebook.decode_pending_commands),
-            (record.spool, codebook.decode_spool),
+            (record.machine, codec.decode_machine),
+            (record.pending_commands, codec.decode_pending_commands),
+            (record.spool, codec.decode_spool),
         ):
             assert (
                 lost_fields(
@@ -136,7 +141,7 @@ def assert_checkpoints_open_whole(recording):
             history = decode(stored.machine).get("history", [])
             closed = [
                 *ClosedRounds(MemoryBlobs(), record.rounds).all_unacknowledged(),
-                *(codebook.decode_machine(record).round_log.rated.values() if history else ()),
+                *(codec.decode_machine(record).round_log.rated.values() if history else ()),
             ]
             assert [(each.round, each.numbers) for each in closed] == [
                 (each["round"], each["numbers"]) for each in history
@@ -146,12 +151,12 @@ def assert_checkpoints_open_whole(recording):
 @pytest.mark.parametrize(("version", "name"), [(1, "fog-d2d"), (2, "fog-d2d")])
 def test_a_root_waits_for_a_cluster_head_that_starts_after_it(recording):
     job = job_from(recording.job(KILLED).worker_spec)
-    codebook = MethodCodec(program_of(job))
+    codec = MethodCodec(program_of(job))
     stored = max(
         (record for record in recording.checkpoints.values() if record.task == "server"),
         key=lambda record: record.label,
     )
-    root = codebook.decode_machine(migrate_checkpoint(job, codebook, stored))
+    root = codec.decode_machine(migrate_checkpoint(job, codec, stored))
     roster = (
         Peer("server", "server", -1, "cloud-1", "", ""),
         Peer("trainer-2", "trainer", 2, "agent-3", "", "", parent="server"),
@@ -161,7 +166,7 @@ def test_a_root_waits_for_a_cluster_head_that_starts_after_it(recording):
 
 
 @pytest.mark.parametrize(("version", "name"), LIVE)
-def test_the_state_files_of_the_agents_open_whole(recording):
+def test_recorded_state_files_of_agents_lose_no_field(recording):
     for node in recording.nodes():
         folder = recording.folder / node
         stored = {path.name: json.loads(path.read_text()) for path in folder.glob("*.json")}
@@ -180,7 +185,7 @@ def test_the_state_files_of_the_agents_open_whole(recording):
         assert lost_fields(stored, msgspec.to_builtins(opened), node) == []
 
 
-def assert_went_on(recording, reference, job, status, models):
+def assert_resumed(recording, reference, job, status, models):
     assert (status["state"], status["why"]) == ("finished", ""), (status["line"], status["problems"], status["waits"])
     assert [row["round"] for row in status["history"]] == list(range(1, job.rounds + 1))
     metrics = recording.ended_status["history"][-1].keys() & {"loss", "accuracy"}
@@ -198,40 +203,45 @@ def assert_went_on(recording, reference, job, status, models):
         assert not reference.confirm(compare(undisturbed), recording.path, job.id, compare, job.spec)
 
 
-def assert_same_figures(recording, status):
-    """Three figures of version 1 are corrected: the last row of a history has the job's totals, where it lagged by a heartbeat; the measured cost
-    of a step leaves out that row, which now holds the job's ending; an ended task shows its last round instead of 0."""
-    said = {key: value for key, value in recording.ended_status.items() if key != "now"}
+def assert_same_status(recording, status):
+    """Three metrics of version 1 are corrected: the last row of a history has the job's totals, where it lagged by a
+    heartbeat; the measured cost of a step leaves out that row, which now holds the job's ending; an ended task shows
+    its last round instead of 0.
+    """
+    recorded = {key: value for key, value in recording.ended_status.items() if key != "now"}
     if recording.version == 1:
-        said["history"] = [{**row, "joules": pytest.approx(row["joules"])} for row in said["history"]]
-        said["history"][-1] |= {"bytes": said["bytes"]["total"], "joules": pytest.approx(said["energy_j"]["value"])}
-        said["tasks"] = [{**task, "round": said["rounds"]} for task in said["tasks"]]
-        said["plan"] = said["plan"] and {
-            **said["plan"],
-            "measured": dict.fromkeys(said["plan"]["measured"], ANY),
+        recorded["history"] = [{**row, "joules": pytest.approx(row["joules"])} for row in recorded["history"]]
+        recorded["history"][-1] |= {
+            "bytes": recorded["bytes"]["total"],
+            "joules": pytest.approx(recorded["energy_j"]["value"]),
+        }
+        recorded["tasks"] = [{**task, "round": recorded["rounds"]} for task in recorded["tasks"]]
+        recorded["plan"] = recorded["plan"] and {
+            **recorded["plan"],
+            "measured": dict.fromkeys(recorded["plan"]["measured"], ANY),
             "error": ANY,
         }
-    assert lost_fields(said, status) == []
+    assert lost_fields(recorded, status) == []
 
 
 @pytest.mark.parametrize(("version", "name"), [each for each in ALL if each not in ONLY_LIVE])
-def test_the_job_goes_on_in_a_simulated_fleet(recording, reference):
+def test_a_recorded_job_resumes_and_finishes_in_a_simulated_fleet(recording, reference):
     job, world = recording.job(KILLED), recording.simulation()
     assert world.coordinator.core.unreadable_rows == ()
-    assert_same_figures(recording, reply_to_json(full_status(world.coordinator, ENDED)))
+    assert_same_status(recording, reply_to_json(full_status(world.coordinator, ENDED)))
     world.run(KILLED, 600.0)
     models = models_of(
         world.coordinator.core.job_table[KILLED].job, world.coordinator.results.get(KILLED), world.coordinator.files
     )
-    assert_went_on(recording, reference, job, reply_to_json(full_status(world.coordinator, KILLED)), models)
+    assert_resumed(recording, reference, job, reply_to_json(full_status(world.coordinator, KILLED)), models)
     if recording.name == "dp":
         for node in NODES[1:]:
             before, after = (
                 FolderLedgerStore(recording.folder / node).read("table"),
                 world.nodes[node].disk.ledgers.read("table"),
             )
-            own = [entry for entry in after if entry.job == before[-1].job]
-            assert len(after) > len(before) and 2.99 < epsilon_spent(own, 1e-5) <= 3, (
+            job_entries = [entry for entry in after if entry.job == before[-1].job]
+            assert len(after) > len(before) and 2.99 < epsilon_spent(job_entries, 1e-5) <= 3, (
                 "the job has spent its ε once, across the kill"
             )
 
@@ -259,7 +269,7 @@ def test_a_job_of_version_1_that_is_cancelled_at_once_leaves_its_model(recording
 @pytest.mark.parametrize(
     ("version", "name"), [each if each in LIVE else pytest.param(*each, marks=pytest.mark.slow) for each in ALL]
 )
-def test_the_job_goes_on_in_a_live_fleet(recording, reference):
+def test_a_recorded_job_resumes_and_finishes_in_a_live_fleet(recording, reference):
     """A sealed fleet gets a new CA and new keys, and its serving job answers again. A loop completes its cycle."""
     sealed = recording.name == "sealed"
     with live_fleet(recording) as (fleet, client):
@@ -267,7 +277,7 @@ def test_the_job_goes_on_in_a_live_fleet(recording, reference):
             client, recording.killed, 5 * PATIENCE_S
         )  # on a busy machine, four workers are slow to import transformers
         status = reply_to_json(full_status(client, recording.killed))
-        assert_same_figures(recording, reply_to_json(full_status(client, ENDED)))
+        assert_same_status(recording, reply_to_json(full_status(client, ENDED)))
         assert status["sealed"] == sealed
         address = ["--broker", f"{fleet.broker_config.host}:{fleet.broker_config.port}"]
         if (recording.version, recording.name) == (1, "fedavg"):
@@ -287,7 +297,7 @@ def test_the_job_goes_on_in_a_live_fleet(recording, reference):
             assert_cycle_ends(client, recording.killed)
     del recording.journal
     job = recording.job(recording.killed)
-    assert_went_on(recording, reference, job, status, recording.models(job))
+    assert_resumed(recording, reference, job, status, recording.models(job))
 
 
 def assert_cycle_ends(client, job):
@@ -301,13 +311,15 @@ def assert_cycle_ends(client, job):
 
 @contextmanager
 def live_fleet(recording, **coordinator_options):
-    """Start real processes on the recorded folders, configured as the recorded ones were. Yields the fleet and a client."""
+    """Start real processes on the recorded folders, configured as the recorded ones were. Yields the fleet and a
+    client.
+    """
     require_program("mosquitto", find_mosquitto())
-    patient = {
+    long_timeouts = {
         "return_s": 600,
         "move_after_s": 600,
     }  # on a busy machine no round may close without a node that starts late
-    options = {"sealed": recording.name == "sealed", "coordinator_options": patient | coordinator_options}
+    options = {"sealed": recording.name == "sealed", "coordinator_options": long_timeouts | coordinator_options}
     trust = {"policy": recording.trusting_policy()} if recording.project() else {}
     with (
         Fleet(recording.folder, len(NODES) - 1, broker="mosquitto", start_agents=False, **options) as fleet,
@@ -320,7 +332,7 @@ def live_fleet(recording, **coordinator_options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("version", "name"), [(3, "postgresql")])
-def test_the_job_goes_on_with_its_journal_in_postgresql(recording, reference, postgresql_url):
+def test_a_recorded_job_resumes_and_finishes_with_its_journal_in_postgresql(recording, reference, postgresql_url):
     """The coordinator has an empty folder, as a standby does, so all comes from the database and the shared store."""
     import psycopg  # only the extra `cluster` has it
 
@@ -334,10 +346,10 @@ def test_the_job_goes_on_with_its_journal_in_postgresql(recording, reference, po
     with live_fleet(recording, **shared) as (fleet, client):
         fleet.finished(client, KILLED)
         status = reply_to_json(full_status(client, KILLED))
-        assert_same_figures(recording, reply_to_json(full_status(client, ENDED)))
+        assert_same_status(recording, reply_to_json(full_status(client, ENDED)))
         results = FolderFileStore(recording.folder / "fetched")
         for digest in (recording.ended_status["digest"], status["digest"]):
             fetch_into(client, digest, results)
-    assert_went_on(
+    assert_resumed(
         recording, reference, recording.job(KILLED), status, {None: results.path(status["digest"]).read_bytes()}
     )

@@ -1,7 +1,8 @@
-"""Registry records of every format version open whole, and those of an unknown one are left alone.
+"""Registry records of every format version are read without loss, and those of an unknown one are left alone.
 
-The folders in registry/ are `files/` of real coordinators: commit 12d71a1 (v2) and release 0.1.0 (v2-0.1.0). Version 1 had no registry.
-They hold results of jobs, a tag, exports, a pushed file, a module and a removed version. Never write them again with a later release.
+The folders in registry/ are `files/` of real coordinators: commit 12d71a1 (v2) and release 0.1.0 (v2-0.1.0). Version 1
+had no registry. They hold results of jobs, a tag, exports, a pushed file, a module and a removed version. Never write
+them again with a later release.
 """
 
 from __future__ import annotations
@@ -85,7 +86,7 @@ def assert_holds(found: Any, stored: Any, where: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["v2", "v2-0.1.0"])
-def test_records_of_version_2_open_whole_and_stay_as_they_are(name: str, tmp_path: Path):
+def test_records_of_version_2_lose_no_field_and_are_not_rewritten(name: str, tmp_path: Path):
     bodies = restore(name, tmp_path)
     with coordinator(tmp_path) as core:
         assert not core.models.problems()
@@ -102,7 +103,7 @@ def test_records_of_version_2_open_whole_and_stay_as_they_are(name: str, tmp_pat
 
 
 @pytest.mark.parametrize("name", ["v2", "v2-0.1.0"])
-def test_a_version_of_version_2_is_exported_and_answers_as_before(name: str, tmp_path: Path):
+def test_a_model_stored_in_format_2_is_exported_and_gives_the_recorded_outputs(name: str, tmp_path: Path):
     restore(name, tmp_path)
     recorded, files = (
         json.loads((HERE / "results" / name / "answers.json").read_text())["plants.safetensors"],
@@ -119,7 +120,7 @@ def test_a_version_of_version_2_is_exported_and_answers_as_before(name: str, tmp
         )
 
 
-def test_a_changed_record_is_marked_and_keeps_its_fields(tmp_path: Path):
+def test_a_changed_record_gets_the_current_format_and_keeps_its_fields(tmp_path: Path):
     before = json.loads(restore("v2", tmp_path)["plants", 2])
     with coordinator(tmp_path) as core:
         core.models.set_tags(core.models.resolve("plants:2"), ("new",))
@@ -132,11 +133,11 @@ def test_a_changed_record_is_marked_and_keeps_its_fields(tmp_path: Path):
         assert_holds(json.loads(bodies["plants", 2]), expected, "plants:2")
 
 
-@pytest.mark.parametrize("mark", [FORMAT + 1, "next", None])
+@pytest.mark.parametrize("format_version", [FORMAT + 1, "next", None])
 @pytest.mark.parametrize("where", ["row", "copy", "both"])
-def test_a_record_of_an_unknown_version_is_refused_and_nothing_of_it_is_lost(where: str, mark: object, tmp_path: Path):
+def test_a_record_of_an_unknown_format_is_refused_and_left_intact(where: str, format_version: object, tmp_path: Path):
     """With the other of row and copy still readable, as after the restore of an older journal."""
-    body = json.dumps({"format": mark, "revision": 0, "model": "in another form"}).encode()
+    body = json.dumps({"format": format_version, "revision": 0, "model": "in another form"}).encode()
     restore("v2", tmp_path)
     if where != "copy":
         write_rows(tmp_path, {("views", 1): body})
@@ -145,17 +146,17 @@ def test_a_record_of_an_unknown_version_is_refused_and_nothing_of_it_is_lost(whe
     files = FolderFileStore.in_state_dir(tmp_path)
     files.put(b"named only by the unknown record")
     before, names = [bodies["views", 1] for bodies in records(tmp_path)], set(files.names())
-    said = f"the record of model views:1 has format version {mark!r}, and this foglearn reads versions 1 to {FORMAT}"
+    message = f"the record of model views:1 has format version {format_version!r}, and this foglearn reads versions 1 to {FORMAT}"
     with coordinator(tmp_path) as core:
         for reference in ("views", "views:1", "views:stable"):
-            with pytest.raises(ConfigError, match=said):
+            with pytest.raises(ConfigError, match=message):
                 core.models.resolve(reference)
-        with pytest.raises(FormatError, match=said):
+        with pytest.raises(FormatError, match=message):
             models.remove(core, "operator", "views:1")
-        assert said in core.models.problems()[0]
+        assert message in core.models.problems()[0]
         assert core.models.resolve("plants").number == 2
         version = ModelVersion(name="views", source=core.models.resolve("plants").source)
         assert core.models.add(version).number == 2
-        for _ in range(MAX_TOMBSTONES + 2 if (where, mark) == ("both", FORMAT + 1) else 0):
+        for _ in range(MAX_TOMBSTONES + 2 if (where, format_version) == ("both", FORMAT + 1) else 0):
             core.models.remove("views", core.models.add(version).number)
     assert ([bodies["views", 1] for bodies in records(tmp_path)], set(files.names())) == (before, names)

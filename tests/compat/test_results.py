@@ -1,8 +1,8 @@
-"""Results of every format version open whole, and answer as the release that wrote them did.
+"""Results of every format version are read without loss, and answer as the release that wrote them did.
 
-Real fleets wrote the files in results/: commit d161d3f (v1), 12d71a1 (v2) and release 0.1.0 (v2-0.1.0). `answers.json` has the outputs of
-those commits' own models, and v1/scales.json what d161d3f measured on the synthetic sets in results/data. Never write them again with a later
-release. The journal in v1/coordinator is cut down to four jobs.
+Real fleets wrote the files in results/: commit d161d3f (v1), 12d71a1 (v2) and release 0.1.0 (v2-0.1.0). `answers.json`
+has the outputs of those commits' own models, and v1/scales.json what d161d3f measured on the synthetic sets in
+results/data. Never write them again with a later release. The journal in v1/coordinator is cut down to four jobs.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ RECORDED = Path(__file__).parent / "results"
 V1, V2, DATA = RECORDED / "v1", RECORDED / "v2", RECORDED / "data"
 ANSWERS = json.loads((V1 / "answers.json").read_text())
 UNKNOWN = rf"format version {FORMAT + 1}, and this foglearn reads versions 1 to {FORMAT}"
-OURS = """
+CUSTOM_MODEL = """
 from math import prod
 from torch import nn
 
@@ -107,7 +107,7 @@ def test_a_file_of_version_1_asks_for_its_scale_and_then_answers_as_before(job: 
 @pytest.mark.parametrize(
     ("job", "shape"), [("fedavg", None), ("plants2", None), ("waves", [2, 4]), ("marks", [1, 4, 4])]
 )
-def test_the_scale_may_be_given_in_numbers(job: str, shape: list[int] | None):
+def test_the_scale_of_a_version_1_file_may_be_given_as_numbers(job: str, shape: list[int] | None):
     file, scale = V1 / f"{job}.safetensors", {key: ANSWERS[job][key] for key in ("shift", "divide")}
     if shape:
         with pytest.raises(ConfigError, match="input_shape"):
@@ -115,8 +115,10 @@ def test_the_scale_may_be_given_in_numbers(job: str, shape: list[int] | None):
     assert_answers(fog_learning.load(file, scale=scale, model=shape and {"input_shape": shape}), ANSWERS[job])
 
 
-def test_a_custom_model_is_named_by_the_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    (tmp_path / "ours_of_version1.py").write_text(OURS)
+def test_a_version_1_file_of_a_custom_model_loads_once_the_user_names_the_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    (tmp_path / "ours_of_version1.py").write_text(CUSTOM_MODEL)
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(ConfigError, match=r"does not describe its model.* --model"):
         fog_learning.load(V1 / "own.safetensors", trained_on="digits")
@@ -138,7 +140,7 @@ def test_a_custom_model_is_named_by_the_user(tmp_path: Path, monkeypatch: pytest
         {"name": "vgg16", "norm": "none"},
     ],
 )
-def test_each_model_of_version_1_is_known_by_its_tensors(model: dict[str, Any]):
+def test_each_model_of_version_1_is_recognised_by_its_tensor_shapes(model: dict[str, Any]):
     card = model_card_v1.infer_card_from_shapes("j", resolve_model(model, (3, 32, 32), 6).parameter_shapes())
     assert card is not None
     assert (card.model, card.outputs) == (model, 6)
@@ -214,7 +216,7 @@ def test_predict_takes_a_table_as_version_1_did_and_says_what_it_lacks(
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         (["--trained-on", "plants"], "NAME=PATH"),
         (["--trained-on", "plants="], "path of the data set is missing"),
@@ -229,12 +231,14 @@ def test_predict_takes_a_table_as_version_1_did_and_says_what_it_lacks(
         (["--scale", "none", "--model", "{hiden: [4]}"], "model.hiden is unknown"),
     ],
 )
-def test_wrong_arguments_are_explained(options: list[str], said: str, capsys: pytest.CaptureFixture[str]):
+def test_predict_explains_wrong_arguments_for_a_version_1_file(
+    options: list[str], message: str, capsys: pytest.CaptureFixture[str]
+):
     assert (
         run(["predict", str(V1 / "plants2.safetensors"), str(DATA / "plants/plants.csv"), *options])
         == ConfigError.exit_code
     )
-    assert said in " ".join(capsys.readouterr().err.split())
+    assert message in " ".join(capsys.readouterr().err.split())
 
 
 def test_a_table_with_tabs_is_measured_like_one_with_commas(tmp_path: Path):
@@ -242,7 +246,7 @@ def test_a_table_with_tabs_is_measured_like_one_with_commas(tmp_path: Path):
     assert measure_v1_inputs("plants", tmp_path) == measure_v1_inputs("plants", DATA / "plants")
 
 
-def test_a_result_of_version_1_is_still_a_file_of_first_weights():
+def test_a_result_of_version_1_still_loads_as_initial_weights():
     stored = load_weights("old", {"old": str(V1 / "layers.safetensors")}, {})
     assert {name: array.shape for name, array in stored.arrays.items()} == {
         "fc1.linear.weight": (4, 64),
@@ -261,7 +265,9 @@ def test_a_result_of_version_1_is_still_a_file_of_first_weights():
         for name, recorded in json.loads((folder / "answers.json").read_text()).items()
     ],
 )
-def test_a_file_of_version_2_opens_whole(file: Path, recorded: dict[str, Any], tmp_path: Path):
+def test_a_file_of_version_2_gives_the_recorded_outputs_and_loses_no_field(
+    file: Path, recorded: dict[str, Any], tmp_path: Path
+):
     model = fog_learning.load(file, recorded["node"])
     assert_answers(model, recorded)
     assert (list(model.classes), list(model.features)) == (recorded["classes"], recorded["features"])
@@ -285,19 +291,21 @@ def test_a_stored_scale_cannot_be_replaced():
 # -- later versions ------------------------------------------------------------------------
 
 
-def newer(file: Path, mark: str = str(FORMAT + 1)) -> bytes:
+def write_newer_file(file: Path, format_version: str = str(FORMAT + 1)) -> bytes:
     file.write_bytes(
         content := b"".join(
             tensors.replace_metadata(
-                (V1 / "fedavg.safetensors").read_bytes(), {"foglearn_format": mark, "foglearn": "[]"}
+                (V1 / "fedavg.safetensors").read_bytes(), {"foglearn_format": format_version, "foglearn": "[]"}
             )
         )
     )
     return content
 
 
-def test_a_newer_file_is_refused_with_both_versions(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    content = newer(file := tmp_path / "new.safetensors")
+def test_a_file_of_a_newer_format_is_refused_with_an_error_that_names_both_versions(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
+    content = write_newer_file(file := tmp_path / "new.safetensors")
     for opening in (
         lambda: fog_learning.load(file, trained_on="digits"),
         lambda: export_source(content),
@@ -311,15 +319,17 @@ def test_a_newer_file_is_refused_with_both_versions(tmp_path: Path, capsys: pyte
     assert file.read_bytes() == content
 
 
-@pytest.mark.parametrize("mark", ["", "0", "3.1", "next", "9" * 5000], ids=lambda mark: mark[:5])
-def test_a_mark_that_is_no_version_is_refused(mark: str, tmp_path: Path):
-    newer(tmp_path / "new.safetensors", mark)
+@pytest.mark.parametrize(
+    "format_version", ["", "0", "3.1", "next", "9" * 5000], ids=lambda format_version: format_version[:5]
+)
+def test_an_invalid_format_version_is_refused(format_version: str, tmp_path: Path):
+    write_newer_file(tmp_path / "new.safetensors", format_version)
     with pytest.raises(FormatError):
         fog_learning.load(tmp_path / "new.safetensors")
 
 
 @pytest.mark.parametrize("name", ["fedavg.safetensors", "fedavg.json"])
-def test_job_result_marks_its_files_and_overwrites_no_newer_one(name: str, tmp_path: Path):
+def test_job_result_writes_the_format_version_and_overwrites_no_newer_file(name: str, tmp_path: Path):
     weights = fetched("fedavg", tmp_path)
     assert (
         tensors.metadata(weights.read_bytes())["foglearn_format"],
@@ -328,7 +338,7 @@ def test_job_result_marks_its_files_and_overwrites_no_newer_one(name: str, tmp_p
     if name.endswith(".json"):
         (tmp_path / name).write_text(json.dumps({"format": FORMAT + 1}))
     else:
-        newer(weights)
+        write_newer_file(weights)
     before = {path: path.read_bytes() for path in tmp_path.glob("fedavg.*")}
     with pytest.raises(FormatError, match=UNKNOWN):
         fetched("fedavg", tmp_path)

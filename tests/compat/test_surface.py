@@ -1,4 +1,6 @@
-"""Nothing vanishes from the recorded public surface, and the record has all that is new (docs/reference/compatibility.md)."""
+"""Nothing vanishes from the recorded public surface, and the record has all that is new
+(docs/reference/compatibility.md).
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ def shown(lines: list[str]) -> str:
 
 
 @pytest.mark.parametrize("kind", surface.EXTRACTORS)
-def test_nothing_has_vanished_and_all_is_recorded(kind: str) -> None:
+def test_the_public_surface_has_lost_nothing_and_all_additions_are_recorded(kind: str) -> None:
     recorded = surface.recorded_lines(kind)
     if gone := surface.vanished_lines(kind, today(kind)):
         pytest.fail(
@@ -57,7 +59,7 @@ def test_a_removed_flag_is_found() -> None:
     assert surface.vanished_lines("commands", today("commands") - lost) == ["fogctl job cancel --discard"]
 
 
-def test_recording_only_adds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recording_the_surface_adds_lines_and_removes_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(surface, "RECORD_DIR", tmp_path)
     (tmp_path / "routes.txt").write_text("b\nc\n")
     assert surface.add_to_record("routes", {"a", "c"}) == ["a"]
@@ -77,7 +79,7 @@ def test_recording_only_adds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         (lambda a, b=1: None, False),
     ],
 )
-def test_a_recorded_call_holds_while_every_old_call_binds(
+def test_a_signature_is_compatible_only_if_every_old_call_still_binds(
     function: object, works: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(inspect, "example", function, raising=False)

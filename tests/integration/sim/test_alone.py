@@ -36,10 +36,10 @@ def cut_off(world: ServingWorld, seconds: float = 1e6) -> None:
 def power_cut(world: OperatedFleet, node: str = NODE) -> None:
     world.nodes[node].power_loss()
     world.nodes[node].boot()
-    passes(world, 8.0)
+    advance(world, 8.0)
 
 
-def passes(world: OperatedFleet, seconds: float) -> None:
+def advance(world: OperatedFleet, seconds: float) -> None:
     world.kernel.run(world.kernel.now + seconds)
 
 
@@ -48,13 +48,13 @@ def version(world: ServingWorld, job: str = "s") -> int | None:
 
 
 @pytest.mark.parametrize("sealed", [False, True])
-def test_it_serves_after_a_power_cut_and_a_killed_worker_and_has_no_gap_when_the_coordinator_returns(sealed: bool):
+def test_a_node_serves_through_restarts_and_without_a_gap_when_the_coordinator_returns(sealed: bool):
     world = serving(sealed)
     cut_off(world, 30.0)
     power_cut(world)
     assert version(world) == 1
     world.nodes[NODE].kill_worker()
-    passes(world, 8.0)
+    advance(world, 8.0)
     worker = world.nodes[NODE].workers["s"]
     assert version(world) == 1
     assert (
@@ -63,7 +63,7 @@ def test_it_serves_after_a_power_cut_and_a_killed_worker_and_has_no_gap_when_the
     world.coordinator.boot()
     while world.kernel.now < 90.0:
         assert version(world) == 1
-        passes(world, 0.2)
+        advance(world, 0.2)
     assert world.nodes[NODE].workers["s"] is worker and world.servers()[NODE].state == "answering"
     assert not sealed or worker.core._verifier.sealer.has_key
 
@@ -87,7 +87,7 @@ ENDINGS: dict[str, Callable[[ServingWorld], object]] = {
 
 @pytest.mark.parametrize("away", [False, True])
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_once_it_has_heard_of_the_end_no_restart_brings_the_model_back(ending: str, away: bool):
+def test_no_restart_brings_a_model_back_once_the_node_knows_that_its_job_ended(ending: str, away: bool):
     world = serving()
     if away:
         world.nodes[NODE].power_loss(silent=False)
@@ -155,12 +155,12 @@ def test_a_node_that_missed_a_rollout_keeps_the_old_version_until_it_has_the_new
     world.broker.cut(node.port, 8.0)
     power_cut(world)
     while node.core.jobs["s"].desired.deployment.active.version == 1:
-        passes(world, 0.001)
+        advance(world, 0.001)
     world.coordinator.kill()
-    passes(world, 5.0)
+    advance(world, 5.0)
     assert node.disk.files.size(digest) is None and version(world) == 1
     fault(world)
-    passes(world, 8.0)
+    advance(world, 8.0)
     assert version(world) == 1
     world.coordinator.boot()
     while (answering := version(world)) != 2:
@@ -191,7 +191,7 @@ def test_the_present_policy_applies_to_a_stored_deployment():
     assert not node.workers and "accepts only jobs named other" in node.core.jobs["s"].reason
 
 
-def test_a_full_disk_is_named_and_the_table_is_stored_once_there_is_room():
+def test_a_full_disk_is_reported_and_the_table_is_stored_once_there_is_space():
     world, disk = (world := serving()), world.nodes[NODE].disk
     before, disk.full = disk.tables["s"], True
     world.request("device.add", devices=["cam-1"], site="home")

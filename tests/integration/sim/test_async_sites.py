@@ -26,20 +26,20 @@ TASKS = fog_async.SiteFleet(sites=3, per_site=2).tasks()
 ASYNC = {"rounds": {"mode": "async", "buffer": 2, "server_lr": 0.8}}
 
 
-def play(
+def run_job(
     slow_s: float, method: dict[str, Any], length: int = 8, **sections: Any
 ) -> tuple[tuple[RoundRecord, ...], Array]:
     """Return the history and the last weights. An op of the slots 4 and 5 takes `slow_s`, and one of the others 1 s."""
     evaluated: list[Array] = []
 
-    class Book(AsyncFogOracle):
+    class RecordingOracle(AsyncFogOracle):
         def run(self, op: str, task: str, inputs: Any, params: Any) -> Any:
             if op == "evaluate":
                 evaluated.append(np.array(inputs["weights"]["w"]))
             return super().run(op, task, inputs, params)
 
     def backend(job: JobFile, slots: dict[str, int], roster_size: int) -> Any:
-        return Book(job, slots, roster_size), nominal_costs(job, 256)
+        return RecordingOracle(job, slots, roster_size), nominal_costs(job, 256)
 
     def node(task: FixedTask) -> NodeModel:
         return NodeModel(op_overhead_s=slow_s if task.slot >= 4 else 1.0 if task.slot >= 0 else 0.001)
@@ -84,7 +84,7 @@ def formula(history: tuple[RoundRecord, ...], period: int, momentum: float = 0.0
     ),
 )
 def test_the_result_is_that_of_the_formula_in_the_recorded_order(method: dict[str, Any], sections: dict[str, Any]):
-    history, result = play(3.3, method, **ASYNC, **sections)
+    history, result = run_job(3.3, method, **ASYNC, **sections)
     assert max(record.numbers["most_staleness"] for record in history) >= 2
     assert all((record.updates, record.numbers["slots"]) == (2, 4) for record in history)
     assert result == pytest.approx(
@@ -94,8 +94,8 @@ def test_the_result_is_that_of_the_formula_in_the_recorded_order(method: dict[st
 
 @pytest.mark.thorough
 def test_the_other_sites_keep_their_pace_beside_a_slow_one_whose_updates_still_count():
-    history, _ = play(5.5, {}, **ASYNC)
-    assert history[-1].closed_at < 8 * 1.3 < 3 * 5.5 < play(5.5, {}, length=3)[0][-1].closed_at
+    history, _ = run_job(5.5, {}, **ASYNC)
+    assert history[-1].closed_at < 8 * 1.3 < 3 * 5.5 < run_job(5.5, {}, length=3)[0][-1].closed_at
     assert any(slot == 5 for record in history for slot, _, _ in record.order)
     assert all(int.from_bytes(record.slots) | int.from_bytes(record.unchosen) == 0b111111 for record in history), (
         "no slot is absent"
@@ -169,7 +169,7 @@ def test_a_strategy_gets_one_update_of_each_cluster_and_a_learner_the_config_of_
 
 
 @pytest.mark.parametrize("seed", tiered_cases(range(8), 0, 0))
-def test_random_faults_break_no_rule(seed: int):
+def test_random_faults_cause_no_violation_in_asynchronous_fog(seed: int):
     assert [
         outcome.violations
         for outcome in chaos.campaign(seed, 1, scenarios=(chaos.SITES_FAMILY[seed % len(chaos.SITES_FAMILY)],))
@@ -177,13 +177,13 @@ def test_random_faults_break_no_rule(seed: int):
 
 
 def test_the_oracle_of_the_campaign_notices_a_repeated_and_a_missing_training():
-    book = AsyncFogOracle(chaos.job_from(chaos.ASYNC_SITES.job), {}, 6)
-    found = " ".join(book.differences([[(0, 1, 0)], [(0, 2, 0)]], book.initial_arrays()))
+    oracle = AsyncFogOracle(chaos.job_from(chaos.ASYNC_SITES.job), {}, 6)
+    found = " ".join(oracle.differences([[(0, 1, 0)], [(0, 2, 0)]], oracle.initial_arrays()))
     assert "count twice" in found and "differ in the trainings" in found and "the final weights differ" in found
 
 
 @pytest.mark.slow
-def test_the_experiment_reaches_its_target_sooner_than_rounds_that_wait():
+def test_asynchronous_rounds_reach_the_target_sooner_than_synchronous_ones():
     fleet = fog_async.SiteFleet(data="digits", hidden=16, sites=3, per_site=2, flops=1e7, steps=5)
     seconds = {row.column: row.ours for row in fog_async.run(ExperimentSettings(seeds=1), fleet, {"iid": 0.7}).rows}
     assert (

@@ -21,7 +21,9 @@ SWAPPING = TWO_GROUPS | {3: [(10, 20), (11, 1020)], 6: [(10, 1020), (11, 20)]}
 
 @pytest.fixture
 def short_search(monkeypatch):
-    """For tests of when a tree changes, in which the coordinator searches every second. Two far groups need no random restarts."""
+    """For tests of when a tree changes, in which the coordinator searches every second. Two far groups need no random
+    restarts.
+    """
     monkeypatch.setattr(tree_search, "RESTARTS", 0)
 
 
@@ -56,7 +58,7 @@ def test_the_search_finds_the_best_tree_of_small_fleets_and_planted_groups():
     assert trees.check_planted_groups(0, seed=0) == (True, True)
 
 
-def test_links_make_the_clusters_and_both_commands_explain_them(tmp_path):
+def test_clusters_follow_the_links_and_topology_and_plan_explain_them(tmp_path):
     world = fleet_on_a_line(tmp_path, TWO_GROUPS | {7: [(0, 5000)]})
     body = tree(world, spec=job())
     assert branches(body) == [[0, 1, 2], [3, 4, 5], [6]]
@@ -72,7 +74,7 @@ def test_sites_make_clusters_and_a_flat_network_a_star():
     assert branches(tree(Simulation(3, PRESETS["lan"], shares_backend), spec=large)) == [[0], [1], [2]]
 
 
-def test_the_root_goes_to_the_data_if_it_may_and_only_nodes_with_the_right_head(tmp_path):
+def test_the_root_may_run_on_a_data_node_and_only_permitted_nodes_head_clusters(tmp_path):
     world = fleet_on_a_line(tmp_path, {number: [(0, number)] for number in range(1, 7)})
     assert tree(world, spec=job(roles={}))["nodes"][0]["node"] != "cloud-1"
     for number in range(1, 7):
@@ -120,8 +122,12 @@ def test_a_tree_changes_under_other_keys_of_fog(tmp_path, monkeypatch, keys):
 @pytest.mark.usefixtures("short_search")
 def test_a_short_absence_or_a_small_gain_changes_nothing(tmp_path):
     away = TWO_GROUPS | {3: [(10, 20), (11, 1020), (15, 1020), (16, 20)]}
-    for ways, rules, expected in ((away, {"hold_s": 12}, 0), (away, {"hold_s": 0}, 2), (SWAPPING, {"margin": 0.9}, 0)):
-        run_to_finish(world := fleet_on_a_line(tmp_path, ways), job(**rules))
+    for tracks, rules, expected in (
+        (away, {"hold_s": 12}, 0),
+        (away, {"hold_s": 0}, 2),
+        (SWAPPING, {"margin": 0.9}, 0),
+    ):
+        run_to_finish(world := fleet_on_a_line(tmp_path, tracks), job(**rules))
         assert len(changes(world)) == expected
 
 
@@ -146,6 +152,6 @@ def test_a_single_node_trains(tmp_path):
         ({"method": {"name": "fedavg"}}, "does not read"),
     ],
 )
-def test_what_is_refused(section, text):
+def test_auto_topology_is_refused_with_secure_aggregation_and_with_fedavg(section, text):
     with pytest.raises(ConfigError, match=text):
         job_from(job() | section)

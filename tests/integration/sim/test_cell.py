@@ -72,7 +72,7 @@ def test_the_mean_over_fading_is_that_of_a_numerical_integral(
     assert model.link(distance_m).up_bytes_s == pytest.approx(100 * 200e3 * bits / 8, rel=1e-6)
 
 
-def test_rates_fall_with_the_distance_and_the_enb_is_louder() -> None:
+def test_rates_fall_with_distance_and_the_downlink_is_faster_than_the_uplink() -> None:
     links = [AT_ONCE.link(distance) for distance in (0.0, 10.0, 100.0, 300.0, 500.0)]
     assert links[0] == AT_ONCE.link(1.0)
     for near, far in itertools.pairwise(links):
@@ -82,29 +82,29 @@ def test_rates_fall_with_the_distance_and_the_enb_is_louder() -> None:
 
 def test_nodes_are_uniform_in_the_area() -> None:
     cell = Cell(CellModel(), seed=1)
-    places = np.array([cell.terminal(f"node-{index}").position(0.0) for index in range(4000)])
-    within = [float(np.mean(np.abs(places) < radius)) for radius in (125.0, 250.0, 400.0, 500.0)]
+    positions = np.array([cell.terminal(f"node-{index}").position(0.0) for index in range(4000)])
+    within = [float(np.mean(np.abs(positions) < radius)) for radius in (125.0, 250.0, 400.0, 500.0)]
     assert within == pytest.approx([1 / 16, 1 / 4, 16 / 25, 1.0], abs=0.025)
-    assert float(np.mean(places.real > 0)) == pytest.approx(0.5, abs=0.025) == float(np.mean(places.imag > 0))
+    assert float(np.mean(positions.real > 0)) == pytest.approx(0.5, abs=0.025) == float(np.mean(positions.imag > 0))
 
 
-def test_places_follow_from_the_seed_and_the_name() -> None:
-    def places(seed: int) -> list[complex]:
+def test_positions_follow_from_the_seed_and_the_node_name() -> None:
+    def positions(seed: int) -> list[complex]:
         cell = Cell(CellModel(speed_m_s=10.0), seed)
         return [cell.terminal(name).position(now) for name in ("a", "b") for now in (0.0, 1000.0)]
 
-    assert places(1) == places(1)
-    assert len({*places(1), *places(2)}) == 8
+    assert positions(1) == positions(1)
+    assert len({*positions(1), *positions(2)}) == 8
 
 
 def test_a_moving_node_keeps_its_speed_stays_in_the_cell_and_changes_its_rate() -> None:
     terminal = Cell(CellModel(speed_m_s=10.0), seed=0).terminal("node-1")
-    places = [terminal.position(float(now)) for now in range(2000)]
-    steps = [abs(to - from_) for from_, to in itertools.pairwise(places)]
+    positions = [terminal.position(float(now)) for now in range(2000)]
+    steps = [abs(to - from_) for from_, to in itertools.pairwise(positions)]
     assert max(steps) == pytest.approx(10.0) and sorted(steps)[100] == pytest.approx(10.0), (
         "shorter only where it turns"
     )
-    assert max(map(abs, places)) <= 500.0
+    assert max(map(abs, positions)) <= 500.0
 
     (port,) = ports(1, CellModel(speed_m_s=10.0, latency_s=0.0))
     kernel, took = Kernel(), []
@@ -140,7 +140,7 @@ def test_frames_of_one_node_are_one_flow_and_keep_their_order() -> None:
     )
 
 
-def test_the_directions_do_not_share() -> None:
+def test_uplink_and_downlink_do_not_share_resource_blocks() -> None:
     one, two = ports(2)
     kernel, arrived = Kernel(), []
     one.send(kernel, 1_000_000, lambda: arrived.append(kernel.now))
@@ -150,14 +150,14 @@ def test_the_directions_do_not_share() -> None:
 
 
 @pytest.mark.parametrize("count", [10, 1000])
-def test_a_flow_that_begins_or_ends_costs_the_same_among_many(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    rated: list[float] = []
+def test_the_work_per_flow_does_not_grow_with_the_number_of_flows(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    distances: list[float] = []
     kernel, nodes, link = Kernel(), ports(count), CellModel.link
-    monkeypatch.setattr(CellModel, "link", lambda model, distance: rated.append(distance) or link(model, distance))
+    monkeypatch.setattr(CellModel, "link", lambda model, distance: distances.append(distance) or link(model, distance))
     for port in nodes:
         port.send(kernel, 1000, lambda: None)
     kernel.run(1e6)
-    assert (len(rated), kernel.events) == (count, 2 * count), "a rate, an end and an arrival for each frame"
+    assert (len(distances), kernel.events) == (count, 2 * count), "a rate, an end and an arrival for each frame"
 
 
 # -- in simulations ------------------------------------------------------------------------
@@ -198,7 +198,7 @@ def test_a_slowed_node_of_a_cell_is_slow_for_a_while() -> None:
     assert rates == [SLOW_RATE_BYTES_S, default]
 
 
-def test_a_stage_has_its_sources_in_a_cell_and_its_server_at_the_enb() -> None:
+def test_a_fixed_fleet_in_a_wider_cell_takes_longer() -> None:
     def run(model: CellModel) -> FixedFleetResult:
         cell = Cell(model, seed=0)
         far = {task.name: WIRED if task.tier == "cloud" else cell.terminal(task.name) for task in star_tasks(JOB, 5)}

@@ -49,9 +49,9 @@ def test_the_vocabulary_is_sealed_and_outlives_the_journal(
     wrap = SimKeys.wrap  # the stand-in leaves its secret readable
     monkeypatch.setattr(SimKeys, "wrap", lambda self, secret, to, context: wrap(self, secret, to, context)[::-1])
     monkeypatch.setattr(SimKeys, "unwrap", lambda self, wrapped, context: wrapped[::-1][WRAPPING_BYTES:])
-    world, heard = OperatedFleet(2, torch_backend, sealed=True), list[bytes]()
+    world, payloads = OperatedFleet(2, torch_backend, sealed=True), list[bytes]()
     tap = Wiretap()
-    world.broker.on_message = lambda topic, payload: heard.append(tap.expand(topic, bytes(payload)))
+    world.broker.on_message = lambda topic, payload: payloads.append(tap.expand(topic, bytes(payload)))
     world.start_job(JOB | {"train": {"rounds": 10}})
     before = world.coordinator.core.job_table["a"].job
     if paused:
@@ -78,8 +78,8 @@ def test_the_vocabulary_is_sealed_and_outlives_the_journal(
         2,
         before.layout,
     )
-    assert any(b"temperature" in payload for payload in heard)
-    assert not any(word.encode() in payload for word in (*ROOMS, RARE_ROOM) for payload in heard) and not any(
+    assert any(b"temperature" in payload for payload in payloads)
+    assert not any(word.encode() in payload for word in (*ROOMS, RARE_ROOM) for payload in payloads) and not any(
         ROOMS[0] in line for line in world.log()
     )
     assert not any(vocabulary_of(world.coordinator.ask(FetchResult("a")).model.inputs)), (

@@ -1,4 +1,4 @@
-"""A compressed tree on real hosts: the copies of Saves hold no models, and tasks go on from them."""
+"""A compressed tree on real hosts: checkpoint replicas hold no models, and tasks can still resume from them."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from support.few import tiered_cases
 
 
 @pytest.mark.parametrize(("role", "at"), tiered_cases([("aggregator", 3), ("server", MAX_KEPT_CHANGES + 3)], 1, 1))
-def test_a_task_whose_node_is_lost_goes_on_from_its_copy_and_the_history_names_its_residual(role: str, at: int):
-    books: list[CodedTreeOracle] = []
+def test_a_task_whose_node_is_lost_resumes_from_its_replica_and_reports_its_lost_residual(role: str, at: int):
+    oracles: list[CodedTreeOracle] = []
 
     def backend(job: Any, slots: dict[str, int], roster_size: int) -> Any:
-        books.append(CodedTreeOracle(job, slots, roster_size))
-        return books[-1], nominal_costs(job, 256)
+        oracles.append(CodedTreeOracle(job, slots, roster_size))
+        return oracles[-1], nominal_costs(job, 256)
 
     world = Simulation((*chaos.CAMPUS, chaos.CLOUD_2), chaos.SITES, backend, seed=1)
     name = world.submit({**chaos.CODED_TREE_JOB, "train": {"rounds": at + 4}, "stragglers": {}})
@@ -34,5 +34,5 @@ def test_a_task_whose_node_is_lost_goes_on_from_its_copy_and_the_history_names_i
     )
     status = world.run(name, chaos.LIMIT_S)
     assert status["state"] == "finished", status["line"]
-    assert books[-1].verify(status, world.coordinator.results[name], range(6)) == ([], True, frozenset(), frozenset())
+    assert oracles[-1].verify(status, world.coordinator.results[name], range(6)) == ([], True, frozenset(), frozenset())
     assert "lost_norm" not in status["history"][at - 2] and status["history"][-1]["lost_norm"] > 0

@@ -1,4 +1,7 @@
-"""A plan that sends everybody's rows to everybody moves none without the consent of all four; a tap at the broker knows the rows by their content."""
+"""Rows move between nodes only with the consent of the job, the sender, the receiver and the coordinator.
+
+The plan here tries to send rows from every node to every other. A tap at the broker recognises rows by their content.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from fog_sim.world import Simulation
 from support.few import tiered_cases
 
 NODES: Final = ("node-1", "node-2", "node-3")
-"""Of the slots in their order; the first two are at one site."""
+"""The nodes in slot order. The first two share a site."""
 ALL: Final = frozenset(permutations(NODES, 2))
 NOBODY: Final = NodeAllowList()
 SPEC: Final[dict[str, Any]] = {
@@ -35,8 +38,10 @@ SPEC: Final[dict[str, Any]] = {
 
 
 class Tapped(Simulation):
-    """A fleet whose ops get a plan by which each slot sends most of its rows to the others. policy: of the nodes with data; deaf: ops are not told where
-    rows may not go."""
+    """A fleet whose plan makes each slot send most of its rows to the others.
+
+    `policy` is that of the data nodes. With `deaf`, the ops are not told where rows may not go.
+    """
 
     def __init__(self, policy: RowPolicies, deaf: bool = False) -> None:
         self.known: dict[bytes, str] = {}
@@ -72,8 +77,8 @@ class Tapped(Simulation):
                     "discarded": torch.zeros((), dtype=torch.float64),
                 }
             )
-            told = {name: value for name, value in inputs.items() if not (self._deaf and name == "may_move")}
-            outputs, counts = plain(op, task, {**told, "flows": flows}, numbers)
+            visible_inputs = {name: value for name, value in inputs.items() if not (self._deaf and name == "may_move")}
+            outputs, counts = plain(op, task, {**visible_inputs, "flows": flows}, numbers)
             self.arrived += int(counts["arrived"])
             return outputs, counts
 
@@ -87,7 +92,7 @@ class Tapped(Simulation):
             self.moved |= {(owner, topics.parse(topic).target) for owner in owners}
 
 
-def learned(
+def run_job(
     share: Any = "fleet", policy: RowPolicies = RowPolicies(), rights: tuple[str, ...] | None = None, deaf: bool = False
 ) -> Tapped:
     """A fleet after a job. rights: of the nodes with data; None: all."""
@@ -110,8 +115,8 @@ def learned(
 
 
 @pytest.mark.parametrize("deaf", [False, True])
-def test_with_the_consent_of_all_rows_of_each_node_go_to_each_other(deaf: bool):
-    assert learned(rights=("see_samples",), deaf=deaf).moved == ALL
+def test_rows_move_between_all_nodes_if_everyone_consents(deaf: bool):
+    assert run_job(rights=("see_samples",), deaf=deaf).moved == ALL
 
 
 @pytest.mark.parametrize("deaf", [False, True])
@@ -125,8 +130,8 @@ def test_with_the_consent_of_all_rows_of_each_node_go_to_each_other(deaf: bool):
     ],
     ids=["sender", "receiver", "dataset", "right"],
 )
-def test_one_of_the_nodes_that_refuses_keeps_every_row_at_home(refusing: dict[str, Any], deaf: bool):
-    world = learned(**refusing, deaf=deaf)
+def test_any_single_refusal_keeps_every_row_on_its_node(refusing: dict[str, Any], deaf: bool):
+    world = run_job(**refusing, deaf=deaf)
     assert world.moved == set()
     assert deaf or world.examples == world.arrived > 0, "rows that may not move are processed where they are"
 
@@ -141,14 +146,14 @@ def test_one_of_the_nodes_that_refuses_keeps_every_row_at_home(refusing: dict[st
     ids=["none", "site", "nodes"],
 )
 def test_rows_go_only_where_the_job_shares_them(share: Any, moved: set[tuple[str, str]]):
-    assert learned(share).moved == moved
+    assert run_job(share).moved == moved
 
 
 def test_a_refusal_for_another_data_set_counts_for_that_one_only():
-    assert learned(policy=RowPolicies(datasets={"gait": RowPolicy(NOBODY, NOBODY)})).moved == ALL
+    assert run_job(policy=RowPolicies(datasets={"gait": RowPolicy(NOBODY, NOBODY)})).moved == ALL
 
 
-def test_a_right_that_is_withdrawn_ends_the_way_of_rows_to_that_node_and_not_the_job():
+def test_withdrawing_a_right_stops_rows_to_that_node_but_not_the_job():
     world = Tapped(RowPolicies())
     name = world.submit(
         {

@@ -1,4 +1,4 @@
-"""`contributions`: the values, and their way from the root to a person."""
+"""`contributions`: how the values are computed, and how they reach the status and the CSV file."""
 
 import csv
 from itertools import pairwise, permutations
@@ -22,7 +22,7 @@ JOB = PLAIN | {"contributions": "shapley"}
 CLUSTERS = {"method": {"name": "fog"}, "topology": {"layers": [{"size": 2}]}}
 
 
-def test_the_values_are_the_mean_gains_over_all_orders():
+def test_shapley_values_are_the_mean_gains_over_all_orders():
     def utility(some):
         return sum(some) ** 0.5 + 3 * ({1, 2} <= set(some))
 
@@ -78,7 +78,7 @@ def test_the_gains_add_up_to_the_fall_of_the_loss(sections):
     assert contribution_lines(status.contributions)[-1].startswith("~") == (sections is CLUSTERS)
 
 
-def test_another_metric_every_second_round_leaves_the_model_as_it_is():
+def test_valuing_by_another_metric_every_second_round_does_not_change_the_model():
     plain, valued = (
         run_local(job_from(PLAIN | each), 3) for each in ({}, {"contributions": {"metric": "accuracy", "every": 2}})
     )
@@ -147,6 +147,6 @@ def test_a_round_that_is_closed_again_counts_once():
         ({"contributions": {"metric": "acuracy"}}, "did you mean 'accuracy'"),
     ],
 )
-def test_what_is_refused(sections, text):
+def test_contributions_are_refused_with_incompatible_settings(sections, text):
     with pytest.raises(ConfigError, match=text):
         job_from(JOB | sections)

@@ -1,7 +1,8 @@
-"""The coordinator is away for hundreds of rounds of a fast job. A root's state stays small meanwhile, and every round is delivered once.
+"""The coordinator is away for hundreds of rounds of a fast job. A root's state stays small meanwhile, and every round
+is delivered once.
 
-No task moves while the coordinator is away, for only the coordinator moves tasks: a root whose node is lost then goes on at another node
-once the coordinator is back.
+No task moves while the coordinator is away, for only the coordinator moves tasks: a root whose node is lost then goes
+on at another node once the coordinator is back.
 """
 
 from __future__ import annotations
@@ -28,21 +29,22 @@ QUICK: Final = Fleet(
     cloud=NodeModel(save_s=0.008, op_overhead_s=1e-4, flops=1e12),
 )
 """About 20 rounds in a second."""
-AWAY: Final = 1000
-"""Rounds."""
-FEWER: Final = [300, pytest.param(AWAY, marks=pytest.mark.slow)]
-"""Rounds: several pages of the root's log and several reports to the coordinator."""
-MORE: Final = 40
+LONG_ABSENCE_ROUNDS: Final = 1000
+AWAY_ROUNDS: Final = [300, pytest.param(LONG_ABSENCE_ROUNDS, marks=pytest.mark.slow)]
+"""Enough rounds for several pages of the root's log and several reports to the coordinator."""
+EXTRA_ROUNDS: Final = 40
 """Rounds before the coordinator goes, and about as many after it is back."""
 GROWTH_BYTES: Final = 100
-"""Of the root's state without blobs, per round that the coordinator does not know."""
+"""How much the root's state may grow, without blobs, for each round that the coordinator has not received."""
 STATE_BYTES: Final = 16 * 1024
 LONG_S: Final = 600.0
 """A node that is lost for so long comes back after the job's end."""
 
 
 class Watched:
-    """A simulated job, the Saves of its root, and the history that the coordinator shows; both are looked at after every event."""
+    """A simulated job, the checkpoints of its root, and the history that the coordinator shows; both are looked at
+    after every event.
+    """
 
     def __init__(self, away: int, more: int) -> None:
         """away: rounds without the coordinator. more: rounds before and after them."""
@@ -57,11 +59,11 @@ class Watched:
         )
         self.away, self.rounds = away, away + more
         self.saved = 0
-        """Newest round of which the root has a Save."""
+        """Newest round of which the root has a checkpoint."""
         self.copies: list[float] = []
         """When another node first had a copy of round 1, 2, … or of a later one."""
         self.sizes: dict[int, int] = {}
-        """Bytes of the root's state without blobs: round -> of its first Save."""
+        """Bytes of the root's state without blobs: round -> of its first checkpoint."""
         self.delivered: dict[int, bytes] = {}
         """Rows of the coordinator's history, in the order in which they came."""
         self.world.on_checkpoint = self._on_saved
@@ -111,7 +113,7 @@ class Watched:
         return self.world.status(self.job)
 
     def ended(self) -> bool:
-        """Whether the coordinator has the result and the last figures of the workers."""
+        """Whether the coordinator has the result and the last metrics of the workers."""
         core = self.world.coordinator.core
         return (
             core is not None
@@ -125,15 +127,15 @@ class Watched:
     # -- the parts of a test -------------------------------------------------------------------
 
     def without_coordinator(self) -> int:
-        """Kill it after MORE rounds, and wait for `away` rounds. The newest round that it knows."""
-        self.until(lambda: self.shown >= MORE)
+        """Kill the coordinator after the first rounds, run `away` more, and return the newest round that it knows."""
+        self.until(lambda: self.shown >= EXTRA_ROUNDS)
         self.world.coordinator.kill()
         known = self.shown
         self.until(lambda: self.saved >= known + self.away)
         assert self.shown == known
         return known
 
-    def judge(self, known: int) -> None:
+    def assert_complete_and_small(self, known: int) -> None:
         """known: the newest round that the coordinator knew when it was killed."""
         unknown = {number: size for number, size in self.sizes.items() if known < number <= known + self.away}
         begin = self.sizes[known]
@@ -151,31 +153,31 @@ class Watched:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("away", FEWER)
-def test_a_coordinator_that_was_away_is_told_every_round_once_and_in_order(away: int):
-    watched = Watched(away, 2 * MORE)
+@pytest.mark.parametrize("away", AWAY_ROUNDS)
+def test_a_coordinator_that_was_away_receives_every_round_once_and_in_order(away: int):
+    watched = Watched(away, 2 * EXTRA_ROUNDS)
     known = watched.without_coordinator()
     watched.world.coordinator.boot()
     watched.until(watched.ended)
-    watched.judge(known)
+    watched.assert_complete_and_small(known)
     assert watched.sizes[watched.rounds] <= watched.sizes[known] + 2048, "what is acknowledged leaves the state"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("away", FEWER)
-def test_a_coordinator_that_is_back_after_the_jobs_end_is_told_every_round_with_the_result(away: int):
-    watched = Watched(away, MORE)
+@pytest.mark.parametrize("away", AWAY_ROUNDS)
+def test_a_coordinator_that_returns_after_the_jobs_end_receives_every_round(away: int):
+    watched = Watched(away, EXTRA_ROUNDS)
     known = watched.without_coordinator()
     watched.until(lambda: len(watched.copies) == watched.rounds)
     watched.world.kernel.run(watched.world.kernel.now + 5.0)
     watched.world.coordinator.boot()
     watched.until(watched.ended)
-    watched.judge(known)
+    watched.assert_complete_and_small(known)
 
 
-@pytest.mark.parametrize("away", FEWER)
+@pytest.mark.parametrize("away", AWAY_ROUNDS)
 def test_a_root_whose_node_is_lost_while_the_coordinator_is_away_takes_its_rounds_to_another_node(away: int):
-    watched = Watched(away, 2 * MORE)
+    watched = Watched(away, 2 * EXTRA_ROUNDS)
     home = watched.home
     known = watched.without_coordinator()
     watched.fault("power_loss", home)
@@ -183,21 +185,21 @@ def test_a_root_whose_node_is_lost_while_the_coordinator_is_away_takes_its_round
     assert watched.saved < watched.rounds
     watched.world.coordinator.boot()
     watched.until(watched.ended)
-    watched.judge(known)
+    watched.assert_complete_and_small(known)
     assert watched.home != home
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("away", FEWER)
+@pytest.mark.parametrize("away", AWAY_ROUNDS)
 @pytest.mark.parametrize("kind", ["power_loss", "drain"])
-def test_a_root_that_moves_while_it_tells_its_rounds_tells_the_rest_from_its_new_place(kind: FaultKind, away: int):
-    watched = Watched(away, 2 * MORE)
+def test_a_root_that_moves_while_reporting_rounds_reports_the_rest_from_its_new_node(kind: FaultKind, away: int):
+    watched = Watched(away, 2 * EXTRA_ROUNDS)
     home = watched.home
     known = watched.without_coordinator()
     watched.world.coordinator.boot()
     watched.until(lambda: watched.shown > known)
-    assert watched.shown < watched.saved - away // 2, "most rounds are still to be told"
+    assert watched.shown < watched.saved - away // 2, "most rounds are still to be reported"
     watched.fault(kind, home)
     watched.until(watched.ended)
-    watched.judge(known)
+    watched.assert_complete_and_small(known)
     assert watched.home != home

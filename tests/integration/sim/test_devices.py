@@ -1,4 +1,4 @@
-"""Devices on a simulated fleet: whether one may ask is found out by asking."""
+"""Which devices may send inference requests in a simulated fleet. The tests find out by sending requests."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_answers_go_on_without_the_coordinator_and_after_restarts(world: Serving
     assert (answered(world), answered(world, "cam-2")) == (ALL, [])
 
 
-def test_a_node_that_was_cut_off_hears_of_a_revocation(world: ServingWorld):
+def test_a_node_that_was_cut_off_learns_of_a_revocation(world: ServingWorld):
     world.inject_fault("cut", "node-1", 60.0)
     world.wait(30.0)
     assert world.request("device.revoke", devices=["cam-1"])["unreached"] == ["node-1"]
@@ -87,7 +87,7 @@ def test_a_coordinator_without_its_journal_has_no_devices(world: ServingWorld):
     assert answered(world) == [] and len(world.answering_versions()) == 3
 
 
-def test_one_more_of_thousands_of_devices_costs_a_page(world: ServingWorld):
+def test_changing_one_of_thousands_of_devices_sends_only_one_page(world: ServingWorld):
     sizes: list[int] = []
     world.broker.on_message = lambda topic, payload: (
         sizes.append(len(payload)) if topic.endswith("node-1/coordinator/ctl") else None
@@ -99,7 +99,7 @@ def test_one_more_of_thousands_of_devices_costs_a_page(world: ServingWorld):
     assert (answered(world, "sensor-4999"), answered(world, "sensor-0")) == ([], ALL) and sum(sizes) < 3000
 
 
-def test_a_node_asks_only_with_the_right_and_a_device_runs_nothing(world: ServingWorld):
+def test_a_node_needs_the_infer_right_to_send_requests_and_a_device_runs_no_task(world: ServingWorld):
     world.request("node.set", node="cloud-1", tier="cloud", site="cloud")
     assert answered(world, "cloud-1", "cloud") == []
     world.request("node.set", node="cloud-1", rights=["infer"])
@@ -116,7 +116,7 @@ def test_a_node_asks_only_with_the_right_and_a_device_runs_nothing(world: Servin
 
 
 @pytest.mark.parametrize(
-    ("verb", "name", "words"),
+    ("command", "name", "message"),
     [
         ("add", "node-1", "is a node"),
         ("add", "operator", "of its own"),
@@ -124,9 +124,11 @@ def test_a_node_asks_only_with_the_right_and_a_device_runs_nothing(world: Servin
         ("revoke", "cam-9", "has no record"),
     ],
 )
-def test_one_bad_name_changes_nothing(world: ServingWorld, verb: str, name: str, words: str):
+def test_a_request_with_one_invalid_device_name_changes_nothing(
+    world: ServingWorld, command: str, name: str, message: str
+):
     before = world.request("device.list")
     reply = world.coordinator.request(
-        f"device.{verb}", devices=["cam-1", name], **({"site": "yard"} if verb == "add" else {})
+        f"device.{command}", devices=["cam-1", name], **({"site": "yard"} if command == "add" else {})
     )
-    assert reply.exit_code == 2 and words in reply.error and world.request("device.list") == before
+    assert reply.exit_code == 2 and message in reply.error and world.request("device.list") == before

@@ -15,7 +15,7 @@ from fog_sim.world import Simulation
 MANY = {**chaos.JOB, "train": {"rounds": 400}}
 
 
-def begun(rounds: int) -> tuple[Simulation, str]:
+def start_job(rounds: int) -> tuple[Simulation, str]:
     """A job that has closed so many rounds."""
     world = Simulation(3, chaos.SLOW, standin_backend, seed=1)
     name = world.submit(MANY)
@@ -31,27 +31,29 @@ def model(world: Simulation, name: str) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize(
-    ("verb", "arguments", "end"),
+    ("command", "arguments", "end"),
     [
         ("job.stop", {}, ("finished", "stopped by its user")),
         ("job.cancel", {"keep": True}, ("cancelled", "cancelled by its user")),
     ],
 )
-def test_the_model_so_far_is_the_result(verb: str, arguments: dict[str, Any], end: tuple[str, str]):
-    world, name = begun(3)
-    assert world.coordinator.request(verb, job=name, **arguments).body["state"] == "running"
-    assert world.coordinator.request(verb, job=name, **arguments).exit_code == 0
+def test_a_job_that_is_stopped_or_cancelled_with_keep_leaves_its_latest_model(
+    command: str, arguments: dict[str, Any], end: tuple[str, str]
+):
+    world, name = start_job(3)
+    assert world.coordinator.request(command, job=name, **arguments).body["state"] == "running"
+    assert world.coordinator.request(command, job=name, **arguments).exit_code == 0
     status = world.run(name, 30.0)
     assert (status["state"], status["why"]) == end
     assert 3 <= status["round"] < 400
-    assert status["line"].count(end[0]) == 1, "said once"
+    assert status["line"].count(end[0]) == 1, "the state is named once"
     code, size = model(world, name)
     assert code == 0 and size > 0
-    assert world.coordinator.request(verb, job=name, **arguments).exit_code == 0
+    assert world.coordinator.request(command, job=name, **arguments).exit_code == 0
 
 
 def test_a_cancelled_job_whose_model_is_not_wanted_ends_at_once():
-    world, name = begun(3)
+    world, name = start_job(3)
     assert world.coordinator.request("job.cancel", job=name).body["state"] == "cancelled"
     assert model(world, name) == (4, 0)
 
@@ -67,8 +69,8 @@ def test_a_job_that_has_no_model_yet_is_cancelled_and_not_stopped():
     assert world.coordinator.request("job.cancel", job=name, keep=True).body["state"] == "cancelled"
 
 
-def test_a_model_that_nobody_can_hand_in_is_waited_for_within_a_limit():
-    world, name = begun(3)
+def test_cancel_waits_only_a_limited_time_for_a_model_that_cannot_be_delivered():
+    world, name = start_job(3)
     world.inject(Schedule([Fault(0.0, "cut", node, 300.0) for node in world.nodes]))
     world.kernel.run(world.kernel.now + 1.0)
     asked_at = world.kernel.now

@@ -43,13 +43,13 @@ def test_the_error_is_exact_whichever_members_hold_equal_values(alike: tuple[int
     assert found == pytest.approx(float((rows - rows.mean(0)).norm(dim=1).max()), rel=1e-12, abs=1e-12)
 
 
-def test_a_root_that_goes_on_from_its_save_measures_the_same_error_again():
+def test_a_root_that_resumes_from_its_checkpoint_measures_the_same_error_again():
     ops = backend()
     sketches = settled(ops, [Weights({"w": torch.full((1000,), float(i))}) for i in range(3)])
     assert error(ops, sketches) == error(ops, sketches)
 
 
-def test_an_error_that_cannot_be_exact_is_no_bound_instead(monkeypatch: pytest.MonkeyPatch):
+def test_an_error_that_cannot_be_exact_fails_instead_of_becoming_a_bound(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(exact_consensus, "MEASURED_BYTES", 0)
     ops = backend()
     first = settled(ops, [Weights({"w": torch.full((1000,), float(i))}) for i in range(4)])

@@ -26,7 +26,7 @@ def written(monkeypatch):
     return records
 
 
-def played(job, *faults, nodes=3, fleet=chaos.SLOW):
+def run_job(job, *faults, nodes=3, fleet=chaos.SLOW):
     world = Simulation(nodes, fleet, standin_backend, seed=1)
     name = world.submit(job)
     world.inject(Schedule(faults=list(faults)))
@@ -35,18 +35,18 @@ def played(job, *faults, nodes=3, fleet=chaos.SLOW):
     return world.kernel.now, world.coordinator.results[name]
 
 
-def test_root_and_replica_holder_write_once_in_that_time_and_the_result_is_the_same(written):
-    seconds, result = played(SELDOM)
+def test_root_and_replica_holder_write_once_per_interval_and_the_result_is_the_same(written):
+    seconds, result = run_job(SELDOM)
     assert 2 * (seconds // EVERY_S) <= len(written) <= 2 * (seconds // EVERY_S + 2)
     written.clear()
-    assert played(JOB)[1] == result and len(written) > 150
+    assert run_job(JOB)[1] == result and len(written) > 150
 
 
-def test_a_crash_costs_at_most_that_time_and_a_drain_costs_no_round():
+def test_a_crash_costs_at_most_one_interval_and_a_drain_costs_no_round():
     nodes = (*chaos.STAR.nodes, chaos.CLOUD_2)
     crash, drain = Fault(55.0, "kill_worker", "cloud-1"), Fault(55.0, "drain", "cloud-1", 500.0)
-    assert 10 < played(SELDOM, crash)[0] - played(JOB, crash)[0] <= EVERY_S
-    assert played(SELDOM, drain, nodes=nodes)[0] - played(JOB, drain, nodes=nodes)[0] < 3
+    assert 10 < run_job(SELDOM, crash)[0] - run_job(JOB, crash)[0] <= EVERY_S
+    assert run_job(SELDOM, drain, nodes=nodes)[0] - run_job(JOB, drain, nodes=nodes)[0] < 3
 
 
 def test_a_stopped_job_ends_with_its_newest_round():
@@ -60,7 +60,7 @@ def test_a_stopped_job_ends_with_its_newest_round():
 
 
 def test_the_trainers_of_a_vertical_tree_write_no_model(written):
-    played(chaos.UPWARDS.job, nodes=chaos.CAMPUS, fleet=chaos.SITES)
+    run_job(chaos.UPWARDS.job, nodes=chaos.CAMPUS, fleet=chaos.SITES)
     assert {record.blobs for record in written if record.role == "trainer"} == {()}
 
 

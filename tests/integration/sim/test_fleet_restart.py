@@ -18,8 +18,8 @@ def submitted():
 
 
 def test_a_root_does_not_repeat_its_call_while_restarted_trainers_wait_for_their_table():
-    calm, job = submitted()
-    undisturbed = calm.run(job, 60.0)
+    baseline, job = submitted()
+    undisturbed = baseline.run(job, 60.0)
 
     world, job = submitted()
     labels = set()

@@ -1,4 +1,6 @@
-"""How the strategy that nodes find in a Flower app joins its job. A plain Learner stands for the app, so these tests need no Flower."""
+"""How the strategy that nodes find in a Flower app joins its job. A plain Learner stands for the app, so these tests
+need no Flower.
+"""
 
 from __future__ import annotations
 
@@ -117,7 +119,7 @@ def test_nodes_must_agree_but_older_ones_report_nothing(monkeypatch):
         FlowerStrategy("Krum", {"num_malicious_nodes": 1.5}),
     ],
 )
-def test_a_report_is_checked(monkeypatch, strategy):
+def test_an_invalid_reported_strategy_is_refused(monkeypatch, strategy):
     with pytest.raises(ConfigError, match=f"a: .*{strategy.name}"):
         agreed(monkeypatch, a=strategy)
 
@@ -169,12 +171,12 @@ def test_a_strategy_that_does_not_go_with_the_job_is_named_with_a_remedy(keys, s
         ({"strategy": {"import": "mine:Strategy"}}, MEDIAN, True),
     ],
 )
-def test_the_job_files_own_choice_wins(keys, strategy, differs):
+def test_the_job_files_strategy_overrides_the_flower_apps(keys, strategy, differs):
     assert with_flower_strategy(job_of(**keys), strategy) is None
     assert len(warnings(job_of(**keys), strategy)) == differs
 
 
-def test_a_job_that_began_without_its_strategy_is_told_keys_that_work():
+def test_a_job_that_began_without_its_strategy_gets_a_warning_with_working_keys():
     strategy = FlowerStrategy("FedAdagrad", {"eta": 0.1, "tau": 1e-9})
     assert warnings(job_of(), strategy) == []
     (warning,) = warnings(job_of(), strategy, begun=True)
@@ -182,7 +184,7 @@ def test_a_job_that_began_without_its_strategy_is_told_keys_that_work():
 
 
 @pytest.mark.parametrize("strategy", [FedAdam(0.1, 1e-9, 0.9, 0.99), Krum(0), Bulyan(0)])
-def test_masks_counters_and_frozen_weights_come_through(strategy):
+def test_strategies_preserve_masks_counters_and_frozen_weights(strategy):
     weights = {"mask": np.array([-np.inf, 0], np.float32), "count": np.array(0), "frozen": np.array([1e-4], np.float32)}
     update = Update(weights | {"count": np.array(4), "frozen": weights["frozen"] + np.float32(1e-10)})
     new = strategy.aggregate(weights, Updates([update] * 3), {})

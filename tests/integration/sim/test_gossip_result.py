@@ -1,4 +1,6 @@
-"""The result of gossip in a simulated fleet: what it is, what the status says of it, and faults at the moment of its collection."""
+"""The result of gossip in a simulated fleet: what it is, what the status says of it, and faults at the moment of its
+collection.
+"""
 
 from __future__ import annotations
 
@@ -108,9 +110,9 @@ class Ring:
 
     def __init__(self, rounds: int = 2) -> None:
         spec = {**chaos.RING_JOB, "train": {"rounds": rounds}}
-        self.book = RingOracle(job_from(spec), {}, PEERS)
+        self.oracle = RingOracle(job_from(spec), {}, PEERS)
         self.world = Simulation(
-            (*flat_fleet(PEERS), chaos.CLOUD_2), chaos.SLOW, lambda file, *_: (self.book, nominal_costs(file, 256))
+            (*flat_fleet(PEERS), chaos.CLOUD_2), chaos.SLOW, lambda file, *_: (self.oracle, nominal_costs(file, 256))
         )
         self.name = self.world.submit(spec)
 
@@ -136,7 +138,7 @@ class Ring:
         """Run to the end, check the result with the campaign's oracle, and return what became of each peer's model."""
         status = self.world.run(self.name, 200.0)
         assert status["state"] == "finished", status["line"]
-        assert self.book.verify(status, self.world.coordinator.results[self.name], range(PEERS)).violations == []
+        assert self.oracle.verify(status, self.world.coordinator.results[self.name], range(PEERS)).violations == []
         return [each["part"] for each in status["peer_models"]]
 
 
@@ -175,7 +177,7 @@ def test_a_stopped_job_ends_with_the_mean_of_the_models_that_the_peers_have():
     status = ring.world.run(ring.name, 200.0)
     assert status["round"] < 50 and [each["part"] for each in status["peer_models"]] == ["averaged"] * PEERS
     status["history"][-1]["updates"] = 0  # the peers go on training, so each has given one of its recent models
-    assert ring.book.verify(status, ring.world.coordinator.results[ring.name], range(PEERS)).violations == []
+    assert ring.oracle.verify(status, ring.world.coordinator.results[ring.name], range(PEERS)).violations == []
 
 
 @slow
@@ -186,6 +188,6 @@ def test_the_oracle_finds_a_result_or_an_accuracy_that_is_not_the_means():
     shifted = msgspec.msgpack.encode(
         [value + 1e-5 * (not at) for at, value in enumerate(msgspec.msgpack.decode(result))]
     )
-    assert "not the weighted mean" in ring.book.verify(status, shifted, range(PEERS)).violations[0]
+    assert "not the weighted mean" in ring.oracle.verify(status, shifted, range(PEERS)).violations[0]
     status["metrics"]["accuracy"] = status["history"][0]["accuracy"]
-    assert "the status says" in ring.book.verify(status, result, range(PEERS)).violations[0]
+    assert "the status says" in ring.oracle.verify(status, result, range(PEERS)).violations[0]

@@ -1,4 +1,6 @@
-"""Jobs of which some nodes cannot train: the rounds go on without them, and status, log and end name them with the reason."""
+"""Jobs of which some nodes cannot train: the rounds go on without them, and status, log and end name them with the
+reason.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ ROUNDS = 4
 TREE = {"method": {"name": "fog", "local_steps": 2}, "topology": {"layers": [{"on": "member", "size": 2}]}}
 
 
-class Lame(SharesBackend):
+class FailingBackend(SharesBackend):
     """Training fails for some slots, in the given rounds."""
 
     def __init__(
@@ -33,11 +35,11 @@ class Lame(SharesBackend):
         return super().run(op, task, inputs, params)
 
 
-def ended(
+def run_job(
     lame: Mapping[int, Collection[int]], slowness: Mapping[str, float] = {}, **sections: Any
 ) -> tuple[Simulation, dict[str, Any]]:
     def backend(job: JobFile, slots: dict[str, int], roster_size: int) -> Any:
-        opened = Lame(job, slots, roster_size, lame)
+        opened = FailingBackend(job, slots, roster_size, lame)
         return opened, nominal_costs(job, 256)
 
     world = Simulation(4, chaos.SLOW, backend, seed=1)
@@ -55,8 +57,8 @@ ALWAYS = range(1, ROUNDS + 1)
 
 
 @pytest.mark.parametrize("method", [{}, TREE], ids=["fedavg", "fog"])
-def test_a_node_that_gives_nothing_in_any_round_is_named_and_missed_as_far_as_the_quorum_allows(method: dict[str, Any]):
-    world, status = ended({1: ALWAYS}, stragglers={"quorum": 0.75}, **method)
+def test_a_node_that_never_contributes_is_named_and_tolerated_within_the_quorum(method: dict[str, Any]):
+    world, status = run_job({1: ALWAYS}, stragglers={"quorum": 0.75}, **method)
     assert status["state"] == "finished"
     assert lost("node-2", ROUNDS) in status["problems"]
     assert status["line"] == f"finished after {ROUNDS} of {ROUNDS} rounds: {lost('node-2', ROUNDS)}"
@@ -65,26 +67,26 @@ def test_a_node_that_gives_nothing_in_any_round_is_named_and_missed_as_far_as_th
 
 
 def test_a_job_fails_if_more_nodes_gave_nothing_than_its_quorum_allows():
-    _, status = ended({1: ALWAYS, 2: ALWAYS}, stragglers={"quorum": 0.75})
+    _, status = run_job({1: ALWAYS, 2: ALWAYS}, stragglers={"quorum": 0.75})
     assert (status["state"], status["why"]) == ("failed", lost("node-2, node-3", ROUNDS))
     assert status["round"] == ROUNDS
 
 
 def test_a_node_that_failed_in_some_rounds_is_named_and_fails_no_job():
-    _, status = ended({1: (1, 3)})
+    _, status = run_job({1: (1, 3)})
     assert status["state"] == "finished"
     assert status["problems"] == [lost("node-2", 2)]
 
 
 def test_a_job_in_which_no_node_can_train_names_the_node_beside_the_slot():
-    _, status = ended(dict.fromkeys(range(4), ALWAYS))
+    _, status = run_job(dict.fromkeys(range(4), ALWAYS))
     assert status["state"] == "failed"
     assert "node-1 (slot 0): training failed: train: the sensor gave no rows" in status["why"]
 
 
 @pytest.mark.parametrize("method", [{}, TREE], ids=["fedavg", "fog"])
 def test_a_node_whose_updates_always_come_too_late_is_named(method: dict[str, Any]):
-    _, status = ended(
+    _, status = run_job(
         {}, {"node-2": 20.0}, stragglers={"quorum": 0.5, "grace_s": 2.0}, **method
     )  # enough for all others
     assert (
@@ -94,7 +96,7 @@ def test_a_node_whose_updates_always_come_too_late_is_named(method: dict[str, An
 
 
 def test_late_updates_that_are_accepted_count():
-    _, status = ended(
+    _, status = run_job(
         {},
         {"node-2": 3.0},
         train={"rounds": 12},
@@ -105,7 +107,7 @@ def test_late_updates_that_are_accepted_count():
 
 @pytest.mark.parametrize("method", [{}, TREE], ids=["fedavg", "fog"])
 def test_nodes_that_were_not_chosen_are_neither_named_nor_absent(method: dict[str, Any]):
-    _, status = ended(
+    _, status = run_job(
         {}, participation={"count": 1}, train={"rounds": 3}, **method
     )  # at least one node is never chosen
     assert (status["line"], status["problems"]) == ("finished after 3 of 3 rounds", [])
@@ -114,7 +116,7 @@ def test_nodes_that_were_not_chosen_are_neither_named_nor_absent(method: dict[st
 
 def test_a_sampled_node_is_judged_by_the_rounds_for_which_it_was_chosen():
     sections = {"participation": {"count": 3}, "train": {"rounds": 12}, "stragglers": {"quorum": 0.7, "grace_s": 2.0}}
-    for _, status in (ended({}, {"node-2": 20.0}, **sections), ended({1: range(13)}, **sections)):
+    for _, status in (run_job({}, {"node-2": 20.0}, **sections), run_job({1: range(13)}, **sections)):
         due = sum(record["absent"] == [1] for record in status["history"])
         assert 3 <= due < 12
         assert [text.split(":")[0] for text in status["problems"]] == [

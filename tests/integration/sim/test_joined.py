@@ -1,4 +1,6 @@
-"""One model over several sources in a simulated fleet: it is that of one process with the sources that the history names."""
+"""One model over several sources in a simulated fleet: it is that of one process with the sources that the history
+names.
+"""
 
 from __future__ import annotations
 
@@ -39,15 +41,19 @@ def undisturbed() -> bytes:
         3,
     ),
 )
-def test_a_fault_that_costs_no_source_changes_nothing(kind: str, node: str, seconds: float, undisturbed: bytes):
+def test_a_fault_that_loses_no_source_does_not_change_the_weights(
+    kind: str, node: str, seconds: float, undisturbed: bytes
+):
     """The junction is on cloud-1, the segment behind it on cloud-2."""
     outcome, weights = chaos.play(1, Schedule([Fault(13.3, kind, node, seconds)]), SHORT)  # type: ignore[arg-type]
     assert (outcome.violations, outcome.whole) == ((), True)
     assert weights == undisturbed
 
 
-def test_all_go_back_behind_the_save_of_a_lost_junction_if_a_source_may_lack_it():
-    """The new junction begins at Save 3. A source does not answer, so all go back to Save 2, which they must still have."""
+def test_all_tasks_roll_back_further_if_a_source_may_lack_a_lost_junctions_checkpoint():
+    """The new junction begins at checkpoint 3. A source does not answer, so all go back to checkpoint 2, which they
+    must still have.
+    """
     faults = [
         Fault(16.53, "freeze", "node-2", 11.5),
         Fault(17.85, "half_open", "cloud-1", 21.9),
@@ -56,7 +62,7 @@ def test_all_go_back_behind_the_save_of_a_lost_junction_if_a_source_may_lack_it(
     assert chaos.play(1, Schedule(faults), SHORT)[0].violations == ()
 
 
-def test_rounds_go_on_without_a_source_that_is_lost_and_the_status_says_so():
+def test_rounds_continue_without_a_lost_source_and_the_status_names_it():
     world = Simulation(SHORT.nodes, SHORT.fleet, standin_backend, seed=1)
     name = world.submit(SHORT.job)
     world.inject(Schedule([Fault(13.3, "cut", "node-2", FOR_GOOD)]))
@@ -77,7 +83,7 @@ def test_rounds_go_on_without_a_source_that_is_lost_and_the_status_says_so():
 
 
 def test_a_job_that_a_person_stops_has_the_model_of_its_last_closed_round():
-    """The newest Save is that of a round whose rating was still to come."""
+    """The newest checkpoint is that of a round whose evaluation was still to come."""
     world = Simulation(SHORT.nodes, SHORT.fleet, standin_backend, seed=1)
     name = world.submit(SHORT.job)
     world.kernel.run(world.kernel.now + 15.0)
@@ -88,7 +94,7 @@ def test_a_job_that_a_person_stops_has_the_model_of_its_last_closed_round():
     assert compare_with_one_process(status["history"], status["digest"], SHORT.job["method"], range(4)) == []
 
 
-def test_the_book_sees_a_wrong_loss_and_a_wrong_model():
+def test_the_oracle_detects_a_wrong_loss_and_a_wrong_model():
     world = Simulation(SHORT.nodes, SHORT.fleet, standin_backend, seed=1)
     status = world.run(world.submit(SHORT.job), 60.0)
     history, method = status["history"], SHORT.job["method"]

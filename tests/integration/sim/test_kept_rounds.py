@@ -22,7 +22,7 @@ METHODS: dict[str, dict[str, Any]] = {
 }
 
 
-def ended(
+def run_job(
     method: str, rounds: int, backend: Any = torch_backend, hidden: int = 8, **evaluation: Any
 ) -> tuple[Simulation, dict[str, Any]]:
     spec = {
@@ -30,7 +30,7 @@ def ended(
         "method": {"name": method, **METHODS[method]},
         "model": {"name": "mlp", "hidden": [hidden]},
         "train": {"rounds": rounds},
-        "data": {"test_limit": 10},  # so few that the best rating does not come last
+        "data": {"test_limit": 10},  # so few that the best evaluation does not come last
         "evaluation": evaluation,
         "privacy": {"share_samples": method == "centralized"},
     }
@@ -42,13 +42,13 @@ def ended(
 
 @pytest.mark.parametrize("method", METHODS)
 def test_every_kth_model_is_that_of_its_round(method: str):
-    world, _ = ended(method, ROUNDS, keep_every=2)
+    world, _ = run_job(method, ROUNDS, keep_every=2)
     kept = world.coordinator.kept_models["kept"]
     assert list(kept) == [2, 4]
     assert {layout_of(model) for model in kept.values()} == {world.coordinator.core.job_table["kept"].job.layout}
     assert len({*kept.values(), world.coordinator.results["kept"]}) == 3
     if method != "gossip":  # which takes the model that a peer has when it is asked
-        assert kept[2] == ended(method, 2)[0].coordinator.results["kept"]
+        assert kept[2] == run_job(method, 2)[0].coordinator.results["kept"]
     body = world.coordinator.ask(FetchResult("kept", "4"))
     assert (
         body.round == 4
@@ -57,18 +57,18 @@ def test_every_kth_model_is_that_of_its_round(method: str):
     )
 
 
-def test_the_best_rated_model_is_kept_alone():
-    world, status = ended("fedavg", 12, keep_best=True)
-    rated = {entry["round"]: entry["accuracy"] for entry in status["history"]}
-    best = min(number for number, accuracy in rated.items() if accuracy == max(rated.values()))
+def test_keep_best_keeps_only_the_model_with_the_best_evaluation():
+    world, status = run_job("fedavg", 12, keep_best=True)
+    accuracies = {entry["round"]: entry["accuracy"] for entry in status["history"]}
+    best = min(number for number, accuracy in accuracies.items() if accuracy == max(accuracies.values()))
     assert best < 12, "the last round is the best: the test shows nothing"
     assert list(world.coordinator.kept_models["kept"]) == [best]
     body = world.coordinator.ask(FetchResult("kept", "best"))
-    assert (body.round, body.numbers["accuracy"]) == (best, rated[best])
+    assert (body.round, body.numbers["accuracy"]) == (best, accuracies[best])
 
 
 def test_a_model_that_was_not_kept_is_refused_with_the_key_that_keeps_it():
-    world, _ = ended("fedavg", ROUNDS, standin_backend, keep_every=3)
+    world, _ = run_job("fedavg", ROUNDS, standin_backend, keep_every=3)
     refused = world.coordinator.request("job.result", job="kept", round="2")
     assert (refused.exit_code, refused.error) == (
         4,
@@ -79,8 +79,8 @@ def test_a_model_that_was_not_kept_is_refused_with_the_key_that_keeps_it():
 
 
 def test_a_kept_model_is_sent_once():
-    """To the node with the copies of the server's Saves, and with the result."""
-    (_, plain), (world, kept) = ended("fedavg", 8, hidden=300), ended("fedavg", 8, hidden=300, keep_every=4)
+    """To the node with the copies of the server's checkpoints, and with the result."""
+    (_, plain), (world, kept) = run_job("fedavg", 8, hidden=300), run_job("fedavg", 8, hidden=300, keep_every=4)
     size = len(world.coordinator.results["kept"])
-    assert size > 64 * 1024, "smaller ones travel inside the letters"
+    assert size > 64 * 1024, "smaller ones travel inside the messages"
     assert 0 < kept["bytes"]["total"] - plain["bytes"]["total"] < 2.1 * size

@@ -74,17 +74,17 @@ def test_rounds_leave_nothing_for_the_garbage_collector():
 
 
 def test_a_node_reports_only_its_own_rows_of_the_shared_backend():
-    world, told, tap = fleet(3, torch_backend), set[tuple[int, ...]](), Wiretap()
+    world, reported, tap = fleet(3, torch_backend), set[tuple[int, ...]](), Wiretap()
 
-    def note(topic: str, payload: bytes) -> None:
+    def record_heartbeat(topic: str, payload: bytes) -> None:
         if topic.endswith("/ctl") and isinstance(
             beat := messages.decode(tap.expand(topic, payload)), messages.Heartbeat
         ):
-            told.update(tuple(worker.examples.rows) for worker in beat.workers if worker.examples is not None)
+            reported.update(tuple(worker.examples.rows) for worker in beat.workers if worker.examples is not None)
 
-    world.broker.on_message = note
+    world.broker.on_message = record_heartbeat
     finished(world, 1)
-    assert told - {()} == {(0,), (1,), (2,)}
+    assert reported - {()} == {(0,), (1,), (2,)}
 
 
 def test_updates_in_batches_give_the_same_weights_sooner(monkeypatch: pytest.MonkeyPatch):

@@ -74,7 +74,7 @@ def test_fedavg_gives_the_weighted_mean_of_learners_that_keep_their_state():
     ],
     ids="-".join,
 )
-def test_a_learner_learns(keys):
+def test_a_learner_converges_under_every_protocol(keys):
     status, _ = simulated(learner_spec(learner=MAE, train={"rounds": 12}, **keys))
     assert status["state"] == "finished", status["line"]
     assert status["history"][-1]["mae"] < 0.3  # the first weights have about 3
@@ -122,17 +122,19 @@ def test_code_that_fails_later_ends_the_job_with_node_and_line(keys):
 @pytest.mark.parametrize(
     "lie",
     [
-        lambda told: replace(told, shared=UNSET),
-        lambda told: replace(told, shared=replace(told.shared, layout="other", size_bytes=2**50)),
-        lambda told: replace(told, costs=LearnerCosts(1.0, 2**50)),
+        lambda summary: replace(summary, shared=UNSET),
+        lambda summary: replace(summary, shared=replace(summary.shared, layout="other", size_bytes=2**50)),
+        lambda summary: replace(summary, costs=LearnerCosts(1.0, 2**50)),
     ],
 )
-def test_one_nodes_report_does_not_decide_for_the_job(monkeypatch, lie):
+def test_one_nodes_false_report_does_not_set_the_jobs_model_size_or_memory(monkeypatch, lie):
     disclosed = hosting.disclosable_examples
     monkeypatch.setattr(
         hosting,
         "disclosable_examples",
-        lambda told, setup, job: disclosed(told and lie(told) if setup.node == "cloud-1" else told, setup, job),
+        lambda summary, setup, job: disclosed(
+            summary and lie(summary) if setup.node == "cloud-1" else summary, setup, job
+        ),
     )
     status, job = simulated(learner_spec(), nodes=2)
     assert status["state"] == "finished" and job.inputs.shared.values == 42 and max(job.memory_needs.values()) < 2**30

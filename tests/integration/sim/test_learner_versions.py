@@ -62,7 +62,7 @@ def test_the_versions_are_those_that_the_learners_process_has_imported(tmp_path,
     assert versions["foglearn"] == version() and not versions.keys() & {"torch", "onnxruntime", "unused", "helper"}
 
 
-def test_nodes_that_differ_are_all_listed_and_the_server_is_not(monkeypatch):
+def test_the_result_lists_the_library_versions_of_all_trainers_but_not_the_servers(monkeypatch):
     reported = {
         "cloud-1": {"python": "3.13.0", "pandas": "3.0"},
         "node-1": {**{f"filler{number}": "1" for number in range(MAX_LIBRARIES - 1)}, "python": "3.10.12"},
@@ -74,7 +74,7 @@ def test_nodes_that_differ_are_all_listed_and_the_server_is_not(monkeypatch):
     monkeypatch.setattr(
         hosting,
         "disclosable_examples",
-        lambda told, setup, job: disclosed(told and replace(told, libraries=reported[setup.node]), setup, job),
+        lambda summary, setup, job: disclosed(summary and replace(summary, libraries=reported[setup.node]), setup, job),
     )
     world = Simulation(4, PRESETS["lan"], torch_backend)
     name = world.submit(learner_spec())
@@ -89,7 +89,7 @@ def test_nodes_that_differ_are_all_listed_and_the_server_is_not(monkeypatch):
     "libraries",
     [{"torch": "2\x1b[2J"}, {"a b": "1"}, {"torch": "1" * 200}, {f"l{n}": "1" for n in range(MAX_LIBRARIES + 1)}],
 )
-def test_a_report_is_bounded_and_a_worker_sends_only_what_fits(libraries):
+def test_a_library_report_is_bounded_and_a_worker_sends_only_valid_entries(libraries):
     with pytest.raises(msgspec.ValidationError):
         msgspec.convert({"shape": (), "libraries": libraries}, ExampleSummary)
     sent = valid_libraries({"python": "3.10.12", **libraries})

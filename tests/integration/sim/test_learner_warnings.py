@@ -58,7 +58,7 @@ def test_the_others_train_without_a_node_that_has_no_examples(keys):
 
 
 @pytest.mark.parametrize(
-    ("spec", "said"),
+    ("spec", "message"),
     [
         (uneven("empty", range(4)), "num_examples is 0 on every node"),
         (
@@ -69,9 +69,9 @@ def test_the_others_train_without_a_node_that_has_no_examples(keys):
         (uneven("unreadable", [0]), "node-1: uneven:Uneven raised ValueError"),
     ],
 )
-def test_a_refusal_names_only_the_nodes_that_it_concerns(spec, said):
+def test_a_refusal_names_only_the_nodes_that_it_concerns(spec, message):
     (problem,) = simulated(spec)["problems"]
-    assert problem.startswith(said)
+    assert problem.startswith(message)
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_sim_says_once_that_the_last_round_changed_no_weight(tmp_path, capsys, o
     assert warning.startswith("node-1, node-2: ")
 
 
-def test_python_warns_too():
+def test_the_python_api_also_emits_a_nodes_warning():
     with pytest.warns(UserWarning, match="node-2: num_examples is 0"):
         ended = foglearn.simulate(uneven("empty"), 2, local=True)
     assert ended.result().warnings == ended.status.warnings != ()
@@ -125,7 +125,7 @@ def test_one_node_cannot_crowd_out_the_warnings_of_others(monkeypatch):
     assert all(text.isprintable() and len(text) < 1100 for text in warnings)
 
 
-def test_a_model_that_grows_is_told_that_it_cannot_be_federated():
+def test_a_model_that_grows_is_refused_as_impossible_to_federate():
     with pytest.raises(ConfigError, match=r"random forests.*cannot be federated"):
         run_local(job_from(uneven("grows", [0])), 2)
 

@@ -16,14 +16,14 @@ from fogctl.show.output import node_state_text
 
 
 @pytest.mark.parametrize(
-    ("kind", "why", "state"),
+    ("kind", "reason", "state"),
     [
         ("stop", "its agent was stopped", "stopped"),
         ("kill_agent", "its connection ended", "offline"),
         ("drain", "the node is drained", "draining"),
     ],
 )
-def test_a_task_leaves_with_its_reason_in_plain_words(kind: str, why: str, state: str):
+def test_a_task_leaves_with_its_reason_in_plain_words(kind: str, reason: str, state: str):
     trace = io.StringIO()
     world = Simulation(2, chaos.SLOW, standin_backend, seed=1, trace=trace)
     job = world.submit({**chaos.JOB, "train": {"rounds": 10_000}})
@@ -31,7 +31,7 @@ def test_a_task_leaves_with_its_reason_in_plain_words(kind: str, why: str, state
     world.run(job, 30.0)
     world.coordinator.ask(StopJob(job))
     texts = [event.text for event in world.coordinator.ask(ReadLog(job)).events]
-    assert f"trainer-0 left node-1: {why}" in texts
+    assert f"trainer-0 left node-1: {reason}" in texts
     assert not re.search(r"incarnation|view \d", " ".join([*texts, trace.getvalue()]))
     node = world.coordinator.ask(ReadNode("node-1"))
     assert node_state_text(node.state, node.draining, node.stopped) == state

@@ -1,4 +1,4 @@
-"""A job in one process: the bits of the simulator, and errors that say why a job does not end."""
+"""A job in one process matches the simulator bit for bit, and its errors say why a job cannot finish."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("name", "method"), tiered_cases(CASES, 2, 3))
-def test_it_gives_the_bits_of_the_simulator(name: str, method: dict[str, Any]):
+def test_a_local_run_matches_the_simulator_bit_for_bit(name: str, method: dict[str, Any]):
     job = example(name, method=method)
     world = fleet_for(job, None, torch_backend)
     assert world.run(world.submit(job_spec(job)), 600.0)["state"] == "finished"
@@ -52,24 +52,26 @@ def test_it_gives_the_bits_of_the_simulator(name: str, method: dict[str, Any]):
     assert (b"" if local.weights is None else local.backend.encode(local.weights)) == world.coordinator.results[
         job.name
     ]
-    own = {
+    personalised = {
         slot: world.coordinator.files.contents[blob.digest]
         for slot, blob in entry.job.personalised_models.items()
         if not isinstance(blob, str)
     }
-    assert {slot: local.backend.encode(model) for slot, model in local.own.items()} == own
-    assert bool(own) == (name in ("personal", "distill"))
+    assert {slot: local.backend.encode(model) for slot, model in local.own.items()} == personalised
+    assert bool(personalised) == (name in ("personal", "distill"))
 
 
 def test_models_of_past_rounds_are_dropped(monkeypatch: pytest.MonkeyPatch):
-    held, invent = [], RefStore.new_handle
-    monkeypatch.setattr(RefStore, "new_handle", lambda refs: held.append(len(refs) + len(refs.blobs)) or invent(refs))  # type: ignore[func-returns-value]
+    ref_counts, invent = [], RefStore.new_handle
+    monkeypatch.setattr(
+        RefStore, "new_handle", lambda refs: ref_counts.append(len(refs) + len(refs.blobs)) or invent(refs)
+    )  # type: ignore[func-returns-value]
     run_local(example("digits", 20), 2)
-    assert len(held) > 60 > max(held)
+    assert len(ref_counts) > 60 > max(ref_counts)
 
 
 @pytest.mark.parametrize(
-    ("answer", "why"),
+    ("answer", "reason"),
     [
         ([], r"in round 1: no task can continue; server waits for .*\(trainer-0, trainer-1\)"),
         (
@@ -81,7 +83,7 @@ def test_models_of_past_rounds_are_dropped(monkeypatch: pytest.MonkeyPatch):
     ],
 )
 def test_a_job_that_cannot_go_on_says_who_waits_for_what(
-    answer: list[Command], why: str, monkeypatch: pytest.MonkeyPatch
+    answer: list[Command], reason: str, monkeypatch: pytest.MonkeyPatch
 ):
     def step(machine: Any, event: Event, now: float) -> list[Command]:
         return answer if isinstance(event, Started) else []
@@ -89,11 +91,11 @@ def test_a_job_that_cannot_go_on_says_who_waits_for_what(
     job = example("digits")
     monkeypatch.setattr(method_of(job).role("trainer").machine, "step", step)
     monkeypatch.setattr(method_of(job).role("trainer").machine, "waiting", lambda machine, now: None)
-    with pytest.raises(JobFailed, match=why):
+    with pytest.raises(JobFailed, match=reason):
         run_local(job, 2)
 
 
-def test_a_task_that_only_wakes_does_not_keep_the_run_going(monkeypatch: pytest.MonkeyPatch):
+def test_a_task_that_only_sets_timers_does_not_keep_the_run_going(monkeypatch: pytest.MonkeyPatch):
     job = example("digits")
     monkeypatch.setattr(direct_calls, "MAX_IDLE_TIMERS", 10)
     kind = method_of(job).role("trainer").machine
@@ -116,15 +118,15 @@ def test_a_failed_op_ends_the_job_with_its_reason(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize(
-    ("sections", "why"),
+    ("sections", "reason"),
     [
         ({"budgets": {"time_s": 5}}, "a local run has no seconds"),
         ({"data": {"name": "absent"}}, "absent"),
         ({"nodes": {"count": 3}}, "2 of 3 nodes"),
     ],
 )
-def test_a_job_that_cannot_begin_is_refused(sections: dict[str, Any], why: str):
-    with pytest.raises(ConfigError, match=why):
+def test_a_job_that_cannot_begin_is_refused(sections: dict[str, Any], reason: str):
+    with pytest.raises(ConfigError, match=reason):
         run_local(example("digits", **sections), 2)
 
 

@@ -84,6 +84,6 @@ def test_a_restarted_server_goes_on_with_its_measurements(monkeypatch):
         {"method": {"name": "ditto", "local_steps": "auto"}, "evaluation": {"where": "federated"}},
     ],
 )
-def test_what_is_refused(sections):
+def test_automatic_local_steps_are_refused_with_incompatible_settings(sections):
     with pytest.raises(ConfigError, match="give a number"):
         job_from(JOB | sections)

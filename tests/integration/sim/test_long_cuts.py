@@ -1,4 +1,6 @@
-"""A link is down for hundreds of rounds. What tasks collect meanwhile stays small: in their Saves, in memory, and on its way once the link is back."""
+"""A link is down for hundreds of rounds. What tasks collect meanwhile stays small: in their checkpoints, in memory, and
+on its way once the link is back.
+"""
 
 from __future__ import annotations
 
@@ -21,32 +23,34 @@ LINK: Final = LinkModel(up_bytes_s=1e8, down_bytes_s=1e8, latency_s=0.002)
 QUICK: Final = NodeModel(save_s=0.001, op_overhead_s=1e-4, flops=1e12)
 SITES: Final = Fleet(link=LINK, cloud_link=LINK, d2d=LINK, bridge=LINK, node=QUICK, cloud=QUICK)
 """Two sites with a broker of their own; 20 to 80 rounds in a second."""
-AWAY: Final = [300, pytest.param(1000, marks=pytest.mark.slow)]
-"""Rounds. What grew by one blob or letter in each of them would be over the limits below in both cases."""
-MORE: Final = 200
+AWAY_ROUNDS: Final = [300, pytest.param(1000, marks=pytest.mark.slow)]
+"""Rounds. What grew by one blob or message in each of them would be over the limits below in both cases."""
+EXTRA_ROUNDS: Final = 200
 """Rounds before and after the cut."""
 QUORUM: Final = {"quorum": 0.5, "grace_s": 0.02}
 """Rounds go on without the half that is cut off."""
 LONG_S: Final = 10_000.0
-STATE_BYTES: Final = 32 * 1024
-"""Of a Save without its blobs."""
-BLOBS: Final = 100
-"""Of a Save."""
-LETTERS: Final = 200
-"""On their way from one worker."""
+MAX_STATE_BYTES: Final = 32 * 1024
+"""Limit on the size of a checkpoint without its blobs."""
+MAX_BLOBS: Final = 100
+"""Limit on the number of blobs in a checkpoint."""
+MAX_UNACKED_MESSAGES: Final = 200
+"""Limit on the messages in flight from one worker."""
 
 
 class Watched:
-    """A simulated job on two nodes at each of two sites; the largest figures of its tasks and workers since the last look."""
+    """A simulated job on two nodes at each of two sites; the largest metrics of its tasks and workers since the last
+    look.
+    """
 
     def __init__(self, backend: OpenBackend, rounds: int, **spec: Any) -> None:
         places = [NodeSpec(f"node-{number}", "edge", f"site-{1 + number % 2}") for number in range(4)]
         self.world = Simulation((*places, NodeSpec("cloud-2", "cloud", "cloud")), SITES, backend, seed=1)
         self.states: dict[str, int] = {}
         self.blobs: dict[str, int] = {}
-        self.letters: dict[str, int] = {}
+        self.unacked: dict[str, int] = {}
         self.labels: dict[str, int] = {}
-        """Newest Save of each task."""
+        """Newest checkpoint of each task."""
         self.world.on_checkpoint = self._on_saved
         self.job = self.world.submit(
             {"name": "cut", "model": {"name": "mlp", "hidden": [8]}, "train": {"rounds": rounds}, **spec}
@@ -68,8 +72,8 @@ class Watched:
             for name, node in self.world.nodes.items():
                 for worker in node.workers.values():
                     if worker.core.host is not None:
-                        self.letters[name] = max(
-                            self.letters.get(name, 0), len(unacked_messages(worker.core.host.endpoint))
+                        self.unacked[name] = max(
+                            self.unacked.get(name, 0), len(unacked_messages(worker.core.host.endpoint))
                         )
 
     def rounds_of(self, task: str, more: int) -> None:
@@ -84,18 +88,18 @@ class Watched:
     def fault(self, kind: FaultKind, node: str, seconds: float) -> None:
         self.world.inject(Schedule([Fault(0.0, kind, node, seconds)]))
 
-    def judge(self) -> None:
-        assert max(self.states.values()) <= STATE_BYTES, self.states
-        assert max(self.blobs.values()) <= BLOBS, self.blobs
-        assert max(self.letters.values()) <= LETTERS, self.letters
+    def assert_small(self) -> None:
+        assert max(self.states.values()) <= MAX_STATE_BYTES, self.states
+        assert max(self.blobs.values()) <= MAX_BLOBS, self.blobs
+        assert max(self.unacked.values()) <= MAX_UNACKED_MESSAGES, self.unacked
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("away", AWAY)
-def test_a_site_gossips_for_long_without_its_observer(away: int):
+@pytest.mark.parametrize("away", AWAY_ROUNDS)
+def test_state_stays_small_while_a_site_gossips_without_its_observer(away: int):
     watched = Watched(
         shares_backend,
-        away + MORE,
+        away + EXTRA_ROUNDS,
         method={"name": "gossip", "local_steps": 1},
         evaluation={"every": 100},
         nodes={"select": {"site": ["site-1"]}},
@@ -103,22 +107,22 @@ def test_a_site_gossips_for_long_without_its_observer(away: int):
     watched.rounds_of("peer-0", 40)
     watched.world.broker.sever("site-1", LONG_S)
     watched.rounds_of("peer-0", away)
-    watched.judge()
+    watched.assert_small()
     watched.world.broker.severed_sites.clear()
     watched.until(lambda: watched.status["state"] == "finished")
-    watched.judge()
+    watched.assert_small()
     history = watched.status["history"]
-    assert [record["round"] for record in history] == list(range(1, away + MORE + 1))
+    assert [record["round"] for record in history] == list(range(1, away + EXTRA_ROUNDS + 1))
     assert all(record["updates"] == 2 for record in history)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("away", AWAY)
-def test_trainers_spools_stay_small_while_the_roots_copy_cannot_be_made(away: int):
+@pytest.mark.parametrize("away", AWAY_ROUNDS)
+def test_trainers_spools_stay_small_while_the_root_cannot_be_replicated(away: int):
     """The node with the root's copies is gone, and so is the coordinator, which would name another."""
     watched = Watched(
         standin_backend,
-        away + MORE,
+        away + EXTRA_ROUNDS,
         method={"name": "fedavg", "local_steps": 1},
         stragglers={**QUORUM, "late": "accept"},
     )
@@ -129,14 +133,14 @@ def test_trainers_spools_stay_small_while_the_roots_copy_cannot_be_made(away: in
     watched.world.coordinator.kill()
     watched.fault("power_loss", replica_holder, LONG_S)
     watched.rounds_of("server", away)
-    watched.judge()
+    watched.assert_small()
     watched.world.coordinator.boot()
     watched.until(lambda: watched.status["state"] == "finished")
-    watched.judge()
-    assert [record["round"] for record in watched.status["history"]] == list(range(1, away + MORE + 1))
+    watched.assert_small()
+    assert [record["round"] for record in watched.status["history"]] == list(range(1, away + EXTRA_ROUNDS + 1))
 
 
-@pytest.mark.parametrize("away", AWAY)
+@pytest.mark.parametrize("away", AWAY_ROUNDS)
 @pytest.mark.parametrize(
     "spec",
     [
@@ -160,13 +164,13 @@ def test_trainers_spools_stay_small_while_the_roots_copy_cannot_be_made(away: in
     ],
 )
 @pytest.mark.slow
-def test_a_site_is_cut_off_while_the_other_goes_on(spec: dict[str, Any], away: int):
-    watched = Watched(shares_backend, away + MORE, **spec)
+def test_state_stays_small_while_one_site_is_cut_off_and_the_other_trains(spec: dict[str, Any], away: int):
+    watched = Watched(shares_backend, away + EXTRA_ROUNDS, **spec)
     watched.rounds_of("server", 40)
     watched.world.broker.sever("site-1", LONG_S)
     watched.rounds_of("server", away)
-    watched.judge()
+    watched.assert_small()
     watched.world.broker.severed_sites.clear()
     watched.until(lambda: watched.status["state"] == "finished")
-    watched.judge()
-    assert [record["round"] for record in watched.status["history"]] == list(range(1, away + MORE + 1))
+    watched.assert_small()
+    assert [record["round"] for record in watched.status["history"]] == list(range(1, away + EXTRA_ROUNDS + 1))

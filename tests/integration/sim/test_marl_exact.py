@@ -1,4 +1,6 @@
-"""A team over simulated nodes against the same networks in one process, on the transitions that the nodes have recorded."""
+"""A team over simulated nodes against the same networks in one process, on the transitions that the nodes have
+recorded.
+"""
 
 from __future__ import annotations
 

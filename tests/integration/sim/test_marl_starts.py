@@ -1,4 +1,6 @@
-"""Starts of a team: Reptile against ordinary torch, a disturbed run, a job that begins with the result, and the errors."""
+"""Meta-learned initialisations of a team: Reptile against plain torch, a run with faults, a job that starts from the
+result, and invalid settings.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,9 @@ PLAIN = {"meta": None, "layouts": 1}
 
 
 def job(rounds: int = 9, **keys: Any) -> JobFile:
-    """Three trials of three rounds on two layouts; a round has 12 transitions, and the target network is copied within a trial's last one."""
+    """Three trials of three rounds on two layouts; a round has 12 transitions, and the target network is copied within
+    a trial's last one.
+    """
     method = {
         "name": "marl",
         "agents": 2,
@@ -91,7 +95,7 @@ def reptile(run: TeamRun) -> list[State]:
 @pytest.mark.parametrize(
     ("mix", "share"), tiered_cases([("vdn", False), ("qmix", True), ("team", True), ("qmix", False)], 2, 2)
 )
-def test_the_result_is_the_start_that_reptile_gives_in_one_process(mix: str, share: bool):
+def test_the_result_is_the_initialisation_that_reptile_gives_in_one_process(mix: str, share: bool):
     run = team_run(mix, share)
     starts = [dict(run.backend.decode(content)) for content in starts_of(run.world, share)]
     torch.testing.assert_close(starts, reptile(run), rtol=0, atol=1e-10)
@@ -99,7 +103,7 @@ def test_the_result_is_the_start_that_reptile_gives_in_one_process(mix: str, sha
     assert [record["explore"] for record in run.status["history"]] == pytest.approx([1, 1 - 0.95 / 1.5, 0.05] * 3)
 
 
-def test_the_layouts_take_turns():
+def test_successive_trials_alternate_between_the_layouts():
     run = team_run("vdn", False)
     for number, layout in enumerate([7, 7, 7, 8, 8, 8, 7, 7, 7], 1):
         field, entries = (
@@ -123,9 +127,9 @@ def test_without_meta_each_round_has_the_next_layout_and_one_replay_holds_all():
     ("mix", "share", "task"),
     tiered_cases([("vdn", False, "agent-1"), ("qmix", True, "mixer"), ("qmix", True, "agent-0")], 1, 1),
 )
-def test_a_task_that_is_killed_around_each_move_of_the_start_changes_no_bit(mix: str, share: bool, task: str):
+def test_killing_a_task_around_each_reptile_step_changes_no_bit(mix: str, share: bool, task: str):
     """While the start moves, in the first update of the next trial, and while the start moves again."""
-    blows = ["move_start", "mix" if task == "mixer" else "learn", "move_start"]
+    kill_at_ops = ["move_start", "mix" if task == "mixer" else "learn", "move_start"]
 
     def opened(*arguments: Any) -> Any:
         backend: Any
@@ -134,23 +138,25 @@ def test_a_task_that_is_killed_around_each_move_of_the_start_changes_no_bit(mix:
         return backend, costs
 
     def watched(run: Any, op: str, runner: str, *arguments: Any) -> Any:
-        if runner == task and blows[:1] == [op] and (op == "move_start" or seen.count("move_start") > 1):
-            blows.pop(0)
+        if runner == task and kill_at_ops[:1] == [op] and (op == "move_start" or seen.count("move_start") > 1):
+            kill_at_ops.pop(0)
             node = next(each["node"] for each in world.status("team")["tasks"] if each["task"] == task)
             world.kernel.after(0.0, world.nodes[node].kill_worker)
         seen.extend([op] * (runner == task))
         return run(op, runner, *arguments)
 
     seen: list[str] = []
-    world, calm = Simulation(2, PRESETS["lan"], opened), team_run(mix, share)
-    status = world.run(world.submit(job_spec(calm.job)), 600.0)
-    assert status["state"] == "finished" and not blows and seen.count("move_start") > 3
-    assert starts_of(world, share) == starts_of(calm.world, share)
-    assert [record["return"] for record in status["history"]] == [record["return"] for record in calm.status["history"]]
+    world, undisturbed = Simulation(2, PRESETS["lan"], opened), team_run(mix, share)
+    status = world.run(world.submit(job_spec(undisturbed.job)), 600.0)
+    assert status["state"] == "finished" and not kill_at_ops and seen.count("move_start") > 3
+    assert starts_of(world, share) == starts_of(undisturbed.world, share)
+    assert [record["return"] for record in status["history"]] == [
+        record["return"] for record in undisturbed.status["history"]
+    ]
 
 
 @pytest.mark.parametrize("share", [False, True])
-def test_a_job_that_is_stopped_within_a_trial_gives_the_start(share: bool):
+def test_a_job_that_is_stopped_within_a_trial_gives_the_last_initialisation(share: bool):
     stopped = job(share=share)
     backend = torch_backend(stopped, {}, 2)[0]
     peers = team_run("vdn", False).world.coordinator.core.job_table["team"].job.assignments  # type: ignore[union-attr]
@@ -178,7 +184,7 @@ def test_a_job_that_is_stopped_within_a_trial_gives_the_start(share: bool):
     assert results[3] == results[5] != results[6]
 
 
-def test_each_agent_of_a_further_job_begins_with_its_own_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_each_agent_of_a_later_job_begins_with_its_own_initialisation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     run = team_run("vdn", False)
     starts = starts_of(run.world, False)
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))

@@ -21,7 +21,9 @@ from support.few import tiered_cases
 from support.paths import ROOT
 
 MQTT_BYTES: Final = 6
-"""Of a PUBLISH of MQTT 5 with QoS 0 beside topic and payload, up to 16 kB: type, length, length of the topic, no properties."""
+"""Of a PUBLISH of MQTT 5 with QoS 0 beside topic and payload, up to 16 kB: type, length, length of the topic, no
+properties.
+"""
 UPDATES: Final = 40
 
 
@@ -40,7 +42,7 @@ def carried(links: str) -> list[Carried]:
     spec["train"] |= {"rounds": 2, "batch_size": 128}
     world, seen = Simulation(3, PRESETS[links], torch_backend), []
 
-    def note(topic: str, payload: bytes) -> None:
+    def record_frame(topic: str, payload: bytes) -> None:
         if f"/{BULK}~" in topic and payload[0] == frames.MESSAGE_MAGIC:
             frame = frames.decode(payload, len(payload))
             message = (
@@ -50,15 +52,17 @@ def carried(links: str) -> list[Carried]:
             )
             seen.append(Carried(frame, MQTT_BYTES + len(topic) + len(payload), message))
 
-    world.broker.on_message = note
+    world.broker.on_message = record_frame
     assert world.run(world.submit(spec), 600.0)["state"] == "finished"
     return seen
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("links", tiered_cases(["lan", "lte"], 1))
-def test_an_update_is_512_bytes_each_way_and_at_most_200_around_them(links: str):
-    """All acknowledgements of the job count, in equal shares for each of its letters. On a slow link fewer letters share one."""
+def test_an_update_is_512_bytes_each_way_with_at_most_200_bytes_of_overhead(links: str):
+    """All acknowledgements of the job count, in equal shares for each of its messages. On a slow link fewer messages
+    share one.
+    """
     every = carried(links)
     messages = [each for each in every if isinstance(each.frame, frames.Offer)]
     acks = sum(each.size_bytes for each in every if not isinstance(each.frame, frames.Offer)) / len(messages)
@@ -71,7 +75,7 @@ def test_an_update_is_512_bytes_each_way_and_at_most_200_around_them(links: str)
 
 
 def test_no_message_has_weights_or_their_gradients_before_the_result():
-    """Networks leave a node only in the copy of a Save, and at the end as its own model."""
+    """Networks leave a node only in the copy of a checkpoint, and at the end as its personalised model."""
     messages = [(each.frame, each.message) for each in carried("lan") if isinstance(each.frame, frames.Offer)]
     assert {message.get("type") or offer.to for offer, message in messages if offer.manifest} == {
         HOST_ADDRESSEE,

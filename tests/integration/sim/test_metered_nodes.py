@@ -50,7 +50,7 @@ def test_a_metered_node_does_not_slow_the_detection_of_another_ones_failure():
     ]
 
 
-def test_a_lost_keyframe_is_asked_for():
+def test_the_coordinator_requests_a_lost_heartbeat_keyframe_again():
     world = fleet()
     node = world.coordinator.core.node_table.get("node-2")
     node.keyframe, since = b"", node.since

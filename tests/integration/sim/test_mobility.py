@@ -42,7 +42,7 @@ def test_a_trace_is_sorted_begins_at_zero_and_is_interpolated(tmp_path):
         (f"{HEADER}0,pi-1,0,0\n", "no position of node-1, only of pi-1"),
     ],
 )
-def test_a_broken_trace_gets_one_sentence(tmp_path, content, text):
+def test_a_broken_trace_is_refused_with_the_reason(tmp_path, content, text):
     links = tmp_path / "links.yaml"
     links.write_text(
         "cell: {}\nd2d: {up_bytes_s: 1000, down_bytes_s: 1000, latency_s: 0}\nmobility: {range_m: 5, trace: t.csv}"
@@ -69,7 +69,7 @@ def test_a_short_contact_is_used_only_where_nothing_else_connects():
     assert edges_of(contact_graph("abcde", contacts, 10.0, lambda graph: 0.5)) == {(0, 1), (0, 2), (1, 2), (2, 3)}
 
 
-def test_a_cluster_in_parts_agrees_in_each_and_counts_the_node_that_is_alone(tmp_path):
+def test_a_partitioned_cluster_agrees_within_each_part_and_counts_an_isolated_node(tmp_path):
     world = fleet_on_a_line(tmp_path, TWO_GROUPS | {7: [(0, 5000)]})
     run_to_finish(world, chaos.SIDEWAYS.job | {"nodes": {}, "train": {"rounds": 3}})
     weights = world.shared_backend("chaos").backend.decode(world.coordinator.results["chaos"])

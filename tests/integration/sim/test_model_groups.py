@@ -53,7 +53,7 @@ def widths(world: Simulation) -> dict[str, int]:
     return found
 
 
-def begun(models: dict[str, Any], **more: Any) -> Simulation:
+def start_job(models: dict[str, Any], **more: Any) -> Simulation:
     world = Simulation(PLACES, chaos.SLOW, torch_backend, seed=1)
     world.submit(spec(10_000, models=models, **more))
     world.kernel.run(world.kernel.now + 5.0)
@@ -61,11 +61,13 @@ def begun(models: dict[str, Any], **more: Any) -> Simulation:
 
 
 def test_a_node_has_the_model_of_the_first_group_that_selects_it():
-    world = begun({"hall": group(3, site=["hall"]), "things": group(5, tier=["thing"]), "last": group(7, slots=[3])})
+    world = start_job(
+        {"hall": group(3, site=["hall"]), "things": group(5, tier=["thing"]), "last": group(7, slots=[3])}
+    )
     assert widths(world) == {"a": 8, "b": 3, "c": 5, "d": 7}
 
 
-def test_a_slot_keeps_its_model_with_another_node():
+def test_a_slot_keeps_its_model_when_it_moves_to_another_node():
     world = Simulation(PLACES[:2], chaos.SLOW, torch_backend, seed=1, rules=replace(chaos.Rules(), orphan_after_s=1.0))
     world.submit(spec(10_000, models={"hall": group(3, site=["hall"])}))
     world.inject(Schedule([Fault(4.0, "leave", "b"), Fault(5.0, "join", "e")]))
@@ -76,7 +78,7 @@ def test_a_slot_keeps_its_model_with_another_node():
 
 
 def test_a_group_without_a_node_makes_the_job_wait_until_one_joins():
-    world = begun({"new": group(3, names=["e"])})
+    world = start_job({"new": group(3, names=["e"])})
     assert "models.new.select selects none of the job's nodes (a, b, c, d)" in world.status("alone")["line"]
     world.inject(Schedule([Fault(0.0, "join", "e")]))
     world.kernel.run(world.kernel.now + 6.0)
@@ -84,11 +86,11 @@ def test_a_group_without_a_node_makes_the_job_wait_until_one_joins():
 
 
 def test_a_node_needs_the_memory_of_its_own_model():
-    line = begun({"huge": group(20_000_000, names=["c"])}).status("alone")["line"]
+    line = start_job({"huge": group(20_000_000, names=["c"])}).status("alone")["line"]
     assert line.startswith("queued: loner needs") and line.endswith(" on c")
 
 
-def test_ops_on_a_stage_cost_what_the_model_of_their_slot_costs():
+def test_ops_in_a_fixed_fleet_cost_what_the_model_of_their_slot_costs():
     job = spec(models={"wide": group(8000, slots=[1])})
     joules = FixedFleet(job, star_tasks(job, 3)).run().op_joules
     assert joules["loner-0"] == joules["loner-2"] < joules["loner-1"] / 2
@@ -126,7 +128,7 @@ def test_a_policy_refuses_the_shipped_module_of_the_nodes_group():
     assert "gait" in Policy().refusal("b", desired)
 
 
-def test_a_long_table_carries_the_groups():
+def test_a_delta_encoded_table_carries_the_model_groups():
     peers = tuple(
         Peer(f"loner-{slot}", "loner", slot, f"n{slot}", "home", "edge", model="odd" if slot % 2 else UNSET)
         for slot in range(4)
@@ -146,7 +148,7 @@ def test_a_fleet_that_is_made_for_the_job_refuses_a_group_that_it_cannot_fill(se
         )
 
 
-def test_a_job_without_groups_has_the_spec_of_before():
+def test_the_spec_of_a_job_without_groups_has_no_models_section():
     assert "models" not in job_spec(job_from(spec()))
 
 

@@ -1,4 +1,4 @@
-"""A simulated agent speaks as a live one does."""
+"""A simulated agent behaves like a live one when it stops, freezes or loses its workers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from fog_sim.worker import SimWorker
 from fog_sim.world import Simulation
 
 
-def test_an_agent_that_ends_in_order_is_offline_at_once_and_comes_back_as_itself():
+def test_an_agent_that_stops_cleanly_is_offline_at_once_and_returns_under_its_name():
     log = io.StringIO()
     world = Simulation(2, chaos.SLOW, standin_backend, seed=1, trace=log)
     world.kernel.run(5.0)
@@ -43,7 +43,7 @@ def test_a_node_that_is_frozen_twice_wakes_to_its_events_in_their_order():
     assert world.coordinator.ask(ReadNode("node-1")).state == "online"
 
 
-def test_the_loss_of_a_link_hits_heartbeats():
+def test_a_lossy_link_also_drops_heartbeats():
     world = Simulation(2, replace(chaos.SLOW, link=replace(chaos.SLOW.link, loss=0.5)), standin_backend, seed=1)
     world.kernel.run(60.0)
     assert world.broker.lost_frames > 5
@@ -90,7 +90,7 @@ def test_a_worker_that_aborts_in_every_training_is_given_up_and_the_job_goes_on(
     assert problem in status["line"]
 
 
-def test_a_job_that_is_over_before_the_aborting_worker_is_given_up_names_it_too(monkeypatch: pytest.MonkeyPatch):
+def test_a_job_that_ends_before_an_aborting_worker_is_given_up_still_names_the_worker(monkeypatch: pytest.MonkeyPatch):
     aborting(monkeypatch, "node-1")
     world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
     status = world.run(world.submit(chaos.JOB), 1000.0)  # its quorum is all nodes
@@ -100,7 +100,7 @@ def test_a_job_that_is_over_before_the_aborting_worker_is_given_up_names_it_too(
 
 
 @pytest.mark.slow
-def test_a_worker_that_ended_twice_and_works_again_is_no_problem():
+def test_a_worker_that_crashed_twice_and_recovered_is_not_reported_as_a_problem():
     world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
     name = world.submit({**chaos.JOB, "train": {"rounds": 60}})
     world.inject(Schedule([Fault(5.0, "kill_worker", "node-1"), Fault(10.0, "kill_worker", "node-1")]))

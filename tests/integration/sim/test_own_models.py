@@ -1,4 +1,4 @@
-"""The nodes' own models in a job's result, from the end of a simulated job to the files that a user loads."""
+"""Personalised models in a job's result, from the end of a simulated job to the files that a user loads."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ LAYERS = {
     "evaluation": {"where": "federated"},
     "own_models": {"to": "result"},
 }
-OWNING = [
+PERSONALISED_METHODS = [
     {"name": "distill", "variant": "fd"},
     {"name": "fmtl", "relate_every": 1},
     {"name": "ditto"},
@@ -44,13 +44,13 @@ OWNING = [
 ]
 
 
-def begun(job: dict[str, Any]) -> Simulation:
+def start_job(job: dict[str, Any]) -> Simulation:
     world = Simulation(len(NODES), chaos.SLOW, torch_backend, seed=1)
     world.submit(job)
     return world
 
 
-def ended(world: Simulation, folder: Path) -> dict[str, Any]:
+def finish_and_write(world: Simulation, folder: Path) -> dict[str, Any]:
     status = world.run("alone", 600.0)
     assert status["state"] in ("finished", "cancelled"), status["line"]
     return write_result(
@@ -81,7 +81,7 @@ def collects(world: Simulation) -> bool:
 @pytest.mark.parametrize(("kind", "rounds"), [("held", 2), ("derived", 3)])
 def test_each_file_is_the_model_that_its_node_has_trained(tmp_path: Path, kind: str, rounds: int):
     job = spec(2, models=WIDE, method={"name": "loners", "own": kind})
-    written = ended(begun(job), tmp_path)
+    written = finish_and_write(start_job(job), tmp_path)
     assert written["weights"] is None and list(written["own_models"]) == list(NODES)
     backend = TorchBackend(job_from(job), {}, len(NODES))
     for slot, node in enumerate(NODES):
@@ -99,20 +99,22 @@ def test_each_file_is_the_model_that_its_node_has_trained(tmp_path: Path, kind: 
         fog_learning.load(tmp_path / "alone.safetensors")
 
 
-def test_own_blocks_over_the_shared_ones_have_the_rating_that_their_node_told(tmp_path: Path):
+def test_personalised_blocks_over_the_shared_ones_have_the_accuracy_their_node_reported(tmp_path: Path):
     job = spec(3, data={"partition": {"kind": "shards"}}, **LAYERS)
-    world = begun(job)
-    written, backend = ended(world, tmp_path), TorchBackend(job_from(job), {}, len(NODES))
-    rated = written["by_node"]["nodes"]
+    world = start_job(job)
+    written, backend = finish_and_write(world, tmp_path), TorchBackend(job_from(job), {}, len(NODES))
+    accuracies = written["by_node"]["nodes"]
     for slot, node in enumerate(NODES):
         weights = fog_learning.load(written["weights"], node).model.state_dict()
-        assert backend.run("evaluate_local", "", {"weights": weights}, {"slot": slot})[1]["accuracy"] == rated[node]
-    worst, middle, best = rated
-    assert rated[worst] < rated[middle] < rated[best]
+        assert (
+            backend.run("evaluate_local", "", {"weights": weights}, {"slot": slot})[1]["accuracy"] == accuracies[node]
+        )
+    worst, middle, best = accuracies
+    assert accuracies[worst] < accuracies[middle] < accuracies[best]
     rows = dict(summary_rows(world.coordinator.ask(ReadJob("alone"))))
     assert (
         rows["accuracy by node"]
-        == f"worst {rated[worst]:.4f} ({worst}), median {rated[middle]:.4f}, best {rated[best]:.4f} ({best})"
+        == f"worst {accuracies[worst]:.4f} ({worst}), median {accuracies[middle]:.4f}, best {accuracies[best]:.4f} ({best})"
     )
     with pytest.raises(ConfigError, match=r"lacks blocks of model mlp: head; each node has its own; take JOB\.nodes"):
         fog_learning.load(written["weights"])
@@ -120,43 +122,45 @@ def test_own_blocks_over_the_shared_ones_have_the_rating_that_their_node_told(tm
         fog_learning.load(written["own_models"]["node-1"], "node-2")
 
 
-@pytest.mark.parametrize("method", OWNING, ids=lambda method: method["name"])
-def test_the_files_of_a_method_are_the_models_that_its_nodes_have_rated(tmp_path: Path, method: dict[str, Any]):
+@pytest.mark.parametrize("method", PERSONALISED_METHODS, ids=lambda method: method["name"])
+def test_the_files_of_a_method_are_the_models_that_its_nodes_have_evaluated(tmp_path: Path, method: dict[str, Any]):
     job = spec(3, data={"partition": {"kind": "dirichlet"}}, **LAYERS)
-    written = ended(begun(job | {"method": method}), tmp_path)
+    written = finish_and_write(start_job(job | {"method": method}), tmp_path)
     backend = TorchBackend(job_from(job), {}, len(NODES))
     models = [fog_learning.load(tmp_path / "alone.safetensors", node).model.state_dict() for node in NODES]
-    rated = [
+    accuracies = [
         backend.run("evaluate_local", "", {"weights": weights}, {"slot": slot})[1]["accuracy"]
         for slot, weights in enumerate(models)
     ]
-    assert dict(zip(NODES, rated, strict=True)) == written["by_node"]["nodes"]
+    assert dict(zip(NODES, accuracies, strict=True)) == written["by_node"]["nodes"]
     assert not all(map(torch.equal, models[0].values(), models[1].values()))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", OWNING, ids=lambda method: method["name"])
+@pytest.mark.parametrize("method", PERSONALISED_METHODS, ids=lambda method: method["name"])
 def test_a_budget_ends_a_job_of_a_method_with_the_models_of_all_nodes(tmp_path: Path, method: dict[str, Any]):
-    world = begun(spec(10_000, budgets={"time_s": 2}, **LAYERS | {"method": method}))
-    assert [fog_learning.load(file).card.owner for file in ended(world, tmp_path)["own_models"].values()] == list(NODES)
+    world = start_job(spec(10_000, budgets={"time_s": 2}, **LAYERS | {"method": method}))
+    assert [
+        fog_learning.load(file).card.owner for file in finish_and_write(world, tmp_path)["own_models"].values()
+    ] == list(NODES)
 
 
 @pytest.mark.slow
 def test_a_coordinator_without_state_knows_the_model_of_each_slot(tmp_path: Path):
-    world = begun(spec(60, models=WIDE))
+    world = start_job(spec(60, models=WIDE))
     until(world, lambda: root(world) is not None and root(world).machine.round_log.round > 2)
     world.coordinator.kill()
     world.coordinator.rows = {}
     world.coordinator.boot()
     until(world, lambda: world.coordinator.core is not None and "alone" in world.coordinator.core.job_table)
-    files = ended(world, tmp_path)["own_models"]
+    files = finish_and_write(world, tmp_path)["own_models"]
     assert [len(next(fog_learning.load(files[node]).parameters())) for node in NODES] == [8, 12, 8]
 
 
 def test_models_that_stay_on_their_nodes_are_the_same_files(tmp_path: Path):
-    handed = ended(begun(spec(2, **LAYERS)), tmp_path)["own_models"]
-    world = begun(spec(2, **LAYERS | {"own_models": None}))
-    written = ended(world, tmp_path / "stay")
+    handed = finish_and_write(start_job(spec(2, **LAYERS)), tmp_path)["own_models"]
+    world = start_job(spec(2, **LAYERS | {"own_models": None}))
+    written = finish_and_write(world, tmp_path / "stay")
     assert (
         written["own_models"] == {} and "node-1, node-2, node-3: it stays on the node" in result_file_lines(written)[-1]
     )
@@ -167,15 +171,15 @@ def test_models_that_stay_on_their_nodes_are_the_same_files(tmp_path: Path):
         )
 
 
-@pytest.mark.parametrize("question", [StopJob("alone"), CancelJob("alone", keep=True)])
-def test_a_job_that_is_ended_has_the_models_of_the_nodes_that_answer(tmp_path: Path, question: Any):
-    world = begun(spec(10_000, own_models={"wait_s": 90}))
+@pytest.mark.parametrize("request", [StopJob("alone"), CancelJob("alone", keep=True)])
+def test_a_job_that_is_ended_has_the_models_of_the_nodes_that_answer(tmp_path: Path, request: Any):
+    world = start_job(spec(10_000, own_models={"wait_s": 90}))
     until(world, lambda: root(world) is not None and root(world).machine.round_log.round > 2)
     world.nodes["node-2"].workers["alone"].core.host._stepper._step_collection = lambda now, task, event: (
         True
     )  # it lives, and does not answer
-    world.coordinator.ask(question)
-    written = ended(world, tmp_path)
+    world.coordinator.ask(request)
+    written = finish_and_write(world, tmp_path)
     assert list(written["own_models"]) == ["node-1", "node-3"]
     assert written["without_model"] == {"node-2": "it did not arrive within own_models.wait_s"}
     assert "has a model, which would be lost" in world.coordinator.request("job.rm", job="alone").error
@@ -194,20 +198,22 @@ def test_a_job_that_is_ended_has_the_models_of_the_nodes_that_answer(tmp_path: P
 def test_a_fault_while_the_root_collects_costs_at_most_the_model_of_a_lost_node(
     tmp_path: Path, fault: Fault, lost: list[str]
 ):
-    whole = ended(begun(spec(2, **LAYERS)), tmp_path / "whole")["own_models"]
-    world = begun(spec(2, **LAYERS))
+    undisturbed = finish_and_write(start_job(spec(2, **LAYERS)), tmp_path / "whole")["own_models"]
+    world = start_job(spec(2, **LAYERS))
     until(world, lambda: collects(world))
     world.inject(Schedule([fault]))
-    written = ended(world, tmp_path)
+    written = finish_and_write(world, tmp_path)
     assert list(written["without_model"]) == lost
     assert all(
-        Path(path).read_bytes() == Path(whole[node]).read_bytes() for node, path in written["own_models"].items()
+        Path(path).read_bytes() == Path(undisturbed[node]).read_bytes() for node, path in written["own_models"].items()
     )
 
 
 @pytest.mark.parametrize("content", [b"no tensors", bytes(tensors.pack([("head.bias", "F32", [1], bytes(4))]))])
-def test_a_forged_model_costs_only_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes):
-    world = begun(spec())
+def test_a_forged_model_is_left_out_and_the_other_models_are_kept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes
+):
+    world = start_job(spec())
 
     def forged(self: LocalTrainer, shared: Any) -> Any:
         blobs = world.nodes["node-2"].workers["alone"].core.host.refs.blobs
@@ -216,12 +222,12 @@ def test_a_forged_model_costs_only_itself(tmp_path: Path, monkeypatch: pytest.Mo
         return Blob(digest, len(content)) if self.slot == 1 else self.weights
 
     monkeypatch.setattr(METHODS["loners"].role("loner").machine, "personalised_model", forged)
-    assert ended(world, tmp_path)["without_model"] == {"node-2": "its tensors do not match the node's model"}
+    assert finish_and_write(world, tmp_path)["without_model"] == {"node-2": "its tensors do not match the node's model"}
 
 
-def test_the_files_outlive_the_coordinator_and_go_with_the_job(tmp_path: Path):
-    world = begun(spec())
-    ended(world, tmp_path)
+def test_the_files_outlive_the_coordinator_and_are_released_with_the_job(tmp_path: Path):
+    world = start_job(spec())
+    finish_and_write(world, tmp_path)
     world.coordinator.kill()
     world.coordinator.boot()
     assert world.coordinator.core is not None
@@ -231,6 +237,6 @@ def test_the_files_outlive_the_coordinator_and_go_with_the_job(tmp_path: Path):
     assert not world.coordinator.core.files._claimed_digests()
 
 
-def test_a_job_without_own_models_refuses_the_section():
+def test_a_job_without_personalised_models_refuses_the_own_models_section():
     with pytest.raises(ConfigError, match="own_models: the nodes of this job have no personalised models"):
         job_from(spec(method={"name": "fedavg"}, own_models={"to": "nodes"}))

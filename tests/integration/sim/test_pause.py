@@ -47,7 +47,7 @@ def test_another_job_gets_the_nodes_and_the_resumed_one_waits_for_them():
     assert "finished already" in world.expect_refusal("job.resume", job="a")
 
 
-def test_budgets_stand_still_and_saves_stay_over_restarts(monkeypatch: pytest.MonkeyPatch):
+def test_a_paused_job_spends_no_budget_and_keeps_its_checkpoints_over_restarts(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("fog_agent.daemon.job_cleanup.UNASSIGNED_RETENTION_S", 50.0)
     world = paused(budgets={"time_s": 60, "joules": 1e6, "bytes": 10**9})
     before, holders = world.status("a"), world.checkpoint_holders()
@@ -71,16 +71,16 @@ def test_budgets_stand_still_and_saves_stay_over_restarts(monkeypatch: pytest.Mo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["leave", "power_loss", "drain"])
-def test_a_root_whose_node_left_meanwhile_goes_on_from_its_copy(kind: FaultKind):
+def test_a_root_whose_node_left_during_a_pause_resumes_from_its_replica(kind: FaultKind):
     world = paused()
     world.inject_fault(kind, "cloud-1", 1000.0)
     world.wait(100.0)
-    saves = []
-    world.on_checkpoint = lambda node, record, replica: saves.append(record.label)
+    labels = []
+    world.on_checkpoint = lambda node, record, replica: labels.append(record.label)
     world.request("job.resume", job="a")
     end = world.run_to_finish()
     assert (end["digest"], end["tasks"][0]["node"]) == (undisturbed(), "cloud-2")
-    assert min(saves) >= 3
+    assert min(labels) >= 3
 
 
 def test_the_job_goes_on_without_a_node_with_data_that_left_meanwhile():
@@ -98,7 +98,7 @@ def test_a_pause_that_no_node_had_time_to_see_changes_nothing():
 
 
 @pytest.mark.parametrize("nodes", [3, 2], ids=["preparing", "waiting"])
-def test_a_job_that_has_not_begun_is_held_back(nodes: int):
+def test_a_job_that_is_paused_before_it_begins_waits_until_it_is_resumed(nodes: int):
     world = OperatedFleet(nodes)
     world.request("job.pause", job=world.submit(spec(nodes={"count": 3})))
     world.inject_fault("join", "node-3")
@@ -109,14 +109,14 @@ def test_a_job_that_has_not_begun_is_held_back(nodes: int):
 
 
 @pytest.mark.parametrize(
-    ("verb", "arguments", "state"),
+    ("command", "arguments", "state"),
     tiered_cases([("job.stop", {}, "finished"), ("job.cancel", {"keep": True}, "cancelled")], 1, 1),
 )
 def test_a_paused_job_ends_with_its_model_however_long_its_nodes_are_busy(
-    verb: str, arguments: dict[str, Any], state: str
+    command: str, arguments: dict[str, Any], state: str
 ):
     world = paused().start_job(spec("b", 1000))
-    world.request(verb, job="a", **arguments)
+    world.request(command, job="a", **arguments)
     world.wait(70.0)
     assert wait_until_ended(world.coordinator, "a").line.startswith("queued to deliver its model")
     assert "about to end" in world.expect_refusal("job.pause", job="a")
@@ -128,10 +128,10 @@ def test_a_paused_job_ends_with_its_model_however_long_its_nodes_are_busy(
     )
 
 
-def test_pauses_break_no_rule_of_the_campaign():
+def test_pauses_cause_no_violation_in_the_fault_campaign():
     assert all("pause" in scenario.kinds or scenario.loses_pause for scenario in chaos.SCENARIOS)
     assert not any(
-        played.violations for played in chaos.campaign(6, 2, kinds=("pause",), scenarios=(chaos.LATE, chaos.SIDEWAYS))
+        outcome.violations for outcome in chaos.campaign(6, 2, kinds=("pause",), scenarios=(chaos.LATE, chaos.SIDEWAYS))
     )
 
 
@@ -156,20 +156,20 @@ PROTOCOLS = ("fedavg", "fog", "gossip", "fcddt", "split", "ditto", "fmtl")
 @pytest.mark.parametrize(
     "method", [name if name in PROTOCOLS else pytest.param(name, marks=pytest.mark.slow) for name in TRAINING]
 )
-def test_every_method_goes_on_and_those_with_common_rounds_reach_the_same_weights(method: str):
+def test_every_method_resumes_and_those_with_common_rounds_reach_the_same_weights(method: str):
     example, *sets = EXAMPLES[method]
     job = read_job_spec(ROOT / "examples" / f"{example}.yaml", name="a", overrides=["train.rounds=3", *sets])
     plain, world = (
         Simulation(shape_for(job_from(job), job["nodes"]["count"] or 4), fleet("wifi"), torch_backend) for _ in range(2)
     )
-    whole = plain.run(plain.submit(job), 60.0)
+    undisturbed_status = plain.run(plain.submit(job), 60.0)
     world.submit(job)
-    world.kernel.run(whole["started_at"] + whole["wall_s"] / 2)
+    world.kernel.run(undisturbed_status["started_at"] + undisturbed_status["wall_s"] / 2)
     world.coordinator.request("job.pause", job="a")
     assert world.run("a", 10.0)["state"] == "paused"
     world.coordinator.request("job.resume", job="a")
     end = world.run("a", 60.0)
     assert (end["state"], end["round"]) == ("finished", 3)
     assert (
-        end["digest"] == whole["digest"] or method == "gossip"
+        end["digest"] == undisturbed_status["digest"] or method == "gossip"
     )  # its peers are in different rounds, and go on from the newest

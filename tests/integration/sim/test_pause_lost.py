@@ -1,4 +1,6 @@
-"""Jobs without workers, and a coordinator that has lost its journal: it takes them over from the tables that nodes store."""
+"""Jobs without workers, and a coordinator that has lost its journal: it takes them over from the tables that nodes
+store.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,7 @@ class Fleet(ServingWorld):
         self.wait(3.0)
         return self
 
-    def lose(self, rows: Any = None, away: Mapping[str, float] = {}) -> None:
+    def lose_journal(self, rows: Any = None, away: Mapping[str, float] = {}) -> None:
         """away: node -> seconds for which it has no power."""
         self.coordinator.kill()
         self.coordinator.rows = rows or {}
@@ -56,7 +58,7 @@ class Fleet(ServingWorld):
     def root(self) -> str:
         return next(task["node"] for task in self.status("a")["tasks"] if task["task"] == "server")
 
-    def ends_right(self) -> bool:
+    def resumes_to_same_weights(self) -> bool:
         self.request("job.resume", job="a")
         return bool(self.run_to_finish()["digest"] == undisturbed())
 
@@ -76,39 +78,39 @@ def test_a_paused_job_is_taken_over_and_finishes(
     world.request("job.pause", job="a")
     world.wait(3.0)
     before, holders = world.status("a"), world.checkpoint_holders()
-    world.lose(older if journal == "older" else None, dict.fromkeys(world.nodes, 3.0) if restart else {})
+    world.lose_journal(older if journal == "older" else None, dict.fromkeys(world.nodes, 3.0) if restart else {})
     world.wait(30.0)
     after = world.status("a")
     for key in ("state", "line", "round", "user", "sealed", "buddies", "submitted_at"):
         assert after[key] == before[key], key
     assert after["wall_s"] == pytest.approx(before["wall_s"])
     assert world.checkpoint_holders() == holders and not any(node.workers for node in world.nodes.values())
-    assert world.ends_right()
+    assert world.resumes_to_same_weights()
 
 
 def test_the_root_waits_for_the_nodes_that_have_its_checkpoints():
     world = Fleet().paused()
     keepers = world.root, world.status("a")["buddies"]["server"]
-    world.lose(away=dict.fromkeys(keepers, 120.0))
+    world.lose_journal(away=dict.fromkeys(keepers, 120.0))
     world.wait_until(world.state)
-    assert world.ends_right() and not any("from the beginning" in line for line in world.log())
+    assert world.resumes_to_same_weights() and not any("from the beginning" in line for line in world.log())
 
 
 def test_the_replica_counts_if_the_root_has_lost_its_disk_too():
     world = Fleet().paused()
     root = world.root
-    world.lose(away={root: 3.0})
+    world.lose_journal(away={root: 3.0})
     world.nodes[root].disk = SimDisk()
     world.wait_until(world.state)
-    assert world.ends_right() and not any("from scratch" in line for line in world.log())
+    assert world.resumes_to_same_weights() and not any("from scratch" in line for line in world.log())
 
 
 def test_a_job_whose_nodes_all_restarted_with_the_coordinator_waits_for_a_person():
     world = Fleet().start_job(spec(rounds=ROUNDS))
-    world.lose(away=dict.fromkeys(world.nodes, 2.0))
+    world.lose_journal(away=dict.fromkeys(world.nodes, 2.0))
     world.wait_until(world.state)
     assert world.status("a")["line"].startswith("paused by the coordinator")
-    assert world.ends_right()
+    assert world.resumes_to_same_weights()
 
 
 def test_a_node_that_missed_the_resume_does_not_pause_the_job():
@@ -119,7 +121,7 @@ def test_a_node_that_missed_the_resume_does_not_pause_the_job():
     world.request("job.resume", job="a")
     world.wait_until(lambda: world.state() == "running")
     world.wait(1.0)
-    world.lose()
+    world.lose_journal()
     world.wait(20.0)
     assert world.state() == "running"
 
@@ -134,17 +136,17 @@ def test_a_job_that_has_ended_does_not_come_back_through_a_node_that_was_away(re
     if removed:
         world.request("job.rm", job="a")
     world.wait(2.0)
-    world.lose(away={name: witnesses_away_s for name in world.nodes if name != root and witnesses_away_s})
+    world.lose_journal(away={name: witnesses_away_s for name in world.nodes if name != root and witnesses_away_s})
     world.wait(witnesses_away_s + 15.0)
     assert world.state() == ("cancelled" if witnesses_away_s else "")
     assert not any(node.disk.tables for node in world.nodes.values())
 
 
-def test_what_a_node_has_altered_or_made_up_counts_for_nothing():
+def test_tables_that_a_node_has_altered_or_forged_are_ignored():
     world = Fleet().paused()
     before, liar = world.status("a"), world.nodes[world.root]
     table = liar.disk.tables["a"]
-    world.lose(away={liar.name: 1.0})
+    world.lose_journal(away={liar.name: 1.0})
     liar.disk.tables["a"] = replace(table, pause=replace(table.pause, round=ROUNDS))  # type: ignore[type-var]
     liar.disk.job_ends = (JobEnd("a", table.submitted_at, table.mac),)
     world.nodes["node-1"].disk.tables["b"] = replace(table, job="b")
@@ -159,7 +161,7 @@ def test_a_table_under_another_key_is_kept_until_an_operator_ends_its_job(monkey
     world = Fleet().paused()
     holders = world.checkpoint_holders()
     monkeypatch.setattr(coordinator, "Core", partial(Core, secret="another"))
-    world.lose()
+    world.lose_journal()
     world.wait(15.0)
     assert (
         "holds a, which this coordinator does not know: its table was not made"
@@ -179,18 +181,18 @@ def test_a_table_under_another_key_is_kept_until_an_operator_ends_its_job(monkey
 
 def test_a_new_job_does_not_take_the_name_of_one_that_is_not_taken_over_yet():
     world = Fleet().paused()
-    world.lose(away=dict.fromkeys((world.root, world.status("a")["buddies"]["server"]), 20.0))
+    world.lose_journal(away=dict.fromkeys((world.root, world.status("a")["buddies"]["server"]), 20.0))
     world.wait(10.0)
     assert world.submit(spec(rounds=1)) == "a-2"
     world.wait_until(world.state)
-    assert world.ends_right()
+    assert world.resumes_to_same_weights()
 
 
 def test_a_paused_service_is_taken_over():
     world = Fleet().serve()
     world.request("job.pause", job="s")
     world.wait(3.0)
-    world.lose(away={"node-1": 2.0})
+    world.lose_journal(away={"node-1": 2.0})
     world.wait(10.0)
     assert world.state("s") == "paused" and world.answering_versions() == {}
     world.request("job.resume", job="s")
@@ -207,7 +209,7 @@ def test_a_sealed_job_waits_until_its_enrolled_nodes_are_admitted_again(state: s
         "Core",
         partial(Core, nodes=dict.fromkeys(("cloud-1", "cloud-2"), NodeRecord("cloud", "cloud", RIGHTS))),
     )
-    world.lose()
+    world.lose_journal()
     world.wait(20.0)
     if state == "paused":
         world.request("job.resume", job="a")
@@ -226,10 +228,10 @@ def test_a_sealed_job_waits_until_its_enrolled_nodes_are_admitted_again(state: s
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sealed", [False, True])
-def test_the_campaign_finds_nothing(sealed: bool):
+def test_the_campaign_of_lost_pauses_finds_no_violation(sealed: bool):
     scenarios = tuple(replace(scenario, sealed=sealed) for scenario in chaos.LOST_PAUSES)
     assert [
-        played.violations for played in chaos.campaign(5, len(scenarios), scenarios=scenarios) if played.violations
+        outcome.violations for outcome in chaos.campaign(5, len(scenarios), scenarios=scenarios) if outcome.violations
     ] == []
 
 

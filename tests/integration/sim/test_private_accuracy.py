@@ -1,4 +1,6 @@
-"""A private job says how good it is: with each method, with secure aggregation, with missing nodes, and on the operator's screens."""
+"""A private job says how good it is: with each method, with secure aggregation, with missing nodes, and on the
+operator's screens.
+"""
 
 import pytest
 from msgspec.structs import replace

@@ -32,11 +32,11 @@ JOB = chaos.JOB | {"train": {"rounds": 2}}
 
 
 class Fleet:
-    def __init__(self, nodes=chaos.SECURE_STAR.nodes, book=PrivacyOracle, **options):
+    def __init__(self, nodes=chaos.SECURE_STAR.nodes, oracle=PrivacyOracle, **options):
         def backend(job, slots, size):
-            self.book = book(job, slots, size)
-            self.book.watch(self.world)
-            return self.book, nominal_costs(job, 256)
+            self.oracle = oracle(job, slots, size)
+            self.oracle.watch(self.world)
+            return self.oracle, nominal_costs(job, 256)
 
         self.world = Simulation(nodes, replace(chaos.SECURE_SUM_FLEET, spread=0.0), backend, **options)
 
@@ -55,7 +55,7 @@ class Fleet:
         self.world.kernel.run(100.0, there)
         assert there()
 
-    def suffer(self, *faults, seconds=600.0):
+    def inject_and_run(self, *faults, seconds=600.0):
         self.world.inject(Schedule([Fault(*fault) for fault in faults]))
         return self.world.run("chaos", seconds)
 
@@ -92,9 +92,9 @@ def slots_in(content):
 
 @pytest.mark.parametrize("job", [JOB, chaos.UPWARDS.job], ids=["star", "tree"])
 @pytest.mark.parametrize("mode", ["secure", "plain", "without masks"])
-def test_a_tap_with_the_key_and_the_files_of_the_heads_finds_no_update(monkeypatch, job, mode):
-    keys, use, frames, files = [], Sealer.set_key, [], set()
-    monkeypatch.setattr(Sealer, "set_key", lambda self, *arguments: (keys.append(arguments), use(self, *arguments)))
+def test_an_eavesdropper_with_the_key_and_the_heads_files_finds_no_masked_update(monkeypatch, job, mode):
+    keys, set_key, frames, files = [], Sealer.set_key, [], set()
+    monkeypatch.setattr(Sealer, "set_key", lambda self, *arguments: (keys.append(arguments), set_key(self, *arguments)))
     if mode == "without masks":
         monkeypatch.setattr(GroupKeys, "apply_masks", lambda *_: None)
     fleet = Fleet(chaos.CAMPUS, Marked, sealed=True)
@@ -116,7 +116,7 @@ def test_a_tap_with_the_key_and_the_files_of_the_heads_finds_no_update(monkeypat
     for topic, payload in frames:
         if "bulk~chaos" in topic:
             tap = Sealer(PRIMITIVES, (route := topics.parse(topic)).target, route.kind, 1)
-            use(tap, *keys[0])
+            set_key(tap, *keys[0])
             files.add(tap.open(0.0, route, payload))
         else:
             files.add(payload)
@@ -130,7 +130,7 @@ def forget_opened_rounds(monkeypatch):
     """Without this, the nodes refuse a second attempt, and the job fails before a broken rule can do harm."""
     refusal = member._refusal
     monkeypatch.setattr(
-        member, "_refusal", lambda vault, *others: refusal(replace(vault, last_revealed_round=0), *others)
+        member, "_refusal", lambda state, *others: refusal(replace(state, last_revealed_round=0), *others)
     )
 
 
@@ -141,7 +141,7 @@ def forget_opened_rounds(monkeypatch):
 def test_the_oracle_reports_a_node_that_does_not_save_first(monkeypatch, unsaved, violation):
     store = member.store_state
     monkeypatch.setattr(
-        member, "store_state", lambda log, vault, masked: bool(getattr(vault, unsaved)) or store(log, vault, masked)
+        member, "store_state", lambda log, state, masked: bool(getattr(state, unsaved)) or store(log, state, masked)
     )
     assert violation in str(chaos.play(0, Schedule(), replace(chaos.SECURE_STAR, job=JOB | SECURE))[0].violations)
 
@@ -155,10 +155,10 @@ def test_shares_wait_for_the_replica_of_the_sum(monkeypatch, off):
     fleet = Fleet([*chaos.flat_fleet(5), chaos.CLOUD_2])
     fleet.until("reveal")
     holder = fleet.world.status("chaos")["buddies"]["server"]
-    status = fleet.suffer(
+    status = fleet.inject_and_run(
         (0.0, "disk_full", holder, 4.0), (3.0, "power_loss", "cloud-1", 500.0), (3.0, "kill_worker", holder, 0.0)
     )
-    found = str(fleet.book.violations)
+    found = str(fleet.oracle.violations)
     assert ("before the sum has a replica" in found, "two sums of round 1" in found) == (
         off != "nothing",
         "refusal" in off,
@@ -171,7 +171,7 @@ def test_shares_wait_for_the_replica_of_the_sum(monkeypatch, off):
 
 
 @pytest.mark.parametrize("final", [True, False])
-def test_a_named_set_is_final_and_the_round_says_whose_shares_it_awaits(monkeypatch, final):
+def test_the_set_of_survivors_is_final_and_the_status_says_whose_shares_are_awaited(monkeypatch, final):
     if not final:
         monkeypatch.setattr(
             SecureServerChannel,
@@ -182,19 +182,23 @@ def test_a_named_set_is_final_and_the_round_says_whose_shares_it_awaits(monkeypa
         forget_opened_rounds(monkeypatch)
     fleet = Fleet([*chaos.flat_fleet(5), chaos.CLOUD_2])
     fleet.until("reveal")
-    fleet.world.kernel.run(100.0, lambda: any(len(slots) == 5 for slots in fleet.book._revealing_slots.values()))
-    status = fleet.suffer((0.0, "power_loss", "node-4", 100.0), (0.0, "power_loss", "node-5", 100.0), seconds=90.0)
+    fleet.world.kernel.run(100.0, lambda: any(len(slots) == 5 for slots in fleet.oracle._revealing_slots.values()))
+    status = fleet.inject_and_run(
+        (0.0, "power_loss", "node-4", 100.0), (0.0, "power_loss", "node-5", 100.0), seconds=90.0
+    )
     if final:
         assert all(part in status["line"] for part in ("shares to unmask the sum", "node-4", "node-5"))
-        assert fleet.suffer()["history"][0]["updates"] == 5
-    assert fleet.book.violations == ([] if final else ["two sums of round 1 can be opened"])
+        assert fleet.inject_and_run()["history"][0]["updates"] == 5
+    assert fleet.oracle.violations == ([] if final else ["two sums of round 1 can be opened"])
 
 
 def test_a_round_with_two_nodes_waits_for_a_third():
     fleet = Fleet(3)
     fleet.until("shares")
-    assert "secure aggregation needs 3" in fleet.suffer((0.0, "kill_agent", "node-3", 100.0), seconds=90.0)["line"]
-    assert [record["updates"] for record in fleet.suffer()["history"]] == [3, 3]
+    assert (
+        "secure aggregation needs 3" in fleet.inject_and_run((0.0, "kill_agent", "node-3", 100.0), seconds=90.0)["line"]
+    )
+    assert [record["updates"] for record in fleet.inject_and_run()["history"]] == [3, 3]
 
 
 def test_trainers_beside_cluster_heads_form_a_group_of_their_own():
@@ -206,7 +210,7 @@ def test_trainers_beside_cluster_heads_form_a_group_of_their_own():
     )
     assert [(record["updates"], record["slots"]) for record in status["history"]] == [
         (2, 6)
-    ] * 2 and not fleet.book.violations
+    ] * 2 and not fleet.oracle.violations
 
 
 def test_too_few_nodes_and_old_agents_are_refused_before_training():
@@ -260,18 +264,18 @@ def test_any_learner_can_be_masked_but_its_own_loop_cannot_be_private():
 def test_a_job_whose_shares_are_gone_for_good_can_be_stopped_with_its_last_model():
     fleet = Fleet(3)
     fleet.until("reveal")
-    assert "node-3" in fleet.suffer((0.0, "power_loss", "node-3", 1e6), seconds=90.0)["line"]
+    assert "node-3" in fleet.inject_and_run((0.0, "power_loss", "node-3", 1e6), seconds=90.0)["line"]
     fleet.world.coordinator.ask(StopJob("chaos"))
-    assert fleet.suffer()["state"] == "finished" and fleet.world.coordinator.results["chaos"]
+    assert fleet.inject_and_run()["state"] == "finished" and fleet.world.coordinator.results["chaos"]
 
 
-def test_what_was_spent_reaches_the_status_the_result_the_node_and_prometheus():
+def test_spent_epsilon_reaches_the_status_the_result_the_node_and_prometheus():
     fleet = Fleet(3)
     fleet.world.run(fleet.world.submit(JOB | chaos.DIFFERENTIAL_PRIVACY | {"train": {"rounds": 1000}}), 10.0)
     fleet.world.nodes["node-1"].core.privacy_ledgers = (ledger := PrivacyLedgerState("gait", "row", 2.5, 1e-5, 1, 8.0),)
     coordinator = fleet.world.coordinator
     coordinator.ask(StopJob("chaos"))
-    shown = fleet.suffer()["privacy"]["epsilon_spent"]
+    shown = fleet.inject_and_run()["privacy"]["epsilon_spent"]
     assert 0 < shown < 1 and coordinator.ask(FetchResult("chaos")).model.privacy.epsilon_spent == shown
     assert coordinator.ask(ReadNode("node-1")).ledgers == (ledger,)
     samples = MetricsExporter(coordinator.core).collect(fleet.world.kernel.now, connected=True, rejected={})

@@ -1,4 +1,6 @@
-"""A root without torch whose models a node with data rates: placement, the same figures, and a rater that is lost, silent or lies."""
+"""Evaluation on a data node for a root without torch: placement, equal metrics, and an evaluator that is lost, silent
+or hostile.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ from fog_sim.faults import Fault, FaultKind, Schedule
 from fog_sim.world import Simulation
 from support.shares import shares_backend
 
-ELSEWHERE = {"by": "data_node"}
+ON_DATA_NODE = {"by": "data_node"}
 
 
 def spec_of(method: str = "fedavg", rounds: int = 3, **evaluation: Any) -> dict[str, Any]:
@@ -45,7 +47,7 @@ def places(world: Simulation) -> dict[str, str]:
     return {assignment.task: assignment.node for assignment in world.coordinator.core.job_table["j"].job.assignments}
 
 
-def ratings(world: Simulation, spec: dict[str, Any], *faults: Fault) -> list[float | None]:
+def accuracies(world: Simulation, spec: dict[str, Any], *faults: Fault) -> list[float | None]:
     job = world.submit(spec)
     world.inject(Schedule(list(faults)))
     status = world.run(job, 600.0)
@@ -55,9 +57,9 @@ def ratings(world: Simulation, spec: dict[str, Any], *faults: Fault) -> list[flo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["fedavg", "fog", "gossip"])
-def test_a_trainer_rates_as_the_root_would(method: str):
+def test_a_data_node_evaluates_as_the_root_would(method: str):
     here, there = fleet(torch_backend, ()), fleet(torch_backend)
-    default, remote = ratings(here, spec_of(method)), ratings(there, spec_of(method, **ELSEWHERE))
+    default, remote = accuracies(here, spec_of(method)), accuracies(there, spec_of(method, **ON_DATA_NODE))
     assert None not in remote
     assert remote[-1] == default[-1] and (
         method == "gossip" or remote == default
@@ -66,9 +68,9 @@ def test_a_trainer_rates_as_the_root_would(method: str):
     assert places(there) == {**places(here), "rater": "node-1"}
 
 
-def test_a_node_without_torch_neither_trains_nor_rates():
+def test_a_node_without_torch_neither_trains_nor_evaluates():
     world = fleet(without_torch=("cloud-1", "node-1"))
-    ratings(world, spec_of())
+    accuracies(world, spec_of())
     assert set(places(world).values()) == {"node-2", "node-3"}
     world = fleet(without_torch=("node-1", "node-2", "node-3"))
     assert "has no torch, which trainer needs" in world.run(world.submit(spec_of()), 5.0)["line"]
@@ -76,8 +78,8 @@ def test_a_node_without_torch_neither_trains_nor_rates():
 
 def test_a_light_server_fits_where_torch_would_not():
     world = fleet(memory_bytes=100_000_000, memory_free_bytes=100_000_000)
-    ratings(
-        world, {**spec_of(**ELSEWHERE), "placement": {"tier": ["cloud"], "roles": {"rater": {"names": ["node-3"]}}}}
+    accuracies(
+        world, {**spec_of(**ON_DATA_NODE), "placement": {"tier": ["cloud"], "roles": {"rater": {"names": ["node-3"]}}}}
     )
     assert (places(world)["server"], places(world)["rater"]) == ("cloud-1", "node-3")
 
@@ -86,9 +88,9 @@ def test_a_light_server_fits_where_torch_would_not():
     ("kind", "node"),
     [("kill_agent", "node-1"), ("leave", "node-1"), ("kill_worker", "node-1"), ("kill_worker", "cloud-1")],
 )
-def test_ratings_outlive_the_rater_and_the_root(kind: FaultKind, node: str):
-    spec = {**spec_of(rounds=12, **ELSEWHERE), "stragglers": {"quorum": 0.5}}
-    assert None not in ratings(fleet(), spec, Fault(8.0, kind, node, 1e4))
+def test_evaluations_survive_failures_of_the_evaluator_and_the_root(kind: FaultKind, node: str):
+    spec = {**spec_of(rounds=12, **ON_DATA_NODE), "stragglers": {"quorum": 0.5}}
+    assert None not in accuracies(fleet(), spec, Fault(8.0, kind, node, 1e4))
 
 
 @pytest.mark.parametrize(
@@ -100,8 +102,8 @@ def test_ratings_outlive_the_rater_and_the_root(kind: FaultKind, node: str):
         {"reason": "no"},
     ],
 )
-def test_a_hostile_rater_costs_only_the_ratings(answer: dict[str, Any], monkeypatch: pytest.MonkeyPatch):
-    def step(rater: Evaluator, event: Event, now: float) -> list[Command]:
+def test_a_hostile_evaluator_costs_only_the_evaluations(answer: dict[str, Any], monkeypatch: pytest.MonkeyPatch):
+    def step(evaluator: Evaluator, event: Event, now: float) -> list[Command]:
         return (
             [Send(event.sender, EvaluationResult(**{"request_id": event.message.request_id, **answer}))]
             if isinstance(event, Delivered)
@@ -109,41 +111,43 @@ def test_a_hostile_rater_costs_only_the_ratings(answer: dict[str, Any], monkeypa
         )
 
     monkeypatch.setattr(Evaluator, "step", step)
-    assert set(ratings(fleet(), spec_of(rounds=12, wait_s=30, **ELSEWHERE))) == {None}
+    assert set(accuracies(fleet(), spec_of(rounds=12, wait_s=30, **ON_DATA_NODE))) == {None}
 
 
 @pytest.mark.parametrize(
-    ("changes", "why"),
+    ("changes", "reason"),
     [
         ({"method": {"name": "fcddt", "cut": 1}}, "evaluates only at its root"),
         ({"data": {"name": "digits", "local": True}}, "its own data only"),
-        ({"evaluation": {"where": "none", **ELSEWHERE}}, "only where: central"),
+        ({"evaluation": {"where": "none", **ON_DATA_NODE}}, "only where: central"),
     ],
 )
-def test_jobs_that_cannot_have_a_rater_are_refused(changes: dict[str, Any], why: str):
-    with pytest.raises(ConfigError, match=why):
-        job_from({**spec_of(**ELSEWHERE), **changes})
+def test_jobs_that_cannot_have_a_remote_evaluator_are_refused(changes: dict[str, Any], reason: str):
+    with pytest.raises(ConfigError, match=reason):
+        job_from({**spec_of(**ON_DATA_NODE), **changes})
 
 
 @pytest.mark.slow
-def test_the_promises_of_the_campaign_hold_with_a_rater():
+def test_the_fault_campaign_finds_no_violation_with_a_remote_evaluator():
     scenarios = tuple(
-        replace(each, job={**each.job, "evaluation": ELSEWHERE})
+        replace(each, job={**each.job, "evaluation": ON_DATA_NODE})
         for each in (chaos.STAR, chaos.LATE, chaos.UPWARDS, chaos.RING_GOSSIP)
     )
     assert [
-        (played.seed, played.violations) for played in chaos.campaign(0, 60, scenarios=scenarios) if played.violations
+        (outcome.seed, outcome.violations)
+        for outcome in chaos.campaign(0, 60, scenarios=scenarios)
+        if outcome.violations
     ] == []
 
 
 @pytest.mark.parametrize("method", ["fedavg", "fog", "gossip"])
-def test_a_stopped_job_shows_the_rounds_that_its_rater_still_owes(method: str, monkeypatch: pytest.MonkeyPatch):
+def test_a_stopped_job_shows_the_rounds_whose_evaluation_is_still_pending(method: str, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(Evaluator, "step", lambda *_: [])
     world, saved = fleet(torch_backend), {0}
     world.on_checkpoint = lambda node, record, replica: saved.add(
         record.label if node == "cloud-1" and not replica else 0
     )
-    job = world.submit(spec_of(method, rounds=100, wait_s=100, **ELSEWHERE))
+    job = world.submit(spec_of(method, rounds=100, wait_s=100, **ON_DATA_NODE))
     world.kernel.run(100.0, lambda: 4 in saved)
     world.coordinator.request("job.stop", job=job)
     assert [record["round"] for record in world.run(job, 600.0)["history"]][:4] == [1, 2, 3, 4]

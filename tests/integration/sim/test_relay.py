@@ -18,7 +18,7 @@ from fog_sim.world import Simulation
 
 
 @pytest.mark.slow
-def test_members_that_pass_nothing_on_cost_waits_and_no_slot(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_members_that_do_not_relay_weights_cause_delays_but_lose_no_update(monkeypatch: pytest.MonkeyPatch) -> None:
     silent: list[tuple[str, ...]] = []
 
     def nothing(weights: Ref, names: Any) -> list[Command]:
@@ -51,6 +51,6 @@ def test_weights_that_a_neighbour_brings_do_not_come_from_the_head_as_well() -> 
         assert status["state"] == "finished", status["line"]
         tensors.add(status["bytes"]["ideal"])
         down[downlink] = status["bytes"]["down"] / len(world.coordinator.results[name])
-    assert down["relay"] < 2 * 4 + 0.5, "one for a member, one for the copy of the root's Save"
+    assert down["relay"] < 2 * 4 + 0.5, "one for a member, one for the replica of the root's checkpoint"
     assert down["direct"] > 5 * 4
     assert len(tensors) == 1, "whoever carries them, they count once"

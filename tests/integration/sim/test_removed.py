@@ -49,12 +49,12 @@ def test_a_worker_that_missed_the_removal_does_not_bring_its_job_back():
 
 
 @pytest.mark.parametrize("node", ["cloud-1", "node-1"])
-@pytest.mark.parametrize("told", [True, False], ids=["told", "never told"])
-def test_a_new_job_inherits_neither_saves_nor_counters_with_a_name(node: str, told: bool):
+@pytest.mark.parametrize("notified", [True, False], ids=["notified", "never notified"])
+def test_a_new_job_with_a_reused_name_inherits_neither_checkpoints_nor_counters(node: str, notified: bool):
     again = spec(rounds=3, seed=99, nodes={"select": {"names": ["node-1", "node-2", "node-3"]}})
     fresh = OperatedFleet().start_job(again).run_to_finish()
     world = cut_off_from_its_removal(node)
-    if not told:
+    if not notified:
         world.coordinator.core.node_table.get(node).removed_jobs = {}
     assert world.submit(again, 0.0) == "a"
     end = world.run_to_finish()
@@ -77,7 +77,7 @@ def refuses_seed_13(job: JobFile, slots: dict[str, int], roster_size: int) -> An
     return standin_backend(job, slots, roster_size)
 
 
-def test_failed_tries_do_not_take_the_name_and_a_job_with_rounds_does():
+def test_a_jobs_name_is_reused_after_a_failed_start_but_not_after_it_has_trained():
     world = OperatedFleet(backend=refuses_seed_13)
     for _ in range(2):
         assert world.run(world.submit(spec(seed=13)), 60.0)["state"] == "failed"
@@ -93,7 +93,7 @@ def test_failed_tries_do_not_take_the_name_and_a_job_with_rounds_does():
     assert world.run(world.submit(spec(seed=13)), 60.0)["job"] == world.submit(spec()) == "a-2"
 
 
-def test_an_older_copy_of_the_state_takes_over_the_job_that_replaced_its_failed_try():
+def test_an_older_journal_takes_over_the_job_that_replaced_a_failed_attempt():
     world = OperatedFleet(backend=refuses_seed_13)
     world.run(world.submit(spec(seed=13)), 60.0)
     rows = copy.deepcopy(world.coordinator.rows)

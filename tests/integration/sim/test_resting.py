@@ -1,4 +1,6 @@
-"""One node behind a thin link among three healthy ones: the bytes that cross its link, and the rounds in which it counts."""
+"""One node behind a thin link among three healthy ones: the bytes that cross its link, and the rounds in which it
+counts.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,7 @@ def open_backend(file: JobFile, slots: dict[str, int], roster_size: int) -> tupl
     return SizedBackend(file, slots, roster_size, MODEL_BYTES), costs
 
 
-class Played:
+class FinishedJob:
     def __init__(self, keys: dict[str, Any], thin: LinkModel, *faults: Fault, rounds: int = ROUNDS) -> None:
         world = Simulation(4, HEALTHY_FLEET, open_backend, seed=1)
         node, link = world.nodes["node-4"], BadLink(world.broker, LinkSchedule(thin))
@@ -62,23 +64,23 @@ class Played:
     ids=["up", "down", "tree", "secure", "secure-tree"],
 )
 def test_a_node_that_never_counts_rests_and_the_status_says_what_to_change(keys: dict[str, Any], thin: LinkModel):
-    played = Played(keys, thin)
-    assert played.counted == 0
-    assert played.models_up < ROUNDS / 4 and played.models_down < ROUNDS / 3
-    assert "node-4 rests" in played.notes and "stragglers.quorum: 1" in played.notes
-    assert ("late: accept" in played.notes) == (keys == QUORUM)
+    run = FinishedJob(keys, thin)
+    assert run.counted == 0
+    assert run.models_up < ROUNDS / 4 and run.models_down < ROUNDS / 3
+    assert "node-4 rests" in run.notes and "stragglers.quorum: 1" in run.notes
+    assert ("late: accept" in run.notes) == (keys == QUORUM)
 
 
 @pytest.mark.slow
-def test_with_late_updates_it_goes_on_at_its_own_pace():
-    played = Played({"stragglers": {"quorum": 0.75, "late": "accept", "late_rounds": 6}}, THIN_UP)
-    assert played.counted >= 7
-    assert played.models_up < played.counted + 9
-    assert "rests" not in played.notes
+def test_a_slow_node_contributes_at_its_own_pace_if_late_updates_are_accepted():
+    run = FinishedJob({"stragglers": {"quorum": 0.75, "late": "accept", "late_rounds": 6}}, THIN_UP)
+    assert run.counted >= 7
+    assert run.models_up < run.counted + 9
+    assert "rests" not in run.notes
 
 
 @pytest.mark.parametrize("keys", [pytest.param(QUORUM, marks=pytest.mark.slow), QUORUM | TREE], ids=["star", "tree"])
 def test_the_job_ends_with_the_resting_node_when_the_others_leave(keys: dict[str, Any]):
-    played = Played(keys, THIN_UP, *(Fault(305.0, "leave", f"node-{number}") for number in (1, 2, 3)), rounds=28)
-    assert "node-4 rests" in played.notes
-    assert played.counted >= 2
+    run = FinishedJob(keys, THIN_UP, *(Fault(305.0, "leave", f"node-{number}") for number in (1, 2, 3)), rounds=28)
+    assert "node-4 rests" in run.notes
+    assert run.counted >= 2

@@ -1,4 +1,4 @@
-"""A revoked node on a broker that goes on letting it in."""
+"""A revoked node is shut out of its jobs even if the broker still lets it connect."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def running(scenario: chaos.Scenario = chaos.LATE, spare: int = 0, **options: An
     return world, job
 
 
-def seats(world: Simulation, job: str) -> dict[str, tuple[str, bool]]:
+def assignments(world: Simulation, job: str) -> dict[str, tuple[str, bool]]:
     """Task -> (node, whether it is live)."""
     return {
         assignment.task: (assignment.node, assignment.incarnation > 0)
@@ -48,17 +48,17 @@ def goes_on(world: Simulation, job: str) -> bool:
 
 
 @pytest.mark.parametrize("sealed", [False, True])
-def test_the_server_moves_at_once_from_a_copy(sealed: bool):
+def test_the_server_of_a_revoked_node_moves_at_once_and_resumes_from_a_replica(sealed: bool):
     world, job = running(sealed=sealed)
-    node, _ = seats(world, job)["server"]
+    node, _ = assignments(world, job)["server"]
     assert world.coordinator.ask(RevokeNode(node)).jobs == (job,)
-    assert seats(world, job)["server"][0] != node
+    assert assignments(world, job)["server"][0] != node
     assert f"server moves from {node}, which is gone, to cloud-2, from checkpoint" in log(world, job)
     assert ("the job has a new key" in log(world, job)) == sealed
     assert goes_on(world, job)
 
 
-def test_members_drop_its_frames_and_its_copies_move():
+def test_members_drop_a_revoked_nodes_frames_and_its_replicas_move():
     world, job = running()
     state = world.coordinator.core.job_table[job].job
     node = state.replica_holders["server"]
@@ -69,7 +69,7 @@ def test_members_drop_its_frames_and_its_copies_move():
         and state.replica_holders["server"]
         and all(node not in places for places in state.checkpoints.values())
     )
-    assert [live for place, live in seats(world, job).values() if place == node] == [False]
+    assert [live for place, live in assignments(world, job).values() if place == node] == [False]
     wait(world, 2.0)
     table = world.nodes["cloud-1"].workers[job].core.host.table
     assert table.address_of(node) is None and all(table.address_of(other) for other in state.roster if other != node)
@@ -77,25 +77,25 @@ def test_members_drop_its_frames_and_its_copies_move():
     assert world.nodes[node].workers[job].alive
 
 
-def test_a_spare_node_takes_its_slot_within_seconds():
+def test_a_spare_node_takes_a_revoked_nodes_slot_within_seconds():
     world, job = running(chaos.STAR, spare=1)
-    node, _ = seats(world, job)["trainer-0"]
+    node, _ = assignments(world, job)["trainer-0"]
     world.coordinator.ask(RevokeNode(node))
     wait(world, 2 * Rules().sweep_s)
-    assert seats(world, job)["trainer-0"][0] != node
+    assert assignments(world, job)["trainer-0"][0] != node
     assert goes_on(world, job)
 
 
-def test_a_save_is_not_fetched_from_it():
+def test_a_checkpoint_is_not_fetched_from_a_revoked_node():
     world, job = running()
     state = world.coordinator.core.job_table[job].job
-    keeper = state.replica_holders["server"]
+    replica_holder = state.replica_holders["server"]
     world.coordinator.ask(RevokeNode("cloud-1"))
-    assert state.assignment_of("server").checkpoint_source == keeper
-    world.coordinator.ask(RevokeNode(keeper))
+    assert state.assignment_of("server").checkpoint_source == replica_holder
+    world.coordinator.ask(RevokeNode(replica_holder))
     assert state.assignment_of(
         "server"
-    ).checkpoint_source == "" and f"server restarts from scratch: its latest checkpoint is on {keeper}" in log(
+    ).checkpoint_source == "" and f"server restarts from scratch: its latest checkpoint is on {replica_holder}" in log(
         world, job
     )
     wait(world, 120.0)
@@ -114,16 +114,16 @@ def test_the_name_stays_revoked_over_restarts_and_removal():
     assert world.coordinator.request("node.rm", node="node-1").exit_code == 0
     wait(world, 30.0)
     assert [node["node"] for node in world.coordinator.request("node.list").body["nodes"]] == ["cloud-1", "node-2"]
-    for verb, arguments in {
+    for command, arguments in {
         "node.set": {"node": "node-1", "tier": "edge", "site": "home"},
         "device.add": {"devices": ["node-1"], "site": "home"},
     }.items():
-        assert "node-1 was revoked by operator" in world.coordinator.request(verb, **arguments).error
+        assert "node-1 was revoked by operator" in world.coordinator.request(command, **arguments).error
     for name, words in {"operator": "is an operator", "coordinator": "node 'coordinator'", "node-3": "node-2"}.items():
         assert words in world.coordinator.request("node.revoke", node=name).error
 
 
-def test_a_serving_job_lets_it_go():
+def test_a_serving_job_drops_a_revoked_node_and_keeps_answering():
     world = ServingWorld().serve()
     world.request("node.revoke", node="node-1")
     assert sorted(world.coordinator.core.job_table["s"].job.roster) == ["node-2", "node-3"]

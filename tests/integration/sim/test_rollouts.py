@@ -39,7 +39,7 @@ def poison(monkeypatch: pytest.MonkeyPatch, nodes: tuple[str, ...] = NODES, cras
     monkeypatch.setattr(SimWorker, "_op_done", op_done)
 
 
-def test_forward_and_back_without_losing_a_request():
+def test_a_rollout_and_its_rollback_lose_no_request():
     world = RolloutWorld("node-2")
     assert world.request("rollout.start", job="s", model=world.add_model(b"second"))["canaries"] == ["node-2"]
     world.wait_until(lambda: world.rollout.counts.requests > 150)
@@ -62,7 +62,7 @@ def test_forward_and_back_without_losing_a_request():
 
 
 @pytest.mark.parametrize(
-    ("content", "why", "advice"),
+    ("content", "reason", "advice"),
     [
         (b"standin:contrary", "agreement 0%, needed at least 98%", "--min-agreement"),
         (b"standin:slow", "p95 2.000 ms, needed at most 1.2 x 1.000 ms", "--max-slowdown"),
@@ -71,11 +71,11 @@ def test_forward_and_back_without_losing_a_request():
         (b"damaged", "node-1: cannot fetch file", ""),
     ],
 )
-def test_a_bad_version_never_answers(content: bytes, why: str, advice: str):
+def test_a_bad_version_never_answers(content: bytes, reason: str, advice: str):
     world = RolloutWorld("node-1").roll_out(content)
     world.coordinator.files.contents[stored_file(b"damaged").digest] = b"Damaged"
     end = world.wait_until_settled()
-    assert end.phase == "rolled_back" and why in end.line and advice in end.advice
+    assert end.phase == "rolled_back" and reason in end.line and advice in end.advice
     assert end.line in world.log("s") and world.replies.keys() == {1}
     assert world.roll_out(b"third").wait_until_settled().answering == {3: 3}
 
@@ -87,7 +87,7 @@ def test_the_order_of_the_timed_runs_favours_neither_version(monkeypatch: pytest
     assert counts.active_p95_s == counts.standby_p95_s > 0
 
 
-def test_without_requests_it_stays_a_canary_until_a_person_decides():
+def test_without_requests_a_version_stays_a_canary_until_an_operator_decides():
     world = RolloutWorld().roll_out()
     world.wait(150.0)
     assert (
@@ -111,7 +111,7 @@ def test_the_canary_goes_where_the_requests_are():
 
 
 @pytest.mark.parametrize(
-    ("fields", "why"),
+    ("fields", "reason"),
     [
         (
             {"signature": replace(SIGNATURE, classes=("a", "c", "b"))},
@@ -125,34 +125,34 @@ def test_the_canary_goes_where_the_requests_are():
         ({"memory_bytes": 10**12}, "MB needed"),
     ],
 )
-def test_what_cannot_work_is_refused_and_changes_nothing(fields: dict[str, Any], why: str):
+def test_an_incompatible_version_is_refused_and_changes_nothing(fields: dict[str, Any], reason: str):
     world = RolloutWorld()
     for node in world.core.node_table:
         node.gauges["memory_free_bytes"] = 1e9
     model, row = world.add_model(b"other", **fields), world.core.job_table["s"].job.row()
-    assert why in world.expect_refusal("rollout.start", job="s", model=model)
+    assert reason in world.expect_refusal("rollout.start", job="s", model=model)
     assert world.core.job_table["s"].job.row() == row
-    if "--breaking" in why:
+    if "--breaking" in reason:
         world.request("rollout.start", job="s", model=model, policy={"breaking": True, "canary": 0})
         assert world.wait_until_settled().answering == {2: 3}
 
 
 @pytest.mark.parametrize(
-    ("column", "why"),
+    ("column", "reason"),
     [
         (ServedColumn("a", "time", True), "its column 'a' takes a time, not a number"),
         (ServedColumn("a"), "'a' may not be missing"),
     ],
 )
-def test_a_column_that_takes_other_values_would_break_clients(column: ServedColumn, why: str):
+def test_a_column_that_takes_other_values_would_break_clients(column: ServedColumn, reason: str):
     world, inputs = ServingWorld(1), (TensorSpec("input", "FP64", (-1, 1)),)
     old = replace(SIGNATURE, inputs=inputs, features=("a",), columns=(ServedColumn("a", optional=True),))
     model = world.serve(world.add_model(signature=old)).add_model(b"other", signature=replace(old, columns=(column,)))
-    assert why in world.expect_refusal("rollout.start", job="s", model=model)
+    assert reason in world.expect_refusal("rollout.start", job="s", model=model)
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_it_waits_for_the_export(fails: bool, monkeypatch: pytest.MonkeyPatch):
+def test_a_rollout_waits_for_the_export_and_rolls_back_if_that_fails(fails: bool, monkeypatch: pytest.MonkeyPatch):
     world = RolloutWorld("node-1")
     monkeypatch.setattr(world.core.models, "export", lambda *_: MissingExport("soon", pending=True))
     world.roll_out().wait(5.0)
@@ -167,7 +167,7 @@ def test_it_waits_for_the_export(fails: bool, monkeypatch: pytest.MonkeyPatch):
 
 
 @pytest.mark.parametrize(("node", "away_s"), [("node-1", 0.0), ("node-3", 0.0), ("node-1", 300.0)])
-def test_a_version_that_crashes_a_worker_goes_back(node: str, away_s: float, monkeypatch: pytest.MonkeyPatch):
+def test_a_version_that_crashes_a_worker_is_rolled_back(node: str, away_s: float, monkeypatch: pytest.MonkeyPatch):
     poison(monkeypatch, (node,))
     world = RolloutWorld("node-1").roll_out()
     if away_s:
@@ -238,7 +238,7 @@ def test_a_late_node_without_its_scale_answers_with_the_old_version():
     "phase", [*(pytest.param(phase, marks=pytest.mark.slow) for phase in ("canary", "loading")), "switching"]
 )
 @pytest.mark.parametrize("fault", ["kill_coordinator", "restart_broker", "kill_worker"])
-def test_it_survives_a_restart_in_each_phase(phase: str, fault: FaultKind):
+def test_a_rollout_survives_a_restart_in_each_phase(phase: str, fault: FaultKind):
     world = RolloutWorld("node-1").roll_out(min_requests=40, load_timeout_s=20)
     world.wait_until(lambda: world.rollout.phase == phase and world.rollout.counts.requests)
     world.inject_fault(fault, "node-1" if fault == "kill_worker" else "", 25.0)
@@ -247,7 +247,7 @@ def test_it_survives_a_restart_in_each_phase(phase: str, fault: FaultKind):
     world.wait_until(lambda: world.answering_versions() == on_all_nodes(2))
 
 
-def test_a_pause_stops_its_clock():
+def test_pausing_the_job_stops_the_timeouts_of_its_rollout():
     world = RolloutWorld().roll_out(canary=0, load_timeout_s=10)
     world.request("job.pause", job="s")
     world.wait(30.0)
@@ -256,7 +256,7 @@ def test_a_pause_stops_its_clock():
     assert world.wait_until_settled().answering == {2: 3}
 
 
-def test_an_older_journal_does_not_undo_it():
+def test_an_older_journal_does_not_undo_a_rollout():
     world = RolloutWorld()
     older = copy.deepcopy(world.coordinator.rows["jobs"])
     world.roll_out(canary=0).wait_until_settled()
@@ -268,7 +268,7 @@ def test_an_older_journal_does_not_undo_it():
     assert (world.rollout.new, world.answering_versions()) == (2, on_all_nodes(2))
 
 
-def test_only_owner_and_admins_may_and_a_repeated_request_does_nothing():
+def test_only_the_owner_and_admins_may_roll_out_and_a_repeated_request_does_nothing():
     world = RolloutWorld()
     world.core.operators = Operators({"operator": "submit", "ada": "submit", "bob": "read", "eve": "admin"})
     start = Request("once", "rollout.start", {"job": "s", "model": world.add_model(b"standin:broken")})
@@ -293,7 +293,7 @@ def test_only_owner_and_admins_may_and_a_repeated_request_does_nothing():
     assert code("eve", start) == 0 and world.rollout.started_at == began
 
 
-def test_a_version_that_takes_nodes_down_stops_at_the_second(monkeypatch: pytest.MonkeyPatch):
+def test_a_version_that_takes_nodes_down_is_stopped_after_the_second_canary(monkeypatch: pytest.MonkeyPatch):
     world, done = RolloutWorld(), SimWorker._op_done
 
     def op_done(worker: SimWorker, compute: Compute, *results: Any) -> None:
@@ -394,7 +394,7 @@ def test_an_older_journal_does_not_revive_a_job_beside_its_successor():
     assert "finished: the later job t serves m" in world.log("s")
 
 
-def test_failed_rollouts_keep_the_way_back():
+def test_failed_rollouts_keep_the_previous_version_available():
     world = RolloutWorld()
     world.roll_out(canary=0).wait_until_settled()
     for _ in range(2):
@@ -405,7 +405,7 @@ def test_failed_rollouts_keep_the_way_back():
     assert world.wait_until_settled().answering == {1: 3}
 
 
-def test_the_way_back_cannot_be_asked_but_its_signature_is_known():
+def test_the_previous_version_takes_no_requests_but_its_signature_is_known():
     world = RolloutWorld()
     world.roll_out(canary=0).wait_until_settled()
     assert (

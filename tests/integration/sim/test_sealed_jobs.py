@@ -91,7 +91,7 @@ def test_no_journal_brings_a_removed_members_key_back(journal: str) -> None:
     assert world.run_to_finish()["sealed"] and world.opened_by(stolen) == 0
 
 
-def test_the_restart_of_a_node_with_data_costs_no_key() -> None:
+def test_the_restart_of_a_data_node_does_not_change_the_key() -> None:
     world = Tapped().start_job(spec(rounds=20))
     key, worker = world.key("node-2"), world.nodes["node-1"].workers["a"]
     world.inject_fault("stop", "node-1")
@@ -101,7 +101,7 @@ def test_the_restart_of_a_node_with_data_costs_no_key() -> None:
     assert world.key("node-1") == world.key("node-2") == key
 
 
-def test_a_node_without_a_certificate_is_told_nothing_and_the_job_says_why() -> None:
+def test_a_node_without_a_certificate_gets_no_task_and_the_job_says_why() -> None:
     world = Tapped()
     node, keys = world.nodes["node-1"], world.nodes["node-1"].keys
     node.profile, node.keys = replace(node.profile, certificate=b""), None
@@ -152,7 +152,7 @@ def test_requests_need_a_certificate_and_outlive_a_change_of_the_key(monkeypatch
         InferenceClient(client, "m").infer(REQUEST.inputs)
 
 
-def test_sealed_jobs_under_faults() -> None:
+def test_sealed_jobs_have_no_violation_under_faults() -> None:
     scenarios = tuple(replace(scenario, sealed=True) for scenario in (chaos.SIDEWAYS, chaos.MOVING_ROWS))
-    played = chaos.campaign(4, 3, kinds=("drain", "kill_coordinator", "kill_agent"), scenarios=scenarios)
-    assert [outcome.violations for outcome in played] == [()] * 3
+    outcomes = chaos.campaign(4, 3, kinds=("drain", "kill_coordinator", "kill_agent"), scenarios=scenarios)
+    assert [outcome.violations for outcome in outcomes] == [()] * 3

@@ -1,4 +1,6 @@
-"""What the operator learns of a secure job: nodes that the sum hardly hides, cut changes, and hidden metrics."""
+"""What the operator learns about a job with secure aggregation: nodes that dominate the sum, clipped changes, and
+hidden metrics.
+"""
 
 import pytest
 from msgspec.structs import replace
@@ -15,11 +17,11 @@ STAR = chaos.JOB | chaos.SECURE_AGGREGATION | {"train": {"rounds": 3}, "data": {
 TREE = STAR | {"method": {"name": "fog", "mode": "vertical"}, "topology": {"layers": [{"size": 3}]}}
 
 
-def finished_status(job, rows, limits=None, evaluators=None, tells_rows=True):
+def finished_status(job, rows, limits=None, evaluators=None, reports_rows=True):
     """rows: by slot. limits: node -> its `max_row_share`. evaluators: the slots that hold rows out; None: all."""
 
     class Backend(PrivacyOracle):
-        examples = ExampleSummary((1,), rows=dict(enumerate(rows))) if tells_rows else None
+        examples = ExampleSummary((1,), rows=dict(enumerate(rows))) if reports_rows else None
 
         def _require(self, holds, violation):
             """The oracle knows other numbers of rows."""
@@ -52,7 +54,7 @@ def finished_status(job, rows, limits=None, evaluators=None, tells_rows=True):
         (STAR | {"participation": {"count": 3}}, [200, 200, 200, 200, 200, 400], "node-6 (50%);"),
     ],
 )
-def test_a_node_that_its_sum_hardly_hides_is_named(job, rows, named):
+def test_a_node_that_dominates_its_groups_sum_is_named(job, rows, named):
     status = finished_status(job, rows)
     assert status.state == "finished"
     assert [f"its group's rows: {named} add nodes" in line for line in problem_lines(status)] == (
@@ -61,7 +63,7 @@ def test_a_node_that_its_sum_hardly_hides_is_named(job, rows, named):
 
 
 @pytest.mark.parametrize("job", [STAR, TREE], ids=["star", "tree"])
-def test_a_policy_refuses_its_share_before_training(job):
+def test_a_policy_refuses_too_large_a_share_of_rows_before_training(job):
     status = finished_status(job, [100, 100, 100, 100, 100, 900], {"node-1": 0.5, "node-6": 0.5})
     (problem,) = status.problems
     assert status.refused and not status.history
@@ -70,17 +72,17 @@ def test_a_policy_refuses_its_share_before_training(job):
 
 @pytest.mark.parametrize("job", [STAR, TREE | {"topology": {"layers": [{"size": 4}]}}], ids=["star", "tree"])
 def test_the_node_enforces_its_limit_where_the_coordinator_knows_no_rows(job):
-    status = finished_status(job, [100, 100, 100, 900], {"node-4": 0.5}, tells_rows=False)
+    status = finished_status(job, [100, 100, 100, 900], {"node-4": 0.5}, reports_rows=False)
     assert status.state == "finished" and [record.examples for record in status.history] == [300] * 3
     assert "node-4 contributed nothing" in status.line and "max_row_share allows 50%" in status.line
 
 
 def test_a_job_fails_with_the_reason_if_it_needs_the_node_that_refuses():
-    status = finished_status(STAR, [100, 100, 900], {"node-3": 0.5}, tells_rows=False)
+    status = finished_status(STAR, [100, 100, 900], {"node-3": 0.5}, reports_rows=False)
     assert status.state == "failed" and "max_row_share allows 50%" in status.line
 
 
-def test_cut_changes_are_a_problem_and_add_up_over_clusters():
+def test_clipped_changes_are_reported_and_add_up_over_clusters():
     tight = {"privacy": {"secure_aggregation": {"bound": 1e-6}}}
     star, tree = (finished_status(job | tight, [100] * 6) for job in (STAR, TREE))
     for status in (star, tree):
@@ -95,7 +97,7 @@ def test_cut_changes_are_a_problem_and_add_up_over_clusters():
 
 
 @pytest.mark.parametrize(("job", "is_hidden"), [(STAR, False), (TREE, True)], ids=["star", "tree"])
-def test_a_metric_that_stays_hidden_is_a_problem(job, is_hidden):
+def test_a_metric_that_secure_aggregation_hides_in_every_round_is_reported(job, is_hidden):
     status = finished_status(job | chaos.FEDERATED_EVALUATION, [100] * 6, evaluators={0, 1, 4, 5})
     assert (
         ("accuracy" not in status.metrics) == ("no round has a value of accuracy" in str(status.problems)) == is_hidden

@@ -58,7 +58,7 @@ def test_an_idle_job_waits_for_nothing_and_keeps_its_version():
     assert [server.requests for server in world.servers().values()] == [1, 1, 1]
 
 
-def test_it_outlives_all_its_nodes_and_takes_later_ones():
+def test_a_serving_job_outlives_all_its_nodes_and_takes_on_new_ones():
     world = ServingWorld().serve()
     for node in ALL:
         world.nodes[node].power_loss()
@@ -88,7 +88,7 @@ def test_a_worker_that_has_answered_is_started_again_however_often_it_is_killed(
 
 
 @pytest.mark.parametrize("life_s", [2.0, 20.0])
-def test_only_a_worker_that_keeps_ending_soon_is_started_ever_later(life_s: float):
+def test_only_a_worker_that_keeps_crashing_early_is_restarted_with_growing_delays(life_s: float):
     world, gaps = ServingWorld(1).serve(), []
     for _ in range(5):
         world.wait(life_s)
@@ -204,7 +204,7 @@ def test_training_and_two_models_share_the_nodes():
     assert "busy with a" in world.status(world.submit(spec("b"), 0.0))["why"]
 
 
-def test_the_room_for_a_second_version_is_kept_from_other_jobs():
+def test_memory_for_a_second_version_is_reserved_against_other_jobs():
     world = ServingWorld(1)
     changed(world, "node-1", memory_free_bytes=500 * MB)
     world.serve(world.add_model(memory_bytes=150 * MB))
@@ -256,7 +256,7 @@ def test_the_measured_peak_corrects_the_estimate(monkeypatch, peak_mb, rows, kep
     )
 
 
-def test_a_training_worker_that_is_about_to_start_counts():
+def test_the_memory_of_a_training_worker_that_is_about_to_start_is_reserved():
     world = ServingWorld(1)
     changed(world, "node-1", memory_free_bytes=400 * MB)
     world.submit(spec(resources={"memory_mb": 300}))
@@ -265,7 +265,7 @@ def test_a_training_worker_that_is_about_to_start_counts():
     world.wait_until(world.answering_versions)
 
 
-def test_the_agent_holds_to_its_own_limit_of_memory():
+def test_the_agent_enforces_its_own_memory_limit():
     world = ServingWorld(1)
     limited(world, "node-1", memory_mb=200)
     world.serve().submit(serving_job(world.add_model(b"other", "n"), "t"))
@@ -273,7 +273,7 @@ def test_the_agent_holds_to_its_own_limit_of_memory():
     assert world.servers("t")["node-1"].state == "refused"
 
 
-def test_pause_resume_stop_and_rm():
+def test_a_serving_job_can_be_paused_resumed_stopped_and_removed():
     world = ServingWorld().serve()
     world.request("job.pause", job="s")
     world.wait_until(lambda: not world.answering_versions())
@@ -289,7 +289,7 @@ def test_pause_resume_stop_and_rm():
     assert world.status("s")["line"] == "cancelled by its user; 0 requests"
 
 
-def test_a_budget_ends_it():
+def test_a_time_budget_ends_a_serving_job():
     assert ServingWorld(1).serve(budgets={"time_s": 20}).run_to_finish("s")["line"].startswith("stopped, it used")
 
 

@@ -1,4 +1,6 @@
-"""Trainers whose disks are slower than their rounds: only updates that may count late are saved, and no checkpoint falls behind."""
+"""Trainers whose disks are slower than their rounds: only updates that may count late are saved, and no checkpoint
+falls behind.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ ROUNDS = 30
 
 
 @pytest.mark.parametrize("late", ["drop", "accept"])
-def test_the_saves_of_trainers_and_the_copy_keep_up_with_the_server(late: str):
+def test_trainer_checkpoints_and_the_replica_keep_up_with_the_server(late: str):
     fleet = Fleet(link=LinkModel(up_bytes_s=1e7, down_bytes_s=1e7, latency_s=0.001), node=NodeModel(save_s=0.2))
     world = Simulation(3, fleet, standin_backend)
     newest = dict.fromkeys(["server", "copy", "trainer-0", "trainer-1", "trainer-2"], 0)

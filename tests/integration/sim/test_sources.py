@@ -1,4 +1,6 @@
-"""The result of one model over several sources: the coordinator takes it, and `load` gives a model that answers as the job's last rating says."""
+"""The result of one model over several sources: the coordinator takes it, and `load` gives a model that answers as the
+job's last evaluation says.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ BLURRED = {"plain": "none", "blurred": "gaussian_blur", "mirrored": "horizontal_
 
 @pytest.fixture(scope="module")
 def files(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """uci-har: windows (9, 128) of 6 classes, as the real set has them; gait: the same under a name that tells no shape; toy: images."""
+    """uci-har: windows (9, 128) of 6 classes, as the real set has them; gait: the same under a name that tells no
+    shape; toy: images.
+    """
     folder, random = tmp_path_factory.mktemp("sets"), np.random.RandomState(3)
     y = np.arange(240) % 6
     x = (random.normal(0, 1, (6, 9, 1))[y] * 0.4 + random.normal(0, 1.5, (240, 9, 128))).astype(np.float32)
@@ -72,17 +76,17 @@ class Run:
             self.files[number].write_bytes(b"".join(tensors.replace_metadata(content, {MODEL_CARD_KEY: text})))
         self.layout = world.coordinator.core.job_table[name].job.layout
 
-    def rated(self, number: int = ROUNDS) -> float:
-        """The job's own rating of that round."""
+    def reported_accuracy(self, number: int = ROUNDS) -> float:
+        """The job's own evaluation of that round."""
         accuracy: float = self.status["history"][number - 1]["accuracy"]
         return accuracy
 
     def accuracy(self, names: Iterable[str], number: int = ROUNDS) -> float:
         """Of the loaded model of that round, on the test part as these sources see it."""
         model = fog_learning.load(self.files[number])
-        held = {name: self.backends[0].rows.held_out(list(model.sources).index(name)) for name in names}
-        scores = model({name: rows.x for name, rows in held.items()})
-        return float((scores.argmax(1) == next(iter(held.values())).y).double().mean())
+        held_out = {name: self.backends[0].rows.held_out(list(model.sources).index(name)) for name in names}
+        scores = model({name: rows.x for name, rows in held_out.items()})
+        return float((scores.argmax(1) == next(iter(held_out.values())).y).double().mean())
 
 
 METHODS: dict[str, dict[str, Any]] = {
@@ -108,29 +112,29 @@ GAIT = {
     [pytest.param(HAR, marks=pytest.mark.slow), pytest.param(GAIT, marks=pytest.mark.slow), TOY],
     ids=["har", "gait", "toy"],
 )
-def test_loaded_models_are_as_good_as_the_ratings_of_their_rounds(
+def test_loaded_models_have_the_accuracy_that_their_rounds_reported(
     files: dict[str, str], tmp_path: Path, method: str, spec: dict[str, Any]
 ) -> None:
     run = Run(files, tmp_path, method=METHODS[method], evaluation={"keep_every": 4}, **spec)
     assert sorted(run.files) == [4, 8, ROUNDS]
-    assert 0.3 < run.rated() < 1.0, "with no row wrong, or nothing learned, the test shows nothing"
+    assert 0.3 < run.reported_accuracy() < 1.0, "with no row wrong, or nothing learned, the test shows nothing"
     for number, file in run.files.items():
-        assert run.accuracy(spec["data"]["views"], number) == run.rated(number)
+        assert run.accuracy(spec["data"]["views"], number) == run.reported_accuracy(number)
         assert layout_of(file.read_bytes()) == run.layout
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
-def test_without_a_source_that_left_the_model_is_as_good_as_the_last_rating(
+def test_without_a_source_that_left_the_model_has_the_last_reported_accuracy(
     files: dict[str, str], tmp_path: Path, method: str
 ) -> None:
     run = Run(files, tmp_path, away=("right", 4), method=METHODS[method], **HAR)
     assert run.status["history"][-1]["updates"] == 2
-    assert run.accuracy(["left", "both"]) == run.rated() != run.accuracy(SIDES)
+    assert run.accuracy(["left", "both"]) == run.reported_accuracy() != run.accuracy(SIDES)
 
 
 @pytest.mark.slow
 def test_a_source_that_never_took_part_counts_as_0_whatever_it_sees(files: dict[str, str], tmp_path: Path) -> None:
     run = Run(files, tmp_path, away=("right", 0), method=METHODS["fpl"], **HAR)
     assert {record["updates"] for record in run.status["history"]} == {2}
-    assert run.accuracy(["left", "both"]) == run.accuracy(SIDES) == run.rated()
+    assert run.accuracy(["left", "both"]) == run.accuracy(SIDES) == run.reported_accuracy()

@@ -39,7 +39,7 @@ def test_activations_travel_in_the_jobs_codec_and_the_plan_counts_its_bytes() ->
 
 
 @pytest.mark.parametrize(
-    ("cut", "way"),
+    ("cut", "route"),
     [
         ("input", "all blocks on cloud-1"),
         ("c2", "c1 to c2 on pi-1, f1 to head on cloud-1"),
@@ -47,9 +47,9 @@ def test_activations_travel_in_the_jobs_codec_and_the_plan_counts_its_bytes() ->
         ("input,c1,f1", "c1 on edge-1, c2 to f1 on fog-1, head on cloud-1"),
     ],
 )
-def test_a_named_cut_answers_like_the_whole_model(cut: str, way: str) -> None:
+def test_a_named_cut_answers_like_the_whole_model(cut: str, route: str) -> None:
     world = SplitWorld(FOUR).split(cut, None if "," in cut else CLOUD, fallback=False)
-    assert world.cut().taken == way
+    assert world.cut().taken == route
     world.start_clients(clients=8, pause_s=0.02)
     world.wait(0.5)
     assert world.take_wrong_replies() == []
@@ -60,7 +60,7 @@ def test_a_named_cut_answers_like_the_whole_model(cut: str, way: str) -> None:
 
 
 @pytest.mark.parametrize(("latency_s", "gathers"), [(0.001, True), (0.05, False)])
-def test_requests_wait_for_fuller_flights_only_on_a_near_chain(latency_s: float, gathers: bool) -> None:
+def test_requests_wait_for_fuller_batches_only_on_a_low_latency_chain(latency_s: float, gathers: bool) -> None:
     world = SplitWorld(fleet=replace(FLEET, link=replace(FAST, latency_s=latency_s), tiers={})).split(
         "input", CLOUD, fallback=False
     )
@@ -74,8 +74,8 @@ def test_requests_wait_for_fuller_flights_only_on_a_near_chain(latency_s: float,
             number * 0.0002, lambda: world.nodes["pi-1"].send_request("s", picture_request(), replies.append)
         )
     world.wait(1.0)
-    flights = task.machine.last_batch_id - before
-    assert [is_correct_answer(picture_request(), reply) for reply in replies] == [True] * 8 and flights == (
+    batches = task.machine.last_batch_id - before
+    assert [is_correct_answer(picture_request(), reply) for reply in replies] == [True] * 8 and batches == (
         4 if gathers else 8
     )
 
@@ -84,9 +84,9 @@ def test_the_cut_follows_the_link_after_the_hold_time_and_no_request_notices() -
     world = SplitWorld().split("auto")
     assert world.cut().taken == "all blocks on cloud-1"
     world.start_clients()
-    for link, way in ((SLOW, ALONE), (FAST, "all blocks on cloud-1")):
+    for link, route in ((SLOW, ALONE), (FAST, "all blocks on cloud-1")):
         world.nodes["pi-1"].port.link, began = link, world.kernel.now
-        world.wait_until(lambda way=way: world.cut().chosen == way and world.cut().settled)  # type: ignore[misc]
+        world.wait_until(lambda route=route: world.cut().chosen == route and world.cut().settled)  # type: ignore[misc]
         assert 30.0 < world.kernel.now - began < 60.0
     assert world.take_wrong_replies() == []
 
@@ -169,7 +169,7 @@ def test_an_entry_that_is_cut_off_answers_alone_and_returns_to_its_chain() -> No
     assert world.settle().cut().taken.endswith("cloud-1") and world.take_wrong_replies() == []
 
 
-def test_without_a_way_requests_end_with_the_reason() -> None:
+def test_without_a_route_requests_fail_with_the_reason() -> None:
     world = SplitWorld().split("c1", CLOUD, fallback=False)
     world.inject_fault("power_loss", "cloud-1", 100.0)
     late = world.infer("pi-1", picture_request())
@@ -186,7 +186,7 @@ def test_without_a_way_requests_end_with_the_reason() -> None:
 
 
 @pytest.mark.parametrize(
-    ("policy", "way"),
+    ("policy", "route"),
     [
         (RowPolicies(rows_to=NodeAllowList(sites=("home",))), "all blocks on edge-1"),
         (
@@ -196,10 +196,10 @@ def test_without_a_way_requests_end_with_the_reason() -> None:
         (RowPolicies(rows_to=NodeAllowList()), ALONE),
     ],
 )
-def test_the_agents_policy_says_where_inputs_and_activations_go(policy: RowPolicies, way: str) -> None:
+def test_the_agents_policy_says_where_inputs_and_activations_go(policy: RowPolicies, route: str) -> None:
     world = SplitWorld()
     world.nodes["pi-1"].profile = replace(world.nodes["pi-1"].profile, rows=policy)
-    assert world.split("auto").cut().taken == way and answers(world)
+    assert world.split("auto").cut().taken == route and answers(world)
 
 
 def test_a_node_that_loses_its_right_gets_no_further_rows() -> None:
@@ -209,7 +209,7 @@ def test_a_node_that_loses_its_right_gets_no_further_rows() -> None:
     assert world.cut().taken.endswith("edge-1")
 
 
-def test_a_cut_without_nodes_is_told_and_the_entry_answers_alone() -> None:
+def test_a_cut_without_nodes_is_reported_and_the_entry_answers_alone() -> None:
     world = SplitWorld()
     world.add_export(cnn())
     world.submit(world.job("c1", {"tier": ["fog"]}))
@@ -230,7 +230,7 @@ def test_a_cut_without_nodes_is_told_and_the_entry_answers_alone() -> None:
         ({"cut": "none", "exits": "all"}, "has no side heads"),
     ],
 )
-def test_a_cut_that_the_model_has_not_is_refused(keys: dict[str, Any], text: str) -> None:
+def test_a_cut_or_exit_that_the_model_lacks_is_refused(keys: dict[str, Any], text: str) -> None:
     world = SplitWorld()
     world.add_export(cnn())
     assert text in world.expect_refusal("job.submit", spec=world.job(**keys))
@@ -265,7 +265,7 @@ def test_a_coordinator_without_its_journal_takes_the_chains_over() -> None:
 
 
 @pytest.mark.parametrize("away_s", [2.0, 14.0], ids=["late", "too-late"])
-def test_a_helper_goes_on_with_an_entry_that_the_new_coordinator_hears_later(away_s: float) -> None:
+def test_a_helper_keeps_serving_an_entry_that_reaches_the_new_coordinator_late(away_s: float) -> None:
     world = SplitWorld((NodeSpec("pi-1", "thing", "home"), NodeSpec("pi-2", "thing", "home"))).split(
         "c1", CLOUD, fallback=False
     )

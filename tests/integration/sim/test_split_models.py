@@ -74,7 +74,7 @@ def test_an_exit_without_thresholds_names_the_command_that_measures_them():
     )
 
 
-def test_rows_for_which_the_entry_stands_in_are_counted():
+def test_rows_that_the_entry_answers_by_fallback_are_counted():
     world = SplitWorld().split("c1", CLOUD)
     world.inject_fault("power_loss", "cloud-1", 100.0)
     assert is_correct_answer(picture_request(1, 3), world.infer("pi-1", picture_request(1, 3)))
@@ -94,7 +94,7 @@ def test_a_node_too_small_for_the_model_gets_the_blocks_that_fit():
     assert export.blocks["f1"].digest not in world.nodes["pi-1"].disk.files.contents
 
 
-def test_a_named_cut_that_does_not_fit_says_how_much_room_there_is():
+def test_a_named_cut_that_does_not_fit_reports_the_available_memory():
     world = SplitWorld()
     world.nodes["pi-1"].profile = replace(
         world.nodes["pi-1"].profile,
@@ -124,7 +124,7 @@ def test_the_scale_of_a_node_stays_on_it():
     )
 
 
-def test_a_dry_run_names_the_helpers_or_their_lack():
+def test_a_dry_run_names_the_helpers_or_says_that_there_are_too_few():
     world = SplitWorld()
     world.add_export(cnn())
     world.wait(3.0)

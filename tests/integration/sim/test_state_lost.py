@@ -115,7 +115,7 @@ def test_an_older_copy_of_the_state_catches_up_with_the_nodes():
     lost.finished()
 
 
-def test_a_node_that_is_lost_with_the_state_holds_nothing_up():
+def test_a_node_that_is_lost_together_with_the_journal_does_not_block_the_job():
     lost = Lost()
     lost.until_round(3)
     lost.world.inject(Schedule([Fault(0.0, "power_loss", "node-2", 500.0)]))
@@ -124,7 +124,7 @@ def test_a_node_that_is_lost_with_the_state_holds_nothing_up():
     lost.finished()
 
 
-def test_a_result_that_a_coordinator_did_not_expect_is_handed_in_again():
+def test_a_result_that_a_coordinator_did_not_expect_is_delivered_again():
     lost = Lost({**STAR, "train": {"rounds": 5}})
     lost.wait(0.3)
     rows = copy.deepcopy(lost.world.coordinator.rows)

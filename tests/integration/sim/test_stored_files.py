@@ -59,7 +59,7 @@ class Fetching:
         return self.world.coordinator.core.node_table.get("node-1").workers[job].fetching
 
 
-def test_sealed_pieces_arrive_over_a_link_that_loses_frames():
+def test_sealed_chunks_arrive_over_a_link_that_loses_frames():
     fleet = Fetching(loss=0.05, sealed=True)
     fleet.submit()
     spooled: set[str] = set()
@@ -85,7 +85,7 @@ def test_a_worker_starts_once_its_file_is_there_and_no_later_job_fetches_it_agai
     "kind",
     ["kill_agent", "power_loss", "kill_coordinator", "restart_broker", "black_hole", "half_open", "slow", "freeze"],
 )
-def test_a_fetch_goes_on_where_it_was(kind: FaultKind):
+def test_an_interrupted_fetch_resumes_from_its_offset(kind: FaultKind):
     fleet = Fetching()
     job = fleet.submit()
     fleet.world.inject(Schedule([Fault(10.0, kind, "node-1", 15.0)]))
@@ -108,20 +108,20 @@ def test_a_file_that_is_damaged_on_the_node_is_fetched_again(name: str):
 
 
 @pytest.mark.parametrize(
-    "why", ["damaged on the disk of the coordinator", "missing on the disk of the coordinator", "the disk is full"]
+    "reason", ["damaged on the disk of the coordinator", "missing on the disk of the coordinator", "the disk is full"]
 )
-def test_a_job_whose_file_cannot_come_fails_with_the_reason(why: str):
+def test_a_job_whose_file_cannot_be_fetched_fails_with_the_reason(reason: str):
     fleet = Fetching()
-    if "damaged" in why:
+    if "damaged" in reason:
         fleet.store.contents[FILE.digest] = CONTENT[:-1] + b"?"
-    elif "missing" in why:
+    elif "missing" in reason:
         fleet.store.delete(FILE.digest)
     else:
         fleet.disk.capacity_bytes = 1_000_000
     status = fleet.world.run(fleet.submit(), 30.0)
-    assert status["state"] == "failed" and why in status["line"]
+    assert status["state"] == "failed" and reason in status["line"]
     assert fleet.bytes_to.get("node-1", 0) < 100_000
-    assert ("is damaged" in str(fleet.world.coordinator.request("ping").body)) == ("damaged" in why)
+    assert ("is damaged" in str(fleet.world.coordinator.request("ping").body)) == ("damaged" in reason)
 
 
 def test_a_node_reads_only_the_files_of_its_jobs_and_only_while_they_run():

@@ -1,4 +1,6 @@
-"""A user's Strategy on simulated hosts: its state, config and extras make every trip exactly once, whatever happens to the server."""
+"""A user's Strategy on simulated hosts: its state, config and extras are applied exactly once per round, whatever
+happens to the server.
+"""
 
 from __future__ import annotations
 
@@ -41,21 +43,21 @@ def spec_of(**keys):
     ],
     ids="-".join,
 )
-def test_the_result_is_the_model_alone(keys):
+def test_the_result_holds_the_model_without_the_strategys_state_or_extras(keys):
     weights = run_local(job_from(spec_of(**keys)), 3).weights
     assert set(weights) == {"w", "tally"}
     assert weights["tally"].tolist() == [21, 6, 3]
 
 
 @slow
-def test_extras_do_not_survive_rounds_within_a_cluster_and_the_job_says_so_before_it_trains():
+def test_extras_with_rounds_inside_a_cluster_are_refused_before_training():
     job, reason = job_from(spec_of(method={"name": "fog", "period": 2}, **TREE)), r"method\.period: a strategy's extras"
     with pytest.raises(ConfigError, match=reason):
         run_local(job, 3)
     with (
         closing(torch_backend(job, {}, 3)[0]) as root,
         pytest.raises(OpError, match=reason),
-    ):  # a root without a trial in its preflight
+    ):  # a root without a dry run in its preflight
         root.run("init", "server", {}, {})
 
 

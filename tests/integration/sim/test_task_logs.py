@@ -1,4 +1,4 @@
-"""The logs of tasks on the disks of a simulated fleet, by the replays of a team."""
+"""Task logs on the disks of a simulated fleet, tested with a MARL team's replay buffers."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SPEC = {
 
 
 @pytest.mark.parametrize(("kind", "stays"), [("kill_worker", True), ("power_loss", True), ("lose_disk", False)])
-def test_a_log_outlives_its_processes_and_goes_with_its_disk_or_its_job(kind: Any, stays: bool):
+def test_a_task_log_survives_restarts_and_is_lost_only_with_its_disk_or_its_job(kind: Any, stays: bool):
     world = Simulation(2, PRESETS["lan"], torch_backend)
     world.submit(SPEC)
     node = world.nodes["node-1"]

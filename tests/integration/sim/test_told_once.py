@@ -1,4 +1,4 @@
-"""A mistake that all nodes meet is told once: by the status, the log, the view of a terminal and the error at the end."""
+"""An error that occurs on all nodes is reported once in each place: the status, the log and the terminal."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def terminal_text(world: OperatedFleet) -> str:
     return f"{screen.getvalue()}{error.value}"
 
 
-def test_a_refusal_whose_paths_and_numbers_differ_by_node():
+def test_a_refusal_whose_paths_and_numbers_differ_by_node_is_reported_once():
     numbers = itertools.count(1)
 
     def refuse(*_: Any) -> Any:
@@ -61,7 +61,7 @@ class Diverging(StandinBackend):
         return super().run(op, task, inputs, params)
 
 
-def test_an_op_that_fails_everywhere():
+def test_an_op_that_fails_on_every_node_is_reported_once():
     world = OperatedFleet(NODES, lambda job, *slots: (Diverging(job, *slots), nominal_costs(job, 256)))
     world.run(world.submit(spec()), 60.0)
     assert [text.count("diverged") for text in (status_text(world), terminal_text(world), str(world.log()))] == [
@@ -72,7 +72,7 @@ def test_an_op_that_fails_everywhere():
     assert world.submit(spec()) == "a"
 
 
-def test_workers_that_end_everywhere():
+def test_workers_that_die_on_every_node_are_reported_once():
     world = OperatedFleet(NODES).start_job(spec())
     for number in range(1, NODES + 1):
         world.nodes[f"node-{number}"].kill_worker()
@@ -84,7 +84,7 @@ def test_workers_that_end_everywhere():
     ]
 
 
-def test_disks_that_are_full_everywhere():
+def test_full_disks_on_every_node_are_reported_once():
     world = OperatedFleet(NODES).start_job(spec())
     for number in range(1, NODES + 1):
         world.nodes[f"node-{number}"].disk.full = True
@@ -92,18 +92,18 @@ def test_disks_that_are_full_everywhere():
     assert status_text(world).count("cannot write a checkpoint") == 1
 
 
-def test_different_mistakes_stay_apart():
-    said = [("a", "no column x1"), ("b", "no column x2"), ("c", "/one is empty"), ("c", "/two is empty")]
-    assert merge_similar_problems(said) == [f"{node}: {words}" for node, words in said]
+def test_different_errors_are_not_merged():
+    problems = [("a", "no column x1"), ("b", "no column x2"), ("c", "/one is empty"), ("c", "/two is empty")]
+    assert merge_similar_problems(problems) == [f"{node}: {words}" for node, words in problems]
 
 
-def test_a_mistake_gets_a_new_line_when_its_last_one_is_old_or_gone():
+def test_an_error_gets_a_new_log_line_when_its_last_one_is_old_or_gone():
     log = JobLog("a")
-    quotes = NodeMessageLog(log)
+    messages = NodeMessageLog(log)
     for at, node in ((0.0, "a"), (1.0, "b"), (2.0, "a"), (MERGE_WINDOW_S, "c")):
-        quotes.add(at, node, "on {}", "{oops}")
+        messages.add(at, node, "on {}", "{oops}")
     assert [line.text for line in log.lines] == ["on a, b (up to 2 times each): {oops}", "on c: {oops}"]
     for _ in range(MAX_LOG_LINES):
         log.add(MERGE_WINDOW_S, "other")
-    quotes.add(MERGE_WINDOW_S, "d", "on {}", "{oops}")
+    messages.add(MERGE_WINDOW_S, "d", "on {}", "{oops}")
     assert log.lines[-1].text == "on d: {oops}"

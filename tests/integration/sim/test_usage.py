@@ -1,4 +1,6 @@
-"""Bytes and joules of each round and of a whole job, against the broker's frames and the simulated machines' own counts."""
+"""Bytes and joules of each round and of a whole job, against the broker's frames and the simulated machines' own
+counts.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ from support.paths import ROOT
 MOBILE = replace(PRESETS["lte"], spread=0.0, node=NodeModel(op_overhead_s=0.5))
 
 
-def begun(rounds: int = 20, heartbeat_s: float = 5.0) -> tuple[Simulation, str]:
+def start_job(rounds: int = 20, heartbeat_s: float = 5.0) -> tuple[Simulation, str]:
     world = Simulation(3, MOBILE, standin_backend, heartbeat_s=heartbeat_s)
     return world, world.submit({**chaos.JOB, "train": {"rounds": rounds}})
 
@@ -51,7 +53,7 @@ def ended(world: Simulation, name: str) -> JobStatus:
 
 @pytest.mark.parametrize("heartbeat_s", [0.3, 5.0])
 def test_a_round_has_the_frames_that_were_published_in_it_whenever_reports_come(heartbeat_s: float):
-    world, name = begun(heartbeat_s=heartbeat_s)
+    world, name = start_job(heartbeat_s=heartbeat_s)
     published, publish = Counter[int](), world.broker.publish
 
     def tapped(sender: Any, topic: str, payload: bytes, *more: Any) -> None:
@@ -79,13 +81,13 @@ def test_rounds_that_do_the_same_cost_the_same(example: str):
         (second, 0.2),
         (fourth, 0.1),
         (last, 0.7),
-    ):  # early Saves are smaller, and the last one hands the model in
+    ):  # early checkpoints are smaller, and the last one hands the model in
         assert row.round_bytes == pytest.approx(third.round_bytes, rel=within)
         assert row.round_joules == pytest.approx(third.round_joules, rel=within)
 
 
-def test_a_round_is_pending_until_its_figures_are_complete():
-    world, name = begun()
+def test_a_round_is_pending_until_its_usage_reports_are_complete():
+    world, name = start_job()
     shown = []
     world.run(name, 600.0, lambda: shown.extend(world.coordinator.ask(ReadJob(name)).history))
     final = {row.round: row for row in ended(world, name).history}
@@ -94,9 +96,9 @@ def test_a_round_is_pending_until_its_figures_are_complete():
         assert (row.bytes, row.joules) == (final[row.round].bytes, pytest.approx(final[row.round].joules))
 
 
-def test_rounds_whose_reports_were_lost_share_their_sum_and_say_so():
-    undisturbed = ended(*begun(60)).history
-    world, name = begun(60)
+def test_rounds_whose_reports_were_lost_share_their_sum_and_are_marked_as_spread():
+    undisturbed = ended(*start_job(60)).history
+    world, name = start_job(60)
     world.inject(Schedule([Fault(12.0, "kill_coordinator", "", 12.0)]))
     history = ended(world, name).history
     assert {row.counted for row in history} == {"exact", "spread"} and history[-1].counted == "exact"
@@ -107,19 +109,19 @@ def test_rounds_whose_reports_were_lost_share_their_sum_and_say_so():
 
 
 def test_a_job_that_is_stopped_has_its_open_round_in_the_last_row():
-    world, name = begun(1000)
+    world, name = start_job(1000)
     world.run(name, 10.0)
     world.coordinator.request("job.stop", job=name)
     assert len(ended(world, name).history) < 30
 
 
-@pytest.mark.parametrize(("verb", "more"), [("job.cancel", {"keep": False}), ("job.pause", {})])
-def test_the_last_reports_of_a_job_without_a_result_count_and_are_kept(verb: str, more: dict[str, Any]):
-    undisturbed = ended(*begun()).history
-    world, name = begun()
+@pytest.mark.parametrize(("command", "more"), [("job.cancel", {"keep": False}), ("job.pause", {})])
+def test_the_last_reports_of_a_job_without_a_result_count_and_are_kept(command: str, more: dict[str, Any]):
+    undisturbed = ended(*start_job()).history
+    world, name = start_job()
     world.run(name, 9.0)
     workers = [node.workers[name] for node in world.nodes.values()]
-    world.coordinator.request(verb, job=name, **more)
+    world.coordinator.request(command, job=name, **more)
     world.kernel.run(world.kernel.now + 10.0)
     world.coordinator.kill()
     world.coordinator.boot()
@@ -129,9 +131,11 @@ def test_the_last_reports_of_a_job_without_a_result_count_and_are_kept(verb: str
 
 
 @pytest.mark.parametrize("start_s", [0.5, 20.0])
-def test_training_preparing_and_idle_are_apart(start_s: float, monkeypatch: pytest.MonkeyPatch):
+def test_energy_for_training_preparing_and_idling_is_counted_separately(
+    start_s: float, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setattr(worker, "WORKER_START_S", start_s)
-    world, name = begun()
+    world, name = start_job()
     world.run(name, 0.4)
     workers = [node.workers[name] for node in world.nodes.values()]
     status = ended(world, name)
@@ -155,13 +159,13 @@ def test_a_node_that_starts_anew_is_not_charged_for_its_past():
 
 @pytest.mark.parametrize(("node", "tier", "link"), [("cloud-1", "cloud", "lan"), ("node-1", "edge", "lte")])
 def test_an_agent_and_a_simulated_node_have_the_same_watts(node: str, tier: str, link: str, tmp_path):
-    world, _ = begun()
+    world, _ = start_job()
     live = measure_profile(AgentConfig(node=node, tier=tier, energy=EnergyConfig(link=link)), tmp_path, {}, "modelled")
     simulated = world.nodes[node].core.profile
     assert (live.idle_w, live.core_w, live.byte_j) == (simulated.idle_w, simulated.core_w, simulated.byte_j)
 
 
-@pytest.mark.parametrize("chunk_bytes", [1024, 256 * 1024], ids=["chunks", "inside letters"])
+@pytest.mark.parametrize("chunk_bytes", [1024, 256 * 1024], ids=["chunks", "inside messages"])
 def test_each_byte_has_the_use_that_its_frame_shows(chunk_bytes: int):
     world = Simulation(3, MOBILE, standin_backend, chunk_bytes=chunk_bytes)
     name, seen, publish = world.submit({**chaos.JOB, "train": {"rounds": 4}}), Counter[str](), world.broker.publish

@@ -72,7 +72,7 @@ def test_other_weights_that_the_learner_never_opens_are_reported(earlier):
 @pytest.mark.parametrize(
     ("keys", "key"), [(MOVES, "method.name"), ({"privacy": {"share_samples": True}}, "privacy.share_samples")]
 )
-def test_a_job_that_may_move_rows_gets_no_captured_ones(keys, key):
+def test_a_job_that_may_move_rows_cannot_retrain_on_captured_rows(keys, key):
     job = job_from(DIGITS | keys | {"retrain": {"model": "own:1"}})
     assert captured_rows_conflict(job)[0] == key
     with pytest.raises(ConfigError, match="does not go with retraining on captured examples"):

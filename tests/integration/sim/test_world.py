@@ -51,7 +51,7 @@ def test_the_same_seed_gives_the_same_log():
 
 def test_the_log_does_not_depend_on_the_hash_seed():
     script = "from fog_lab.campaigns.chaos import play; from fog_sim.faults import Fault, Schedule; print(play(5, Schedule([Fault(2.0, 'power_loss', 'node-2', 4.0)])))"
-    said = {
+    outputs = {
         subprocess.run(
             [sys.executable, "-c", script],
             env={**os.environ, "PYTHONHASHSEED": seed},
@@ -61,7 +61,7 @@ def test_the_log_does_not_depend_on_the_hash_seed():
         ).stdout
         for seed in ("1", "2")
     }
-    assert len(said) == 1
+    assert len(outputs) == 1
 
 
 @pytest.mark.slow
@@ -174,7 +174,7 @@ FOUND = {
 
 @pytest.mark.parametrize("case", FOUND)
 @pytest.mark.slow
-def test_what_long_campaigns_found_does_not_come_back(case: str):
+def test_schedules_that_once_broke_a_long_campaign_cause_no_violation(case: str):
     seed, scenario, faults = FOUND[case]
     reference = undisturbed() if scenario is chaos.STAR else None
     assert chaos.play(seed, Schedule([Fault(*fault) for fault in faults]), scenario, reference)[0].violations == ()
@@ -228,7 +228,7 @@ QUICK = Fleet(
 """A round takes about as long as two messages one after another."""
 
 
-def test_spools_and_disks_stay_small_when_rounds_are_faster_than_the_copies_of_their_saves():
+def test_spools_stay_small_when_rounds_are_faster_than_checkpoint_replication():
     world = Simulation(3, QUICK, standin_backend, seed=1)
     name = world.submit({**chaos.JOB, "train": {"rounds": 80}})
     kept, behind = 0, 0
@@ -249,12 +249,12 @@ def test_a_drained_server_closes_no_round_twice(at: float, monkeypatch: pytest.M
     closed: list[tuple[int, bytes]] = []
     write = JobDisk.write
 
-    def note(self: JobDisk, record: CheckpointRecord, replica: bool, content: Any) -> None:
+    def recording_write(self: JobDisk, record: CheckpointRecord, replica: bool, content: Any) -> None:
         if record.task == "server" and not replica and (record.label, record.machine) not in closed:
             closed.append((record.label, record.machine))
         write(self, record, replica, content)
 
-    monkeypatch.setattr(JobDisk, "write", note)
+    monkeypatch.setattr(JobDisk, "write", recording_write)
     world = Simulation(3, QUICK, standin_backend, seed=1)
     name = world.submit({**chaos.JOB, "train": {"rounds": 40}})
     while world.status(name)["round"] < 3:
@@ -284,16 +284,16 @@ def test_a_node_with_data_that_stays_away_does_not_stop_the_job():
     assert (outcome.state, outcome.violations, outcome.whole) == ("finished", (), False)
 
 
-def test_the_copies_of_a_server_that_was_frozen_and_replaced_change_nothing(monkeypatch: pytest.MonkeyPatch):
+def test_the_replicas_of_a_server_that_was_frozen_and_replaced_change_nothing(monkeypatch: pytest.MonkeyPatch):
     written: list[int] = []
     write = JobDisk.write
 
-    def note(self: JobDisk, record: CheckpointRecord, replica: bool, content: Any) -> None:
+    def recording_write(self: JobDisk, record: CheckpointRecord, replica: bool, content: Any) -> None:
         if record.task == "server" and replica and self is not None:
             written.append(record.label)
         write(self, record, replica, content)
 
-    monkeypatch.setattr(JobDisk, "write", note)
+    monkeypatch.setattr(JobDisk, "write", recording_write)
     fleet = [
         NodeSpec("cloud-2", "cloud", "cloud"),
         *(NodeSpec(f"node-{index + 1}", "edge", "home") for index in range(3)),
@@ -309,19 +309,19 @@ def test_the_copies_of_a_server_that_was_frozen_and_replaced_change_nothing(monk
     assert [record["round"] for record in status["history"]] == list(range(1, 61))
 
 
-def test_messages_that_are_sent_whole_give_the_same_weights_with_fewer_frames():
+def test_unchunked_messages_give_the_same_weights_with_fewer_frames():
     def run(chunk_bytes: int) -> tuple[bytes, int]:
         world = Simulation(3, QUICK, standin_backend, seed=1, chunk_bytes=chunk_bytes)
         name = world.submit(chaos.JOB)
         assert world.run(name, 60.0)["state"] == "finished"
         return world.coordinator.results[name], world.broker.frames
 
-    (chunked, many), (whole, few) = run(1024), run(1 << 31)
-    assert whole == chunked
+    (chunked, many), (unchunked, few) = run(1024), run(1 << 31)
+    assert unchunked == chunked
     assert few < many
 
 
-def test_a_node_that_joins_after_the_job_is_there_and_one_that_leaves_hands_over():
+def test_a_late_node_is_listed_and_a_leaving_node_hands_over_its_server():
     world = Simulation(3, QUICK, standin_backend, seed=1)
     name = world.submit({**chaos.JOB, "train": {"rounds": 60}})
     world.inject(Schedule([Fault(0.5, "join", "node-9"), Fault(1.0, "leave", "cloud-1")]))

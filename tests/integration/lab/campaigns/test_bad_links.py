@@ -36,8 +36,8 @@ BLOB = random.Random(0).randbytes(400_000)
     ),
 )
 def test_a_job_ends_in_time_and_sends_nothing_twice(name: str, seed: int):
-    (played,) = chaos.link_campaign(seed, 1, name)
-    assert (played.violations, played.whole) == ((), True)
+    (outcome,) = chaos.link_campaign(seed, 1, name)
+    assert (outcome.violations, outcome.whole) == ((), True)
 
 
 def violations_with(monkeypatch: pytest.MonkeyPatch, scenario: str, copies: int) -> list[str]:
@@ -55,7 +55,7 @@ def violations_with(monkeypatch: pytest.MonkeyPatch, scenario: str, copies: int)
     ]
 
 
-def test_a_sound_transport_has_no_violation(monkeypatch: pytest.MonkeyPatch):
+def test_a_correct_transport_has_no_violation(monkeypatch: pytest.MonkeyPatch):
     assert violations_with(monkeypatch, "link-star", copies=1) == []
 
 
@@ -72,7 +72,7 @@ def test_chunks_that_are_sent_twice_are_found_in_both_directions(monkeypatch: py
     ]
 
 
-def test_a_value_that_nobody_wrote_is_found():
+def test_the_backend_reports_a_corrupted_value():
     backend = bad_links.SizedBackend(job_from(bad_links.STAR_JOB), {}, 1, model_bytes=4000)
     content = backend.encode(backend.initial_arrays())
     backend.decode(content)

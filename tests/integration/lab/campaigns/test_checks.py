@@ -32,7 +32,7 @@ def history(*rounds: tuple[int, float, int]) -> list[dict[str, float]]:
     return [{"round": number, "examples": examples, "updates": updates} for number, examples, updates in rounds]
 
 
-def test_the_weights_that_must_come_out_are_those_that_do():
+def test_the_expected_weights_match_those_of_a_simulated_run():
     _, weights = chaos.play(1, Schedule(), SHORT)
     members = [(number, (0, 1, 2)) for number in range(1, 5)]
     assert truth.expected_digest(members) == blake3(weights).hexdigest()
@@ -66,12 +66,12 @@ def test_the_mean_of_a_tree_is_taken_cluster_by_cluster():
     [(1, 20.0, 2), (1, 43.0, 4), (1, 33.0, 2), (2, 33.0, 3)],
     ids=["a slot twice", "more than all", "sum and number disagree", "round 1 is missing"],
 )
-def test_what_no_honest_round_could_say_is_a_violation(record: tuple[int, float, int]):
+def test_an_impossible_round_record_is_a_violation(record: tuple[int, float, int]):
     status = {"history": history(record), "digest": truth.expected_digest([(1, (0, 1, 2))])}
     assert truth.star_violations(status, 1, SLOTS)
 
 
-def test_a_recovery_is_the_longest_time_without_a_round_minus_a_usual_one():
+def test_recovery_time_is_the_longest_gap_between_rounds_minus_a_normal_round():
     before = [ClosedRound(float(number), number, "cloud-1") for number in range(1, 5)]
     measured = recovery_metrics(
         [*before, ClosedRound(4.9, 5, "cloud-1"), ClosedRound(12.0, 6, "agent-1"), ClosedRound(13.0, 7, "agent-1")],
@@ -86,7 +86,7 @@ def test_a_recovery_is_the_longest_time_without_a_round_minus_a_usual_one():
     assert recovery_metrics(before, 4.5, 20.0) is None
 
 
-def test_a_copy_of_a_save_is_no_round(tmp_path: Path):
+def test_a_replica_of_a_checkpoint_does_not_count_as_a_round(tmp_path: Path):
     folders = {node: tmp_path / node for node in ("cloud-1", "agent-1")}
     with CheckpointWatcher(folders) as watch:
         for node, label, content in (
@@ -104,9 +104,9 @@ def test_a_copy_of_a_save_is_no_round(tmp_path: Path):
     assert watch.round == 2
 
 
-def test_every_kind_of_fault_is_played_alone():
-    played = {fault.kind for case in cases(0) for fault in case.schedule.faults}
-    assert played == {*NODE_FAULTS, *FLEET_FAULTS}
+def test_the_cases_cover_every_kind_of_fault_and_are_deterministic():
+    kinds = {fault.kind for case in cases(0) for fault in case.schedule.faults}
+    assert kinds == {*NODE_FAULTS, *FLEET_FAULTS}
     assert cases(3) == cases(3)
     assert all(
         isinstance(fault, Fault) and (fault.node or fault.kind in (*FLEET_FAULTS, "clock_ahead", "clock_behind"))
@@ -115,77 +115,77 @@ def test_every_kind_of_fault_is_played_alone():
     )
 
 
-def test_a_coordinator_with_an_unsound_state_is_a_violation_and_its_stimuli_are_told():
+def test_an_invalid_coordinator_state_is_a_violation_with_a_trace_of_its_events():
     world = Simulation(3, chaos.SLOW, standin_backend)
     job = world.submit(SHORT.job)
-    look = chaos.Inspector(world, job, SHORT.max_bytes)
+    inspector = chaos.Inspector(world, job, SHORT.max_bytes)
     world.kernel.run(world.kernel.now + 3.0)
-    look.inspect()
-    assert not look.coordinator_violations
+    inspector.inspect()
+    assert not inspector.coordinator_violations
     assert world.coordinator.core is not None
     world.coordinator.core.job_table[job].job.assignments[0].live_since_view = 99
-    look.inspect()
-    look.inspect()
-    (found,) = look.coordinator_violations.values()
+    inspector.inspect()
+    inspector.inspect()
+    (found,) = inspector.coordinator_violations.values()
     assert found.startswith("coordinator at 6.0 s: chaos (running, view") and "is live since view 99" in found
-    story = look.debug_trace()
-    assert any(line.startswith("coordinator ") and "submit" in line for line in story)
-    assert any(line.startswith("node-1 ") for line in story)
+    trace = inspector.debug_trace()
+    assert any(line.startswith("coordinator ") and "submit" in line for line in trace)
+    assert any(line.startswith("node-1 ") for line in trace)
     world.coordinator.core = None
-    look.inspect()
-    assert not any(line.startswith("coordinator ") for line in look.debug_trace())
+    inspector.inspect()
+    assert not any(line.startswith("coordinator ") for line in inspector.debug_trace())
 
 
-# -- the books of the simulated campaign ------------------------------------------------------------
+# -- the oracles of the simulated campaign ------------------------------------------------------------
 
 
 class Star:
-    """A star of three slots by hand, on the book's ops."""
+    """A star of three slots by hand, on the oracle's ops."""
 
     def __init__(self) -> None:
         job = job_from(SHORT.job)
-        self.book = StarOracle(job, {f"trainer-{slot}": slot for slot in range(3)}, 3)
-        self.weights = self.book.run("init", "server", {}, {})[0]["weights"]
+        self.oracle = StarOracle(job, {f"trainer-{slot}": slot for slot in range(3)}, 3)
+        self.weights = self.oracle.run("init", "server", {}, {})[0]["weights"]
         self.history: list[dict[str, float]] = []
 
     def update(self, slot: int, number: int) -> Any:
-        return self.book.run("train", f"trainer-{slot}", {"weights": self.weights}, {"round": number})[0]["weights"]
+        return self.oracle.run("train", f"trainer-{slot}", {"weights": self.weights}, {"round": number})[0]["weights"]
 
-    def close(self, number: int, updates: list[tuple[int, Any]], said: int | None = None) -> None:
+    def close(self, number: int, updates: list[tuple[int, Any]], reported: int | None = None) -> None:
         total = None
         for slot, update in updates:
-            total = self.book.run("accumulate", "server", {"sum": total, "add": update}, {"n": examples(slot)})[0][
+            total = self.oracle.run("accumulate", "server", {"sum": total, "add": update}, {"n": examples(slot)})[0][
                 "sum"
             ]
-        self.weights = self.book.run("mean", "server", {"sum": total}, {})[0]["weights"]
+        self.weights = self.oracle.run("mean", "server", {"sum": total}, {})[0]["weights"]
         n = float(sum(examples(slot) for slot, _ in updates))
-        self.history.append({"round": number, "updates": len(updates) if said is None else said, "examples": n})
+        self.history.append({"round": number, "updates": len(updates) if reported is None else reported, "examples": n})
 
     def verdict(self) -> Verdict:
-        return self.book.verify({"history": self.history}, bytes(self.book.encode(self.weights)), range(3))
+        return self.oracle.verify({"history": self.history}, bytes(self.oracle.encode(self.weights)), range(3))
 
 
-def test_the_book_of_a_star_names_who_was_counted():
+def test_the_star_oracle_lists_the_updates_that_were_counted():
     star = Star()
     star.close(1, [(slot, star.update(slot, 1)) for slot in range(3)])
     star.close(2, [(slot, star.update(slot, 2)) for slot in (0, 2)])
     assert star.verdict()[:3] == ([], False, {(0, 1), (1, 1), (2, 1), (0, 2), (2, 2)})
 
 
-def test_the_book_of_a_star_sees_a_slot_counted_twice():
+def test_the_star_oracle_detects_a_slot_counted_twice():
     star = Star()
     update = star.update(0, 1)
     star.close(1, [(0, update), (0, update)])
     assert "slot 0 of round 1 is twice in one mean" in star.verdict().violations
 
 
-def test_the_book_of_a_star_sees_a_history_that_names_more_than_was_counted():
+def test_the_star_oracle_detects_a_history_that_overstates_its_updates():
     star = Star()
-    star.close(1, [(slot, star.update(slot, 1)) for slot in (0, 1)], said=3)
+    star.close(1, [(slot, star.update(slot, 1)) for slot in (0, 1)], reported=3)
     assert "the history says 3 updates" in star.verdict().violations[0]
 
 
-def test_the_book_of_a_star_sees_weights_that_come_from_nowhere():
+def test_the_star_oracle_detects_weights_that_no_round_produced():
     star = Star()
     star.close(1, [(slot, star.update(slot, 1)) for slot in range(3)])
     star.weights = star.update(0, 2)
@@ -193,8 +193,8 @@ def test_the_book_of_a_star_sees_weights_that_come_from_nowhere():
 
 
 @pytest.mark.parametrize(("slots", "twice"), [([0, 1, 2], None), ([0, 1, 2], 1)])
-def test_the_book_of_a_tree_sees_a_slot_counted_twice(slots: list[int], twice: int | None):
-    book = TreeOracle(job_from(SHORT.job), {}, 3)
+def test_the_tree_oracle_detects_a_slot_counted_twice(slots: list[int], twice: int | None):
+    oracle = TreeOracle(job_from(SHORT.job), {}, 3)
     members = slots if twice is None else [*slots, twice]
     n = [shares_ops.examples(slot) for slot in members]
     weights = [
@@ -204,8 +204,8 @@ def test_the_book_of_a_tree_sees_a_slot_counted_twice(slots: list[int], twice: i
             for other in range(shares_ops.SLOTS)
         ),
     ]
-    book.run("train", "trainer-0", {"weights": weights}, {"slot": 0, "round": 2})
-    assert bool(book.violations) == (twice is not None)
+    oracle.run("train", "trainer-0", {"weights": weights}, {"slot": 0, "round": 2})
+    assert bool(oracle.violations) == (twice is not None)
 
 
 def test_a_slot_that_trains_without_being_chosen_is_a_violation():

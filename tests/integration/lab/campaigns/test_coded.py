@@ -1,4 +1,4 @@
-"""The books of a compressed star: they balance under faults, and planted bugs upset them."""
+"""The oracle of a compressed star finds no violation under faults, and detects injected bugs."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ def violations(scenario: chaos.Scenario = chaos.CODED, schedule: Schedule = Sche
     tiered_cases([chaos.CODED_LATE, chaos.CODED_AUTO, chaos.CODED, chaos.CODED_SAMPLED], 2, 2),
     ids=lambda scenario: scenario.name,
 )
-def test_the_books_balance_with_lost_disks(scenario: chaos.Scenario):
+def test_the_oracle_finds_no_violation_when_disks_are_lost(scenario: chaos.Scenario):
     assert not violations(scenario, LOSSES, 12)
 
 
 @pytest.mark.slow
-def test_updates_that_cannot_return_after_the_loss_of_all_saves_of_the_root_are_named():
+def test_updates_lost_with_all_of_the_roots_checkpoints_are_reported():
     assert not violations(
         schedule=Schedule([Fault(17.0, "lose_disk", "cloud-2", 10.0), Fault(25.0, "lose_disk", "cloud-1", 4.0)]),
         rounds=20,
@@ -62,7 +62,7 @@ def test_the_history_is_that_of_the_model_after_the_root_and_its_replica_holder_
     assert chaos.play(3000013, Schedule([*BOTH_DISKS, *more]), scenario)[0].violations == ()
 
 
-def test_an_update_that_is_marked_as_returned_and_is_not_added_is_found(monkeypatch: pytest.MonkeyPatch):
+def test_the_oracle_detects_a_returned_update_that_is_not_added_to_the_residual(monkeypatch: pytest.MonkeyPatch):
     encode = Residual.encode
 
     def forgetful(*arguments: Any) -> Any:
@@ -73,7 +73,7 @@ def test_an_update_that_is_marked_as_returned_and_is_not_added_is_found(monkeypa
     assert "the test oracle is off" in violations()
 
 
-def test_an_update_that_never_returns_is_found(monkeypatch: pytest.MonkeyPatch):
+def test_the_oracle_detects_an_update_that_is_neither_counted_nor_returned(monkeypatch: pytest.MonkeyPatch):
     encode = Residual.encode
 
     def trusting(residual: Residual, *arguments: Any) -> Any:
@@ -85,12 +85,12 @@ def test_an_update_that_never_returns_is_found(monkeypatch: pytest.MonkeyPatch):
     assert "neither counted nor returned" in violations()
 
 
-def test_a_loss_that_is_not_named_is_found(monkeypatch: pytest.MonkeyPatch):
+def test_the_oracle_detects_a_lost_residual_that_is_not_reported(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(ReceiptTracker, "record_lost_residual", lambda *arguments: None)
     assert "0 lost residuals are named" in violations(schedule=Schedule(LOSSES.faults[:1]), rounds=12)
 
 
-def test_a_mean_that_is_off_by_one_in_a_hundred_thousand_is_found(monkeypatch: pytest.MonkeyPatch):
+def test_the_oracle_detects_a_mean_that_is_off_by_one_in_a_hundred_thousand(monkeypatch: pytest.MonkeyPatch):
     accumulate = ops.accumulate
 
     def greedy(backend: Any, task: str, inputs: Any, numbers: Any) -> Any:
@@ -101,7 +101,7 @@ def test_a_mean_that_is_off_by_one_in_a_hundred_thousand_is_found(monkeypatch: p
     assert "from the sum of the rounds' means" in violations()
 
 
-def test_a_trainer_with_another_model_is_found(monkeypatch: pytest.MonkeyPatch):
+def test_the_oracle_detects_a_trainer_whose_model_differs_from_the_roots(monkeypatch: pytest.MonkeyPatch):
     follow = ops._apply_changes
 
     def careless(form: Any, vector: Any, known: Any, changes: Any, numbers: Any) -> Any:
@@ -116,11 +116,11 @@ def test_a_trainer_with_another_model_is_found(monkeypatch: pytest.MonkeyPatch):
 
 @pytest.mark.parametrize("seed", tiered_cases([9, 0, 27, 7, 6], 1, 2))
 def test_forged_updates_of_a_member_are_refused_or_counted_and_the_job_goes_on(seed: int):
-    """The first: an update that could not be decoded came last, and the rule `clipped` failed without its value."""
+    """With the first seed, an update that cannot be decoded arrives last under the rule `clipped`."""
     assert run_with_forged_updates(seed) == []
 
 
-def test_a_code_alone_travels_with_four_bytes_before_it():
+def test_a_bare_compressed_payload_has_a_four_byte_header():
     code = Arrays({PAYLOAD_TENSOR: np.arange(5, dtype=np.uint8)})
     assert len(code.encode()) == 9
     assert Arrays.decode(memoryview(code.encode()))[PAYLOAD_TENSOR].tolist() == [0, 1, 2, 3, 4]

@@ -1,4 +1,4 @@
-"""The book of nodes that exchange outputs finds planted bugs."""
+"""The oracle of federated distillation detects injected bugs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def violations() -> str:
     return "; ".join(chaos.play(1, CRASH, SHORT)[0].violations)
 
 
-def test_a_model_survives_a_crash_and_the_book_misses_one_that_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_students_model_survives_a_crash_and_the_oracle_detects_a_lost_one(monkeypatch: pytest.MonkeyPatch) -> None:
     assert violations() == ""
     monkeypatch.setattr(
         Student, "state_before_round", lambda student, number: student.state_after if number != 3 else None
@@ -27,7 +27,7 @@ def test_a_model_survives_a_crash_and_the_book_misses_one_that_does_not(monkeypa
     assert "has lost the model whose update counted in round 2" in violations()
 
 
-def test_the_book_misses_a_slot_that_the_consensus_does_not_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_oracle_detects_a_slot_that_the_consensus_does_not_list(monkeypatch: pytest.MonkeyPatch) -> None:
     add = ConsensusServer._add_update_op
 
     def misnamed(*arguments: Any) -> Any:

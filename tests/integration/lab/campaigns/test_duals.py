@@ -1,4 +1,4 @@
-"""The book of dual ascent sees what it is there for."""
+"""The oracle of multi-task dual ascent detects injected bugs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fog_learning.research.fmtl.ops import relations
 from fog_sim.faults import Schedule
 
 
-def test_a_server_that_adds_sums_up_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_oracle_detects_a_server_that_accumulates_sums_across_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
     real = relations.take_sums
 
     def adding(backend: Any, task: str, inputs: dict[str, Any], numbers: Any) -> Any:
@@ -23,7 +23,7 @@ def test_a_server_that_adds_sums_up_is_found(monkeypatch: pytest.MonkeyPatch) ->
     assert any("were not made in one round" in text for text in play(0, Schedule(), MULTI_TASK)[0].violations)
 
 
-def test_steps_that_ignore_the_other_nodes_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_oracle_detects_steps_that_ignore_the_other_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     real = relations._call_arrays
     monkeypatch.setattr(relations, "_call_arrays", lambda model, total, reach: real(model, total, reach / 50))
     assert any("dual objective has fallen" in text for text in play(0, Schedule(), MULTI_TASK)[0].violations)

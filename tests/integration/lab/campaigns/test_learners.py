@@ -29,7 +29,7 @@ def violations(name: str, *faults: Fault, reference: bytes | None = None, **keys
     "name", tiered_cases(["learner-coded", "learner-buffered", "learner-blocks", "learner-ring-coded", *REST], 0, 4)
 )
 @pytest.mark.slow
-def test_restarts_of_the_root_and_of_a_trainer_break_no_rule(name: str):
+def test_restarts_of_the_root_and_of_a_trainer_cause_no_violation(name: str):
     node = BY_NAME[name].nodes[0].name
     assert not violations(
         name, Fault(9.0, "kill_worker", "cloud-1"), Fault(15.0, "kill_worker", node), train={"rounds": 8}
@@ -37,7 +37,7 @@ def test_restarts_of_the_root_and_of_a_trainer_break_no_rule(name: str):
 
 
 @pytest.mark.parametrize("seed", tiered_cases(range(30, 60), 0, 0))
-def test_random_faults_break_no_rule(seed: int):
+def test_random_faults_cause_no_violation_in_jobs_with_a_learner(seed: int):
     assert [
         outcome.violations
         for outcome in chaos.campaign(seed, 1, scenarios=(chaos.LEARNERS[seed % len(chaos.LEARNERS)],))
@@ -52,12 +52,12 @@ def test_the_weights_are_the_same_whenever_a_worker_is_killed_at_the_start():
             assert not violations("learner", Fault(at, "kill_worker", node), reference=reference, **short)
 
 
-def test_a_state_that_takes_a_round_twice_is_found(monkeypatch: pytest.MonkeyPatch):
+def test_the_oracle_detects_a_learner_state_that_includes_a_round_twice(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(Trainer, "state_before_round", lambda self, number: self.state_after)
     assert "with a state that has the rounds" in violations("learner", Fault(8.0, "kill_worker", "cloud-1"))
 
 
-def test_a_state_that_forgets_a_counted_round_is_found(monkeypatch: pytest.MonkeyPatch):
+def test_the_oracle_detects_a_learner_state_that_lacks_a_counted_round(monkeypatch: pytest.MonkeyPatch):
     commit = LearnerState.commit
     monkeypatch.setattr(
         LearnerState,
@@ -69,13 +69,13 @@ def test_a_state_that_forgets_a_counted_round_is_found(monkeypatch: pytest.Monke
     )
 
 
-def test_a_root_that_needs_the_learner_is_found(monkeypatch: pytest.MonkeyPatch):
+def test_the_oracle_detects_a_root_that_needs_the_learner(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(FirstWeightsRequest, "from_job", lambda job: UNSET)
     assert "server needs the Learner for the op init" in violations("learner")
 
 
 @pytest.mark.slow
-def test_a_root_that_draws_its_first_model_again_on_another_node_is_found(monkeypatch: pytest.MonkeyPatch):
+def test_the_oracle_detects_a_moved_root_that_initialises_its_model_again(monkeypatch: pytest.MonkeyPatch):
     lost = Fault(14.0, "power_loss", "cloud-1", 60.0)
     assert not violations("learner-tree-coded", lost, train={"rounds": 6})
     monkeypatch.setattr(channel, "is_first_model_seeded", lambda job: True)

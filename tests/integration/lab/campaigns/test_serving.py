@@ -1,4 +1,4 @@
-"""The campaign against a job that serves: a few of its schedules, and that its books notice defects."""
+"""The fault campaign against a serving job: a few of its schedules pass, and its oracles detect injected defects."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ DEFECTS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
 
 @pytest.mark.parametrize("seed", tiered_cases([5, 6, 7], 1, 1))
 def test_a_job_serves_and_rolls_out_under_faults(seed: int):
-    (played,) = chaos.serving_campaign(seed, 1)
-    assert played.violations == () and played.requests[1] > 100
+    (outcome,) = chaos.serving_campaign(seed, 1)
+    assert outcome.violations == () and outcome.requests[1] > 100
 
 
 @pytest.mark.parametrize("violation", DEFECTS)
-def test_the_books_notice(violation: str, monkeypatch: pytest.MonkeyPatch):
+def test_the_serving_oracles_detect_each_injected_defect(violation: str, monkeypatch: pytest.MonkeyPatch):
     DEFECTS[violation](monkeypatch)
     monkeypatch.setattr(serving, "LIMIT_S", 60.0)
     assert any(violation in str(serving.ServingRun(seed, Schedule()).run().violations) for seed in range(4, 12))

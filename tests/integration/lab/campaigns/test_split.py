@@ -1,4 +1,4 @@
-"""The campaign against a model that is split: a few of its schedules, and that its books notice defects."""
+"""The fault campaign against a split model: a few of its schedules pass, and its oracles detect injected defects."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from fog_sim.faults import Fault, Schedule
 from support.few import tiered_cases
 
 
-def in_the_order_of_ending(own: RowOutcomes, later: RowOutcomes, score_bytes: int) -> RowOutcomes:
-    return RowOutcomes(own.statuses.replace(bytes([ROW_PENDING]), b"") + later.statuses, own.scores + later.scores)
+def in_the_order_of_ending(local: RowOutcomes, later: RowOutcomes, score_bytes: int) -> RowOutcomes:
+    return RowOutcomes(local.statuses.replace(bytes([ROW_PENDING]), b"") + later.statuses, local.scores + later.scores)
 
 
 CUT_OFF = Schedule([Fault(8.0, "black_hole", node, 20.0) for node in split_serving.HELPERS])
@@ -33,13 +33,13 @@ DEFECTS: dict[str, tuple[int, Schedule, Callable[[pytest.MonkeyPatch], None]]] =
 @pytest.mark.parametrize("seed", tiered_cases([79, 9, 30, 67, 210, 1036], 1, 1))
 @pytest.mark.slow
 def test_a_split_model_serves_and_rolls_out_under_faults(seed: int):
-    (played,) = chaos.serving_campaign(seed, 1, split_serving.NAME)
-    assert played.violations == () and played.requests[1] > 100
+    (outcome,) = chaos.serving_campaign(seed, 1, split_serving.NAME)
+    assert outcome.violations == () and outcome.requests[1] > 100
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("violation", DEFECTS)
-def test_the_books_notice(violation: str, monkeypatch: pytest.MonkeyPatch):
+def test_the_split_serving_oracles_detect_each_injected_defect(violation: str, monkeypatch: pytest.MonkeyPatch):
     seed, schedule, defect = DEFECTS[violation]
     defect(monkeypatch)
     monkeypatch.setattr(serving, "LIMIT_S", 120.0 if violation == "has loaded" else 30.0)

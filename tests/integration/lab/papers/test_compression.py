@@ -15,18 +15,18 @@ SHAPES = [(32,), (32, 64), (10,), (10, 32)]
 BITS = CodecPair("quantize 4")
 
 
-def test_a_run_ends_at_its_target_and_counts_no_first_model():
-    course = TINY.simulate(BITS, 0.6, 0)
-    rounds, last = len(course.accuracies), course.link_bytes[-1]
-    assert 1 < rounds == course.rounds_to_accuracy(0.6) < TINY.rounds
+def test_a_run_ends_at_its_target_and_does_not_count_the_initial_model():
+    run = TINY.simulate(BITS, 0.6, 0)
+    rounds, last = len(run.accuracies), run.link_bytes[-1]
+    assert 1 < rounds == run.rounds_to_accuracy(0.6) < TINY.rounds
     one = payload_bytes(Scheme("quantize", 4), SHAPES)
     assert (last.up, last.down) == pytest.approx((rounds * one, (rounds - 1) * one), rel=0.02)
     assert last.wire > last.payload
 
 
-def test_a_goal_holds_only_with_codecs_that_arrive():
+def test_a_goal_counts_only_codecs_that_reach_the_target_accuracy():
     thin = CodecPair("ternary 0.001")
-    race = codecs.CodecComparison("iid", 0.6, 20, {DENSE: (None, None), BITS: (None, None), thin: (None, None)})
-    outcome = codecs.run(ExperimentSettings(seeds=1), TINY, [race], [thin])
+    comparison = codecs.CodecComparison("iid", 0.6, 20, {DENSE: (None, None), BITS: (None, None), thin: (None, None)})
+    outcome = codecs.run(ExperimentSettings(seeds=1), TINY, [comparison], [thin])
     assert outcome.findings[0].startswith("DOES NOT HOLD: iid, to 0.6: at least 20 times less payload (4 bits: ")
     assert [row.note for row in outcome.rows if row.row == "iid, ternary 1/1000"] == ["0 of 1 seeds reach the target"]

@@ -13,7 +13,7 @@ def test_public_rows_teach_the_missing_labels_and_the_bytes_are_those_of_the_out
         "other_model": {"name": "mlp", "hidden": []},
         "other_slots": (0,),
     }
-    room = DistillationSetup(
+    setup = DistillationSetup(
         data="digits",
         nodes=5,
         rows=100,
@@ -25,7 +25,7 @@ def test_public_rows_teach_the_missing_labels_and_the_bytes_are_those_of_the_out
         every=3,
         **models,
     )
-    outcome = distill.run(ExperimentSettings(seeds=1), room)
+    outcome = distill.run(ExperimentSettings(seeds=1), setup)
     accuracy = {(row.row, row.column): row.ours or 0.0 for row in outcome.rows}
     for part in (distill.LABELS_MISSING, distill.MIXED_MODELS):
         assert accuracy[part, distill.DSFL] > accuracy[part, distill.LOCAL] + 0.1

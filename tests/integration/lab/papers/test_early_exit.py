@@ -10,7 +10,7 @@ from fog_lab.papers.inference import early_exit
 from fog_lab.papers.inference.early_exit_runs import ExitMetrics, ExitSetup, as_received, serving_metrics
 
 
-def test_a_row_ends_at_the_first_open_exit_that_is_sure_and_gets_its_answer():
+def test_a_row_is_answered_by_the_first_enabled_exit_that_is_confident():
     device, edge, whole = (np.c_[each, np.zeros(4)] for each in ([9, -9, 1, 1], [-9, 9, 9, 1], [1, 1, -1, 1]))
     serve = lambda tiers: serving_metrics([device, edge, whole], np.zeros(4), tiers, 0.9, [100, 40])  # noqa: E731
     assert serve((0, 1)) == ExitMetrics(0.75, (0.5, 0.25), (50, 10))
@@ -23,7 +23,7 @@ def test_int8_rounds_each_row_by_its_own_range():
     assert as_received(rows, "activations int8") == pytest.approx(np.array([[10, 10, 265], [0, 0.01, 2.55], [7, 7, 7]]))
 
 
-def test_the_report_has_every_baseline_and_judges_both_bars():
+def test_the_report_has_every_baseline_and_judges_both_goals():
     model = {"name": "mlp", "hidden": [48, 24]}
     setup = ExitSetup(data="digits", model=model, exits=("fc1", "fc2"), nodes=2, rounds=2, lr=0.05, most_lost=0.04)
     outcome = early_exit.run(ExperimentSettings(quick=True, env={}), [setup])

@@ -1,4 +1,6 @@
-"""Experiments of the FCDDT paper: formulas, orders, tiny versions on digits. The real ones need hours and data: `fogctl paper run`."""
+"""Experiments of the FCDDT paper: formulas, orders, tiny versions on digits. The real ones need hours and data: `fogctl
+paper run`.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +81,7 @@ def test_all_syncs_that_table_4_simulates_are_counted_evenly():
                 )
 
 
-def test_the_region_is_where_its_bounds_say():
+def test_the_papers_order_holds_exactly_within_the_batch_size_bounds():
     for sync in (1, 2, 5):
         for hidden in (16, 64, 256):
             low, high = table4.batch_size_bounds(hidden, sync)
@@ -104,7 +106,7 @@ def test_a_lone_message_takes_the_time_of_its_bits():
 
 
 @pytest.mark.slow
-def test_the_order_holds_at_the_stated_setting():
+def test_fcddt_has_the_least_delay_and_load_at_the_papers_setting():
     fcddt, fl, cc = (
         simulate(4, method, LearningTraffic(batch=200, hidden=64, sync_every=2), samples=270)
         for method in ("FCDDT", "FL", "CC")
@@ -113,7 +115,7 @@ def test_the_order_holds_at_the_stated_setting():
     assert fcddt.load < fl.load < cc.load
 
 
-def test_the_order_flips_where_the_batch_is_small():
+def test_centralised_training_sends_less_than_fl_with_small_batches():
     small = LearningTraffic(batch=50, hidden=64, sync_every=2)
     assert not small.has_paper_order()
     assert simulate(4, "CC", small, samples=2).load < simulate(4, "FL", small, samples=2).load
@@ -140,25 +142,25 @@ def test_an_overloaded_network_delivers_every_message_in_the_end():
     assert overloaded.messages == quiet.messages
 
 
-def test_the_model_is_deterministic():
+def test_the_traffic_model_is_deterministic():
     assert simulate(4, "FL", seed=3, samples=3) == simulate(4, "FL", seed=3, samples=3)
     assert simulate(4, "FL", seed=3, samples=3) != simulate(4, "FL", seed=4, samples=3)
 
 
-# -- runs on a stage -----------------------------------------------------------------------
+# -- runs on a fixed fleet -----------------------------------------------------------------------
 
 TINY = TrainingSetup(data="digits", model={"name": "mlp", "hidden": [16]}, steps=20, batch=20, nodes=3)
 
 
 @pytest.mark.slow
-def test_the_three_columns_do_the_same_work():
+def test_the_three_methods_reach_the_same_accuracy():
     accuracy = {column: TINY.run(column, 0).accuracy() for column in ("CC", "FL", "FCDDT")}
     assert accuracy["CC"] == pytest.approx(accuracy["FCDDT"], abs=0.01)
     assert accuracy["CC"] == pytest.approx(accuracy["FL"], abs=0.01)
     assert accuracy["CC"] > 0.3  # it does learn
 
 
-def test_momentum_is_the_same_in_all_columns():
+def test_the_three_methods_reach_the_same_accuracy_with_momentum():
     import msgspec
 
     setup = msgspec.structs.replace(TINY, momentum=0.9, lr=0.02)
@@ -191,7 +193,7 @@ def test_tensors_grow_by_the_formula_with_every_step():
 
 
 @pytest.mark.slow
-def test_all_columns_are_rated_at_the_same_steps():
+def test_all_methods_are_evaluated_at_the_same_steps():
     import msgspec
 
     setup = msgspec.structs.replace(TINY, steps=200, evaluations=3)
@@ -206,16 +208,16 @@ def test_all_columns_are_rated_at_the_same_steps():
     )
 
 
-def test_a_formula_that_is_off_is_said():
-    ledger = ByteTable("method")
-    ledger.add("FL", step_bytes=StepBytes(measured=110.0, tensors=100.0, formula=100.0, paper=50.0))
-    assert ledger.finding().startswith("holds") and "10.0%" in ledger.finding()
-    ledger.add("FCDDT", step_bytes=StepBytes(measured=110.0, tensors=94.0, formula=100.0, paper=50.0))
-    assert ledger.finding().startswith("DOES NOT HOLD") and "FCDDT -6.0%" in ledger.finding()
-    assert ledger.table().rows[0] == ["FL", "110", "100", "100", "1.100", "50"]
+def test_a_formula_that_misses_the_measured_bytes_is_reported():
+    table = ByteTable("method")
+    table.add("FL", step_bytes=StepBytes(measured=110.0, tensors=100.0, formula=100.0, paper=50.0))
+    assert table.finding().startswith("holds") and "10.0%" in table.finding()
+    table.add("FCDDT", step_bytes=StepBytes(measured=110.0, tensors=94.0, formula=100.0, paper=50.0))
+    assert table.finding().startswith("DOES NOT HOLD") and "FCDDT -6.0%" in table.finding()
+    assert table.table().rows[0] == ["FL", "110", "100", "100", "1.100", "50"]
 
 
-def test_a_stage_says_why_a_job_cannot_run():
+def test_a_fixed_fleet_says_why_a_job_cannot_run():
     spec = {**TINY.spec("FL", 0), "data": {"name": "mnist"}}
     with pytest.raises(ConfigError, match="mnist"):
         FixedFleet(spec, star_tasks(spec, 2), backend=_without_files).run()

@@ -14,7 +14,7 @@ from fog_lab.papers.personalised.fmtl_runs import GLOBAL, LOCAL, MEAN_REGULARISE
 from fog_lab.papers.personalised.har import FILE, Windows, extract_features
 
 
-def test_features_of_a_known_window() -> None:
+def test_a_known_window_gives_the_expected_features() -> None:
     signals = np.zeros((1, 9, 128))
     signals[0, 0] = 3 + np.sin(2 * np.pi * 10 * np.arange(128) / 128)
     signals[0, 1] = -signals[0, 0]
@@ -24,7 +24,7 @@ def test_features_of_a_known_window() -> None:
 
 
 @pytest.mark.parametrize("name", SPLITS)
-def test_no_window_of_one_part_touches_one_of_another(name: str) -> None:
+def test_training_validation_and_test_windows_never_overlap(name: str) -> None:
     windows = Windows(np.zeros(480), np.arange(480) // 40 % 6, np.arange(480) // 240)
     for (trained, tested), (fitted, validated) in zip(
         SPLITS[name].split_rows(windows, False), SPLITS[name].split_rows(windows, True), strict=True
@@ -38,20 +38,20 @@ def test_no_window_of_one_part_touches_one_of_another(name: str) -> None:
             assert np.abs(one[:, None] - other)[same].min() > 1
 
 
-def test_the_other_models_are_those_of_scikit_learn() -> None:
+def test_the_baselines_match_scikit_learn() -> None:
     from sklearn.linear_model import LogisticRegression
 
     x, y, rows = np.random.default_rng(0).normal(size=(70, 3)), np.arange(70) % 6, [np.arange(30), np.arange(30, 70)]
 
-    def fitted(own: np.ndarray, weight: float) -> np.ndarray:
-        return LogisticRegression(C=0.5 / weight, fit_intercept=False, tol=1e-8).fit(x[own], y[own]).coef_.T
+    def fitted(indices: np.ndarray, weight: float) -> np.ndarray:
+        return LogisticRegression(C=0.5 / weight, fit_intercept=False, tol=1e-8).fit(x[indices], y[indices]).coef_.T
 
     assert fit_with_lbfgs(x, y, rows, LOCAL, 0.3)[0] == pytest.approx(fitted(rows[0], 0.3), abs=1e-3)
     assert fit_with_lbfgs(x, y, rows, GLOBAL, 0.3)[1] == pytest.approx(fitted(np.arange(70), 0.3), abs=1e-3)
     assert fit_with_lbfgs(x, y, rows, MEAN_REGULARISED, 1e4)[1] == pytest.approx(fitted(np.arange(70), 0.02), abs=1e-2)
 
 
-def test_the_quick_run_on_persons_whose_activities_look_different(tmp_path: Path) -> None:
+def test_mocha_beats_the_global_model_when_persons_differ(tmp_path: Path) -> None:
     rng, experiment = np.random.default_rng(0), EXPERIMENTS["fmtl-har"]
     settings = ExperimentSettings(quick=True, env={"FOGLEARN_DATA": str(tmp_path)})
     (tmp_path / "uci-har").mkdir()

@@ -54,7 +54,7 @@ def test_the_grid_has_every_combination():
     ),
     ids=str,
 )
-def test_accuracy_without_messages_is_that_of_a_run_over_nodes(point: GridPoint):
+def test_the_accuracy_shortcut_matches_a_run_over_simulated_nodes(point: GridPoint):
     work = replace(TINY, hidden=16, target=1.0, most_trainings=3 * point.schedule.period)
     over_nodes = [record.numbers["accuracy"] for record in build_fleet(work, point, 3, seed=1).run().history]
     assert accuracy_by_round(work, point.schedule, seed=1) == pytest.approx(over_nodes, abs=0.003)  # one test row
@@ -67,11 +67,11 @@ def test_accuracy_without_messages_is_that_of_a_run_over_nodes(point: GridPoint)
     ids=str,
 )
 def test_one_round_gives_the_costs_of_a_whole_run(point: GridPoint):
-    cost, stage = simulate_round_cost(TINY, point), build_fleet(TINY, point, 5)
-    run, totals = stage.run(), cost.totals(5)
+    cost, fleet = simulate_round_cost(TINY, point), build_fleet(TINY, point, 5)
+    run, totals = fleet.run(), cost.totals(5)
     devices = [name for name in run.far if name.startswith("trainer")]
     work_j = sum(run.op_joules[name] + run.far[name].transfer_j + run.near[name].transfer_j for name in devices)
-    tail_j = sum(stage.nodes[name].port.tail_j(stage.kernel.now + LTE.tail_s) for name in devices)
+    tail_j = sum(fleet.nodes[name].port.tail_j(fleet.kernel.now + LTE.tail_s) for name in devices)
     assert 5 * cost.seconds == pytest.approx(run.history[-1].closed_at, rel=0.02)
     assert totals["all_traffic"] == pytest.approx(
         sum(moved.received for moved in (*run.far.values(), *run.near.values())), rel=0.01
@@ -85,7 +85,7 @@ def test_one_round_gives_the_costs_of_a_whole_run(point: GridPoint):
     [(FOG, 2, 4, 3, 16), (ALL_LTE, 2, 4, 3, 16), (ON_SITE, 4, 4, 0, 16), (FOG.baseline, 12, 0, 0, 0)],
     ids=str,
 )
-def test_every_model_that_travels_is_in_its_columns(
+def test_every_model_transfer_is_counted_in_the_right_traffic_columns(
     point: GridPoint, cloud: int, device_edge: int, edge_edge: int, device_device: int
 ):
     """Inside a cluster of n, the model is passed on n - 1 times, and a turn takes n (n - 1)."""
@@ -106,7 +106,7 @@ def test_an_lte_radio_pays_for_the_length_of_a_round():
     assert simulate_round_cost(TINY, ON_SITE).lone_tail_j < LTE.tail_s * LTE.tail_w
 
 
-def test_savings_count_until_the_target_and_the_goal_needs_both():
+def test_savings_count_until_the_target_and_the_goal_needs_traffic_and_energy():
     star = RoundCost(
         seconds=1,
         cloud_bytes=100,
@@ -146,7 +146,7 @@ def test_the_report_has_every_point_also_if_it_misses_the_target(reached: bool):
 
 
 @pytest.mark.slow
-def test_the_quick_run_tells_where_the_goal_is_met(capsys: pytest.CaptureFixture[str]):
+def test_the_quick_run_reports_where_the_goal_is_met(capsys: pytest.CaptureFixture[str]):
     assert fogctl(["paper", "run", "fog-vs-fl", "--quick", "--json"]) == 0
     rows = json.loads(capsys.readouterr().out)["data"]["rows"]
     assert {row["row"] for row in rows} == set(map(str, grid_points(quick=True)))

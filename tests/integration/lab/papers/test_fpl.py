@@ -1,4 +1,6 @@
-"""Experiments of the FPL paper on digits: formulas, bytes, verdicts, reports. The real ones need EMNIST: `fogctl paper run`."""
+"""Experiments of the FPL paper on digits: formulas, bytes, verdicts, reports. The real ones need EMNIST: `fogctl paper
+run`.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +95,7 @@ def test_a_curve_ends_at_its_lowest_loss():
     assert curve.epochs == 2 and curve.best.loss == 1.0
 
 
-def test_an_interval_that_holds_the_bar_does_not_hold():
+def test_a_claim_does_not_hold_if_its_interval_includes_the_margin():
     assert paired_difference([3.0, 5.0, 7.0], [1.0, 2.0, 3.0]) == pytest.approx(
         (3.0, 3 - 4.303 / 3**0.5, 3 + 4.303 / 3**0.5)
     )
@@ -156,6 +158,6 @@ def test_fogctl_runs_several_experiments(
     assert fogctl(["paper", "run", "fpl-fig5", "fpl-table", "--json"]) == 2
 
 
-def test_without_data_the_files_are_named():
+def test_missing_data_is_an_error_that_names_the_files():
     with pytest.raises(ConfigError, match=r"emnist-byclass-subset.*FOGLEARN_DATA"):
         find_experiment("fpl-fig6").run(ExperimentSettings(env={}))

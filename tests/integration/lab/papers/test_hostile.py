@@ -6,7 +6,7 @@ from fog_lab.papers.attacks import hostile
 from fog_lab.papers.base import ExperimentSettings
 
 
-def test_a_sturdy_rule_keeps_what_the_mean_loses() -> None:
+def test_a_robust_rule_keeps_the_accuracy_that_the_mean_loses_under_attack() -> None:
     fleet = hostile.HostileFleet(nodes=5, hostile=1, rounds=5, hidden=16)
     clean = fleet.accuracy("mean", "none", "iid", 0)
     assert clean - fleet.accuracy("median", "sign", "iid", 0) < 0.1 < clean - fleet.accuracy("mean", "sign", "iid", 0)

@@ -19,7 +19,7 @@ from fog_learning.research.environments.uav import UavField
 TINY = UavTeam(agents=2, rounds=1, updates=2, hidden=8, batch=16, unseen_episodes=4)
 
 
-def test_each_mix_gives_its_figures_and_the_measured_payload_is_the_formulas() -> None:
+def test_each_mix_reports_its_metrics_and_its_payload_matches_the_formula() -> None:
     outcome = uav.run(ExperimentSettings(seeds=1), TINY)
     ours = {(row.row, row.column): row.ours or 0.0 for row in outcome.rows}
     gain = ours["served fraction", "vdn"] / ours["served fraction", INDIVIDUAL_REWARD] - 1

@@ -13,20 +13,20 @@ from fog_learning.research.marl.plan import team_plan
 from fog_sim.local import LocalRun, run_local
 
 
-def test_the_trained_starts_have_equal_updates_and_layouts_and_all_are_rated_on_another(
+def test_initialisations_get_equal_training_and_are_evaluated_on_an_unseen_layout(
     monkeypatch: pytest.MonkeyPatch,
 ):
     jobs: list[tuple[int, set[int], int]] = []
 
-    def noted(job: JobFile, **options: Any) -> LocalRun:
+    def recording_run(job: JobFile, **options: Any) -> LocalRun:
         run, plan = run_local(job, **options), team_plan(job)
         layouts = {getattr(plan.environment_for_round(record.round), "layout", -1) for record in run.history}
         jobs.append((sum(record.updates for record in run.history), layouts, len(plan.starts)))
         return run
 
-    monkeypatch.setattr(starts, "run_local", noted)
-    trial = starts.InitialisationStudy(layouts=2, unseen=1, rounds=2, updates=2, episodes=64, steps=2)
-    outcome = starts.run(ExperimentSettings(seeds=1, env={}), trial)
+    monkeypatch.setattr(starts, "run_local", recording_run)
+    study = starts.InitialisationStudy(layouts=2, unseen=1, rounds=2, updates=2, episodes=64, steps=2)
+    outcome = starts.run(ExperimentSettings(seeds=1, env={}), study)
     assert jobs == [(4, {0, 1}, 0), (2, {500}, 3)] * 2 + [(2, {500}, 0)]
     assert len({row.ours for row in outcome.rows if row.column == "after 0 updates"}) == 3
     assert len(outcome.findings) == 2

@@ -1,4 +1,6 @@
-"""Experiments of the network-aware paper on digits: plans, graphs, trainings by whole numbers, reports. The real ones need MNIST: `fogctl paper run`."""
+"""Experiments of the network-aware paper on digits: plans, graphs, trainings by whole numbers, reports. The real ones
+need MNIST: `fogctl paper run`.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ QUICK = ExperimentSettings(quick=True, seeds=1, env={})
 
 
 @pytest.mark.parametrize("setting", SETTINGS)
-def test_each_point_has_one_way(setting: Setting):
+def test_each_data_point_is_either_kept_moved_or_discarded(setting: Setting):
     fleet = replace(TINY, rows=6000, nodes=6, intervals=20)
     problem, plan = fleet.make_plan(setting, 1)
     sent = np.stack([plan.moved[:, problem.senders == node].sum(axis=1) for node in range(6)], axis=1)
@@ -39,7 +41,7 @@ def test_each_point_has_one_way(setting: Setting):
     assert (plan.moved.sum() > 0) == (setting != "A")
 
 
-def test_estimates_foretell_costs_that_last():
+def test_estimates_lower_the_cost_only_if_costs_are_static():
     fleet = OffloadingFleet(rows=6000, nodes=6, intervals=40)
     for lasting in (False, True):
         moving = replace(fleet, static_costs=lasting)
@@ -51,7 +53,7 @@ def test_estimates_foretell_costs_that_last():
         assert (c < 0.7 * a) == lasting
 
 
-def test_the_same_arrivals_and_costs_with_capacities():
+def test_adding_capacities_leaves_arrivals_and_costs_unchanged():
     free, limited = (TINY.draw_problem(3, with_capacities=limited) for limited in (False, True))
     assert (free.arrivals == limited.arrivals).all() and (free.compute_cost == limited.compute_cost).all()
     assert (
@@ -64,7 +66,7 @@ def test_nothing_is_sent_in_the_last_interval_of_a_closed_period():
     assert not plan.moved[3::4].any() and plan.moved.any() and not plan.processed[problem.intervals].any()
 
 
-def test_graphs():
+def test_generated_graphs_are_symmetric_and_have_the_expected_links():
     for links in (small_world(20, 4, 0.2, 1), hierarchy(np.arange(12.0), 1)):
         pairs = {(int(one), int(other)) for one, other in links}
         assert len(pairs) == len(links) and all((other, one) in pairs and one != other for one, other in pairs)
@@ -104,7 +106,7 @@ def test_one_node_that_processes_everything_learns_most():
     )
 
 
-def test_reports():
+def test_each_experiment_reports_its_rows_findings_and_plots():
     two = table2.run(QUICK, TINY, ("MLP",), 1)
     assert {row.column for row in two.rows} == {"centralised, 1 pass", "federated, 1 pass", "network-aware, 1 pass"}
     three = table3.run(QUICK, TINY, ("MLP",))
@@ -122,7 +124,7 @@ def test_theorems_hold():
 
 
 @pytest.mark.slow
-def test_solvers_agree_and_one_that_is_too_slow_says_so():
+def test_solvers_agree_and_a_solver_that_times_out_is_reported():
     outcome = scale.run(QUICK, nodes=(4,), intervals=(5,), limit_s=60)
     costs = [
         row.extra_json["cost"] for row in outcome.rows if row.row.startswith("4") and row.column.endswith("linear")

@@ -7,7 +7,7 @@ from fog_lab.papers.personalised import adaptation
 from fog_lab.papers.personalised.adaptation_runs import ADAPTATION_STEPS, STEP_SIZES, Accuracies, NonIidFleet
 
 
-def test_each_method_gives_its_figures_and_adaptation_helps_new_nodes() -> None:
+def test_each_method_reports_its_metrics_and_adaptation_helps_new_nodes() -> None:
     outcome = adaptation.run(
         ExperimentSettings(seeds=1),
         NonIidFleet(data="digits", rows=600, nodes=3, held_out=1, hidden=16, rounds=2, local_steps=5),

@@ -83,7 +83,9 @@ def test_a_report_is_markdown_json_and_plots(tmp_path: Path):
         assert files[-1].read_bytes().startswith(b"\x89PNG")
 
 
-def test_without_matplotlib_the_report_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_without_matplotlib_the_report_has_no_plots_and_gives_the_reason(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setattr(report, "find_spec", lambda name: None)
     files, reason = report.write_report(
         tmp_path, EXPERIMENTS["fcddt-table2"], _outcome(), {"command": "c", "date": "d", "took_s": 1.0, "quick": False}
@@ -93,7 +95,7 @@ def test_without_matplotlib_the_report_says_so(tmp_path: Path, monkeypatch: pyte
     assert ".png" not in files[0].read_text()
 
 
-def test_mean_and_deviation():
+def test_mean_std_gives_the_sample_deviation_and_none_for_one_value():
     assert mean_std([1.0, 3.0]) == (2.0, pytest.approx(2**0.5))
     assert mean_std([1.0]) == (1.0, None)
 
@@ -116,7 +118,9 @@ def test_every_experiment_of_the_table_has_its_module():
         assert importlib.util.find_spec(f"fog_lab.papers.{one.module}") is not None
 
 
-def test_fogctl_lists_and_refuses(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):
+def test_fogctl_lists_experiments_and_refuses_unknown_names_and_missing_data(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.delenv("FOGLEARN_DATA", raising=False)
     assert fogctl(["paper", "list", "--json"]) == 0
     listed = json.loads(capsys.readouterr().out)["data"]["experiments"]

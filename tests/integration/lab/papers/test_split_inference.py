@@ -37,7 +37,7 @@ from fog_lab.papers.inference.split_setting import (
 from fog_learning.serving.export.probe import ProbeSession
 
 
-def test_a_small_model_is_best_left_whole_and_auto_finds_that() -> None:
+def test_auto_does_not_split_a_small_model() -> None:
     outcome = split_inference.run(
         ExperimentSettings(), SplitGrid(models=("lenet5",), links=("wifi",), activations=("int8",), requests=5)
     )
@@ -47,7 +47,7 @@ def test_a_small_model_is_best_left_whole_and_auto_finds_that() -> None:
     assert outcome.findings[-1] == "holds: simulated: each request has the whole model's answer (0 of 120 do not)"
 
 
-def test_the_deep_model_moves_with_the_link_and_its_time_is_foreseen() -> None:
+def test_the_cut_of_a_deep_model_follows_the_link_and_its_latency_is_predicted() -> None:
     wifi, lte = measure_interleaved(open_simulated_testbed, "alexnet", ("wifi", "lte"), [ServingOption("auto")], 1)
     assert (wifi.taken, lte.taken) == ("all blocks on edge-1", "all blocks on device")
     assert [wifi.predicted_s, lte.predicted_s] == pytest.approx([wifi.seconds, lte.seconds], rel=0.03)
@@ -55,10 +55,12 @@ def test_the_deep_model_moves_with_the_link_and_its_time_is_foreseen() -> None:
 
 @pytest.mark.slow
 def test_auto_spends_the_joules_of_the_most_frugal_cut() -> None:
-    """The cloud wins only if an op's own cost does not count for each block, and the joules are equal only without further probes."""
+    """The cloud wins only if an op's own cost does not count for each block, and the joules are equal only without
+    further probes.
+    """
     auto, cloud = (
-        simulate_option("alexnet", "lan", way, 10)
-        for way in (ServingOption("auto", objective="energy"), ServingOption("input", CLOUD))
+        simulate_option("alexnet", "lan", option, 10)
+        for option in (ServingOption("auto", objective="energy"), ServingOption("input", CLOUD))
     )
     assert auto.taken == cloud.taken and auto.all_j == pytest.approx(cloud.all_j, rel=0.01)
 
@@ -72,17 +74,17 @@ def test_the_answer_to_another_picture_is_wrong(model: str) -> None:
     )
 
 
-def test_auto_is_held_to_the_best_way_that_it_may_take() -> None:
-    def figures(way: ServingOption, ms: float) -> OptionMetrics:
-        return OptionMetrics("lan", way, "", 1, 0, ms / 1000, 0)
+def test_auto_is_compared_with_the_best_cut_that_its_policy_allows() -> None:
+    def metrics(option: ServingOption, ms: float) -> OptionMetrics:
+        return OptionMetrics("lan", option, "", 1, 0, ms / 1000, 0)
 
     fixed = [
-        figures(ServingOption("input", EDGE), 10),
-        figures(ServingOption("c1", EDGE), 20),
-        figures(ServingOption("c1", EDGE, "int8"), 15),
+        metrics(ServingOption("input", EDGE), 10),
+        metrics(ServingOption("c1", EDGE), 20),
+        metrics(ServingOption("c1", EDGE, "int8"), 15),
     ]
     both = compare_auto_runs(
-        "m", [*fixed, figures(ServingOption("auto"), 11.1), figures(ServingOption("auto", entry=PRIVATE_DEVICE), 21)]
+        "m", [*fixed, metrics(ServingOption("auto"), 11.1), metrics(ServingOption("auto", entry=PRIVATE_DEVICE), 21)]
     )
     assert [match.best_fixed_cut for match in both] == fixed[:2]
     verdict = verdict_near_best("auto", [(match, match.excess(match.auto)) for match in both])
@@ -93,7 +95,7 @@ def test_auto_is_held_to_the_best_way_that_it_may_take() -> None:
     ("after_s", "taken", "wrong", "holds"),
     [(40, "a", 0, True), (61, "a", 0, False), (40, "b", 0, False), (40, "a", 1, False)],
 )
-def test_a_move_counts_if_it_is_in_time_to_the_best_cut_and_without_loss(
+def test_a_change_of_cut_passes_only_if_timely_optimal_and_without_wrong_answers(
     after_s: float, taken: str, wrong: int, holds: bool
 ) -> None:
     assert (

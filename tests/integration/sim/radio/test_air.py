@@ -45,14 +45,14 @@ VALUES = 64 * 5 + 5 + 5 * 10 + 10
 """An odd number, so that the last symbol is half empty."""
 
 
-def applicants(*distances_m: float) -> list[GrantCandidate]:
+def candidates(*distances_m: float) -> list[GrantCandidate]:
     return [
         GrantCandidate(slot=slot, node=f"n{slot}", rows=1, distance_m=far, bytes=1, train_s=0, train_j=0, down_s=0)
         for slot, far in enumerate(distances_m)
     ]
 
 
-def played(
+def run_job(
     job: dict[str, Any], cell: CellModel, nodes: int = 4, backend: Any = torch_backend, seed: int = 0
 ) -> tuple[Simulation, str]:
     world = Simulation(nodes, Fleet(cell=cell), backend, seed=seed)
@@ -69,7 +69,7 @@ def result(world: Simulation, name: str) -> np.ndarray[Any, Any]:
     return vector(Arrays.decode(world.coordinator.results[name]))
 
 
-def formulas(job: Any, slots: dict[str, int], size: int) -> Any:
+def oracle_backend(job: Any, slots: dict[str, int], size: int) -> Any:
     return VectorOracle(job, slots, size), nominal_costs(job, 132)
 
 
@@ -78,11 +78,12 @@ def formulas(job: Any, slots: dict[str, int], size: int) -> Any:
 
 @pytest.mark.parametrize(("dbm", "nodes"), [(10, 3), (20, 6)])
 def test_the_mean_error_over_fading_and_noise_is_that_of_the_closed_form(dbm: float, nodes: int):
-    """K nodes at the edge with unit values: the weakest gain is the cutoff g plus an exponential of rate K, so that the error of a value is
-    noise / (P gain) x E[1 / (g + X)]."""
+    """K nodes at the edge with unit values: the weakest gain is the cutoff g plus an exponential of rate K, so that the
+    error of a value is noise / (P gain) x E[1 / (g + X)].
+    """
     channel, errors = AirChannel(replace(CELL, up_dbm=dbm, air=AirModel(cutoff=0.05)), 1), []
     for number in range(900):
-        if len(channel.grants(number, applicants(*[500.0] * nodes))) == nodes:
+        if len(channel.grants(number, candidates(*[500.0] * nodes))) == nodes:
             received, _ = channel.superpose(number, dict.fromkeys(range(nodes), (1.0, np.ones(64))))
             errors.append(np.mean((received - nodes) ** 2))
     quantiles = -np.log1p(-(np.arange(10_000) + 0.5) / 10_000) / nodes
@@ -92,7 +93,7 @@ def test_the_mean_error_over_fading_and_noise_is_that_of_the_closed_form(dbm: fl
 
 def test_a_node_is_silent_as_often_as_rayleigh_fading_says():
     channel = AirChannel(replace(CELL, air=AirModel(cutoff=0.8)), 2)
-    sent = [grant.slot for number in range(1500) for grant in channel.grants(number, applicants(250.0, 500.0))]
+    sent = [grant.slot for number in range(1500) for grant in channel.grants(number, candidates(250.0, 500.0))]
     assert [sent.count(slot) / 1500 for slot in (0, 1)] == pytest.approx(
         [math.exp(-0.8 / 4), math.exp(-0.8)], abs=0.035
     )
@@ -102,7 +103,7 @@ def test_a_node_is_silent_as_often_as_rayleigh_fading_says():
 def test_no_node_is_above_the_power_limit_and_one_is_at_it():
     channel, rng = AirChannel(replace(CELL, air=AirModel(cutoff=0.0)), 3), np.random.default_rng(0)
     for number in range(50):
-        channel.grants(number, applicants(*rng.uniform(1, 500, 5)))
+        channel.grants(number, candidates(*rng.uniform(1, 500, 5)))
         _, sent = channel.superpose(
             number, {slot: (float(rng.integers(1, 999)), rng.normal(0, 10.0**slot, 31)) for slot in range(5)}
         )
@@ -110,9 +111,9 @@ def test_no_node_is_above_the_power_limit_and_one_is_at_it():
         assert max(sent.radiated_j.values()) / sent.seconds == pytest.approx(100 * 0.01, rel=1e-12)
 
 
-def test_updates_of_length_zero_give_zero():
+def test_all_zero_updates_give_zero_and_radiate_no_energy():
     channel = AirChannel(CELL, 0)
-    channel.grants(1, applicants(10.0))
+    channel.grants(1, candidates(10.0))
     received, sent = channel.superpose(1, {0: (3.0, np.zeros(5))})
     assert not received.any() and sent.radiated_j == {0: 0.0}
 
@@ -120,8 +121,8 @@ def test_updates_of_length_zero_give_zero():
 # -- jobs ------------------------------------------------------------------------------------
 
 
-def test_a_round_is_the_written_out_rule():
-    world, name = played(JOB, replace(CELL, air=AirModel(cutoff=0.7)), nodes=5)
+def test_a_round_matches_the_formula_of_over_the_air_aggregation():
+    world, name = run_job(JOB, replace(CELL, air=AirModel(cutoff=0.7)), nodes=5)
     backend, draws = TorchBackend(job_from(JOB), {}, 5), AirChannel(CELL, 0)
     first = backend.run("init", "", {}, {})[0]["weights"]
     start, symbols, senders = vector(as_arrays(first)), (VALUES + 1) // 2, []
@@ -132,8 +133,8 @@ def test_a_round_is_the_written_out_rule():
                 trained, numbers = backend.run(
                     "train", "", {"weights": first}, {"slot": task["slot"], "round": 1, "steps": 3}
                 )
-                way = np.append(numbers["examples"] * (vector(as_arrays(trained["weights"])) - start), 0.0)
-                senders.append((h, way[0::2] + 1j * way[1::2], numbers["examples"]))
+                change = np.append(numbers["examples"] * (vector(as_arrays(trained["weights"])) - start), 0.0)
+                senders.append((h, change[0::2] + 1j * change[1::2], numbers["examples"]))
     eta = min(math.sqrt(0.01) * abs(h) / math.sqrt(np.mean(abs(s) ** 2)) for h, s, _ in senders)
     y = sum(h * (eta / h) * s for h, s, _ in senders) + draws.noise(1, symbols)
     step = np.stack([y.real, y.imag], axis=1).ravel()[:VALUES] / (eta * sum(n for _, _, n in senders))
@@ -156,25 +157,25 @@ def test_a_round_is_the_written_out_rule():
         *(({"evaluation": {"where": "federated"}}, {"name": name}) for name in ("per_fedavg", "ditto", "fedper")),
     ],
 )
-def test_without_noise_it_is_the_digital_mean(keys: dict[str, Any], method: dict[str, Any]):
+def test_without_noise_the_analogue_sum_gives_the_digital_mean(keys: dict[str, Any], method: dict[str, Any]):
     job, loud = (
         {**JOB, **keys, "method": {**JOB["method"], **method}, "train": {"rounds": 3, "dtype": "float64"}},
         {"up_dbm": 100.0, "up_interference_w": 0.0},
     )
-    analog, digital = (played(job, CellModel(**loud, air=air), nodes=3) for air in (AirModel(cutoff=0.0), None))
+    analog, digital = (run_job(job, CellModel(**loud, air=air), nodes=3) for air in (AirModel(cutoff=0.0), None))
     assert len(analog[0].station.air.log) == 3
     assert np.abs(result(*analog) - result(*digital)).max() < 1e-9
 
 
-def test_bytes_seconds_and_joules_are_those_of_the_air():
+def test_bytes_seconds_and_joules_are_those_of_the_analogue_transmission():
     """70 nodes are added in batches."""
     job, seconds = {**chaos.OVER_AIR.job, "train": {"rounds": 1}}, 66 / 20e6
     for nodes in (2, 70):
-        world, name = played(job, replace(CELL, air=AirModel(cutoff=0.0)), nodes, formulas)
+        world, name = run_job(job, replace(CELL, air=AirModel(cutoff=0.0)), nodes, oracle_backend)
         (sent,) = world.station.air.log
         assert (sent.seconds, len(sent.radiated_j)) == (seconds, nodes)
     wide = {**JOB, "model": {"name": "mlp", "hidden": [400]}}
-    world, name = played(
+    world, name = run_job(
         wide,
         CellModel(
             bandwidth_hz=1e4,
@@ -201,7 +202,7 @@ def test_the_root_waits_for_the_transmission(monkeypatch: pytest.MonkeyPatch):
         return received, replace(sent, seconds=sent.seconds + 2.0)
 
     def closed_at() -> float:
-        world, name = played(job, CELL, 3, formulas)
+        world, name = run_job(job, CELL, 3, oracle_backend)
         return float(world.status(name)["history"][0]["wall_s"])
 
     default = closed_at()
@@ -237,7 +238,7 @@ def test_a_report_without_a_finite_signal_is_refused():
         ({"method": {"name": "gossip"}}, "method.name: the root of gossip"),
     ],
 )
-def test_what_cannot_work_over_the_air_is_refused_by_name(keys: dict[str, Any], named: str):
+def test_a_key_that_cannot_work_over_the_air_is_refused_by_name(keys: dict[str, Any], named: str):
     with pytest.raises(ConfigError, match=f"^{named}.*cell.air"):
         with_link_grants({**JOB, **keys}, CELL)
 
@@ -245,12 +246,12 @@ def test_what_cannot_work_over_the_air_is_refused_by_name(keys: dict[str, Any], 
 def test_a_scheduler_and_nodes_outside_the_cell_are_refused():
     with pytest.raises(ValueError, match=r"^air: "):
         CellModel(air=AirModel(), scheduler=SchedulerModel())
-    world = Simulation(2, Fleet(cell=CELL, tiers={"edge": TierModel(link=LAN)}), formulas)
+    world = Simulation(2, Fleet(cell=CELL, tiers={"edge": TierModel(link=LAN)}), oracle_backend)
     status = world.run(world.submit(JOB), 60.0)
     assert status["state"] == "failed" and "cell.air: this node has its own link" in status["line"]
 
 
-def test_fogctl_sim_shows_the_air(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_fogctl_sim_shows_channel_uses_and_the_aggregation_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     (tmp_path / "job.yaml").write_text(json.dumps({**JOB, "train": {"rounds": 2}}))
     (tmp_path / "links.yaml").write_text("cell: {air: {cutoff: 0}}")
     assert fogctl(["sim", str(tmp_path / "job.yaml"), "--links", str(tmp_path / "links.yaml"), "--nodes", "2"]) == 0
@@ -258,7 +259,7 @@ def test_fogctl_sim_shows_the_air(tmp_path: Path, capsys: pytest.CaptureFixture[
     assert f"{VALUES + 1} channel uses" in shown and "0 of 4 times" in shown and "dB by formula" in shown
 
 
-# -- the book of the campaign ----------------------------------------------------------------
+# -- the oracle of the campaign ----------------------------------------------------------------
 
 
 def violations(schedule: Schedule = Schedule()) -> str:
@@ -266,10 +267,10 @@ def violations(schedule: Schedule = Schedule()) -> str:
     return "; ".join(chaos.play(1, schedule, scenario)[0].violations)
 
 
-def test_the_book_balances_when_root_and_nodes_fail():
+def test_the_oracle_finds_no_violation_when_the_root_and_nodes_fail():
     assert not violations(Schedule([Fault(4.0, "kill_worker", "cloud-1"), Fault(7.0, "power_loss", "node-2", 3.0)]))
 
 
-def test_the_book_finds_a_wrong_sum(monkeypatch: pytest.MonkeyPatch):
+def test_the_oracle_detects_a_wrong_sum(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(air_ops, "cast_to", lambda array, dtype: array * (1 + 1e-6))
     assert "away from those of the history" in violations()

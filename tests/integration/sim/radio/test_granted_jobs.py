@@ -32,7 +32,7 @@ DIGITS: dict[str, Any] = {
 LOSSY = SchedulerModel(blocks=3, time_s=0.6, energy_j=0.002, waterfall_db=5.0)
 
 
-def played(
+def run_job(
     spec: dict[str, Any], rules: SchedulerModel, backend: OpenBackend = standin_backend
 ) -> tuple[Simulation, BaseStation, dict[str, Any]]:
     world = Simulation(
@@ -45,7 +45,7 @@ def played(
 
 @pytest.fixture(scope="module")
 def digits() -> tuple[Simulation, BaseStation, dict[str, Any]]:
-    return played(DIGITS, LOSSY, torch_backend)
+    return run_job(DIGITS, LOSSY, torch_backend)
 
 
 def test_each_round_is_the_mean_by_rows_of_the_granted_updates_without_an_error(digits):
@@ -59,18 +59,18 @@ def test_each_round_is_the_mean_by_rows_of_the_granted_updates_without_an_error(
     assert [] in arrived and max(map(len, arrived)) > 1 and any(use.grant.garbled for use in station.log)
     for slots in filter(None, arrived):
         step, rows = dict.fromkeys(weights, 0.0), {slot: backend.rows.train(slot) for slot in slots}
-        for own in rows.values():
-            x, y = own.take(torch.arange(len(own)))
+        for slot_rows in rows.values():
+            x, y = slot_rows.take(torch.arange(len(slot_rows)))
             leaves = {name: value.clone().requires_grad_() for name, value in weights.items()}
             loss = torch.nn.functional.cross_entropy(torch.func.functional_call(backend.models.module(), leaves, x), y)
             for name, gradient in zip(leaves, torch.autograd.grad(loss, list(leaves.values())), strict=True):
-                step[name] += len(own) / sum(map(len, rows.values())) * gradient
+                step[name] += len(slot_rows) / sum(map(len, rows.values())) * gradient
         weights = {name: value - 0.1 * step[name] for name, value in weights.items()}
     result = backend.decode(world.coordinator.results["j"])
     assert max(float((result[name] - value).abs().max()) for name, value in weights.items()) < 1e-9
 
 
-def test_updates_take_their_blocks_time_within_the_budgets_and_the_report_has_the_four_metrics(digits):
+def test_updates_stay_within_their_grants_and_the_report_has_the_four_metrics(digits):
     world, station, status = digits
     assert budget_violations(station.log, LOSSY) == [] and budget_violations(
         station.log, replace(LOSSY, energy_j=0.001)
@@ -93,13 +93,13 @@ def test_updates_take_their_blocks_time_within_the_budgets_and_the_report_has_th
 
 
 def test_a_compressed_update_needs_a_shorter_grant(digits):
-    _, station, status = played({**DIGITS, "compression": {"up": {"ternary": 0.05}}}, LOSSY, torch_backend)
+    _, station, status = run_job({**DIGITS, "compression": {"up": {"ternary": 0.05}}}, LOSSY, torch_backend)
     assert status["state"] == "finished" and 0 in [record["updates"] for record in status["history"]]
     assert station.log[0].grant.bytes < digits[1].log[0].grant.bytes / 4
 
 
 def test_rounds_in_which_no_node_meets_the_budgets_take_their_time_and_close():
-    world, station, status = played(chaos.JOB, SchedulerModel(time_s=0.5, energy_j=1e-9))
+    world, station, status = run_job(chaos.JOB, SchedulerModel(time_s=0.5, energy_j=1e-9))
     assert (status["state"], station.log, [record["updates"] for record in status["history"]]) == (
         "finished",
         [],
@@ -115,7 +115,7 @@ def test_the_cell_gives_its_blocks_to_the_nodes_that_the_job_has_chosen_until_th
         "participation": {"count": 2, "by": "importance"},
         "budgets": {"time_s": 3},
     }
-    _, station, status = played(spec, SchedulerModel(by="fastest", waterfall_db=None))
+    _, station, status = run_job(spec, SchedulerModel(by="fastest", waterfall_db=None))
     assert status["state"] == "finished" and 5 < status["round"] < 1000
     assert {record["updates"] for record in status["history"]} == {2} and len(
         {use.grant.slot for use in station.log}
@@ -145,19 +145,19 @@ def test_a_link_without_radio_control_grants_all_and_other_jobs_do_not_have_the_
 
 
 @pytest.mark.parametrize(
-    ("keys", "said"),
+    ("keys", "message"),
     [
         ({"method": {"name": "gossip"}}, "links: this cell grants its uplink"),
         ({"rounds": {"mode": "async", "buffer": 2}}, "links: this cell grants its uplink"),
         ({"compression": {"up": "auto"}}, "compression.up: a link that grants"),
     ],
 )
-def test_a_job_that_cannot_ask_is_refused(keys: dict[str, Any], said: str):
-    with pytest.raises(ConfigError, match=said):
-        played({**chaos.JOB, "method": {"name": "fedavg"}, **keys}, LOSSY)
+def test_a_job_that_cannot_request_grants_is_refused(keys: dict[str, Any], message: str):
+    with pytest.raises(ConfigError, match=message):
+        run_job({**chaos.JOB, "method": {"name": "fedavg"}, **keys}, LOSSY)
 
 
-def test_the_books_find_a_garbled_update_that_counts(monkeypatch: pytest.MonkeyPatch):
+def test_the_oracle_detects_a_garbled_update_that_is_counted(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("fog_learning.protocols.star.participants.TrainerPool.check_garbled", lambda *arguments: False)
     violations = chaos.play(0, Schedule(), replace(chaos.SCHEDULED, job={**chaos.JOB, "train": {"rounds": 6}}))[
         0

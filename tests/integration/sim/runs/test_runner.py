@@ -34,8 +34,8 @@ def opened(home: Path) -> RunStore:
     return RunStore(home / "runs", [home / "data"], [home / "code"])
 
 
-def resumes(kept: RunStore, rng: RandomRun = RandomRun(), seed: int = 0) -> bool:
-    runner = Runner(kept)
+def resumes(run_store: RunStore, rng: RandomRun = RandomRun(), seed: int = 0) -> bool:
+    runner = Runner(run_store)
     assert runner.results("", [("roll", partial(rng.draw, seed))]) == [rng.draw(seed)]
     return all(run.resumed for run in runner.finished.values())
 
@@ -60,9 +60,9 @@ def test_results_of_other_libraries_are_not_resumed(home: Path, monkeypatch: pyt
 
 
 def test_nothing_is_stored_once_the_code_has_changed_under_a_command(home: Path):
-    kept = opened(home)
+    run_store = opened(home)
     (home / "code/file").write_text("other")
-    resumes(kept)
+    resumes(run_store)
     (home / "code/file").write_text("one")
     assert not resumes(opened(home))
 
@@ -70,26 +70,26 @@ def test_nothing_is_stored_once_the_code_has_changed_under_a_command(home: Path)
 def test_a_damaged_result_is_made_again(home: Path):
     resumes(opened(home))
     (file,) = (home / "runs").iterdir()
-    whole = file.read_bytes()
-    for damaged in (b"", whole[:-3], whole[:-1] + bytes([whole[-1] ^ 1])):
+    content = file.read_bytes()
+    for damaged in (b"", content[:-3], content[:-1] + bytes([content[-1] ^ 1])):
         file.write_bytes(damaged)
         assert not resumes(opened(home))
 
 
 def test_results_of_other_commands_stay_until_they_are_old(home: Path):
-    kept = opened(home)
-    resumes(kept)
-    kept.discard([])
-    (file,) = kept.folder.iterdir()
+    run_store = opened(home)
+    resumes(run_store)
+    run_store.discard([])
+    (file,) = run_store.folder.iterdir()
     os.utime(file, (0, 0))
-    kept.discard([])
-    assert not kept.folder.exists()
+    run_store.discard([])
+    assert not run_store.folder.exists()
 
 
 @pytest.mark.parametrize(
     "call", [partial(lambda: 1), partial(process_id, np.zeros(9999)), partial(process_id, object())]
 )
-def test_a_call_that_cannot_be_told_from_others_is_refused(call: partial[int]):
+def test_a_call_without_a_stable_identity_is_refused(call: partial[int]):
     with pytest.raises(TypeError):
         call_identity(call)
 
@@ -115,7 +115,7 @@ def test_other_processes_give_the_same_results_and_errors():
             parallel.run_all({"": partial(die)})
 
 
-def test_runs_go_side_by_side_and_a_stop_ends_them():
+def test_runs_execute_in_parallel_and_an_interrupt_ends_their_processes():
     def stop(running: dict[str, float]) -> None:
         if running == {"a": 0.25, "b": 0.25}:
             raise KeyboardInterrupt
