@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from e2e.conftest import PATIENCE_S, Fleet
-from e2e.test_rows_stay import JOB, KINDS, NODES
+from e2e.test_row_consent import JOB, KINDS, NODES
 from fog_common.bus.base import Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.files.folder import FolderFileStore
