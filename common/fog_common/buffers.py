@@ -1,4 +1,8 @@
-"""Buffers of a model's size: memory that returns to the system when it is freed, and mapped files that stay out of the resident memory (ADR 65)."""
+"""Helpers for buffers that are as large as a model (ADR 65).
+
+Memory from `allocate` returns to the operating system when it is freed. Files are mapped and read in chunks, so that
+they stay out of the process's resident memory.
+"""
 
 from __future__ import annotations
 
@@ -11,25 +15,29 @@ from weakref import WeakValueDictionary
 from blake3 import blake3
 
 LARGE_BYTES = 8 << 20
-"""Read by `is_large` alone, so that fault campaigns can lower it."""
+"""The size above which a buffer is large. Only `is_large` reads it, so that fault-injection runs can lower it."""
 MAX_BLOB_BYTES: Final = 250 << 30
-"""Of a model or a stored file. A transfer numbers at most 2^20 chunks, which have 256 KiB each."""
+"""The size limit of a model or a stored file. A transfer has at most 2^20 chunks of 256 KiB each."""
 CHUNK_BYTES: Final = 2 << 20
-"""Bytes of mapped files that are read between two releases of their pages. It is also the usual size of a huge page."""
+"""How much of the mapped files is read before their pages are released. It is also the usual size of a huge page."""
 
 _mapped_files: WeakValueDictionary[int, MappedFile] = WeakValueDictionary()
 _bytes_since_release = 0
 
 
 def is_large(size_bytes: int) -> bool:
-    """Whether a value is worth a system call or a file, to save a copy in memory."""
+    """Whether a buffer is so large that avoiding a copy in memory is worth a system call or a file."""
     return size_bytes > LARGE_BYTES
 
 
 def allocate(size_bytes: int) -> memoryview:
-    """Return zeros that take memory only as they are written. MemoryError without room.
+    """Return a buffer of zeros whose pages take memory only when they are written.
 
-    Huge pages, where the kernel has them, make the first write several times as fast. The beginning has none, so that a few bytes cost little.
+    Huge pages, where the kernel has them, make the first write several times as fast. The start of the buffer uses
+    ordinary pages, so that writing only a few bytes costs little.
+
+    Raises:
+        MemoryError: The system refuses that much memory.
     """
     try:
         memory = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE)
@@ -41,10 +49,10 @@ def allocate(size_bytes: int) -> memoryview:
 
 
 class MappedFile(mmap.mmap):
-    """A file that nobody changes any more."""
+    """A read-only mapping of a file that no longer changes."""
 
     temporary_file: IO[bytes] | None = None
-    """The open file, while it has no name. Giving it one stores the bytes without writing them again."""
+    """The open file, as long as it has no name on disk. Naming it stores the bytes without writing them again."""
 
     def __del__(self) -> None:
         if self.temporary_file is not None:
@@ -52,7 +60,15 @@ class MappedFile(mmap.mmap):
 
 
 def map_file(file: IO[bytes], is_temporary: bool = False) -> memoryview:
-    """Map a whole file for reading. It may be closed and deleted afterwards; an `unnamed` one belongs to the mapping. OSError if it cannot be mapped."""
+    """Map an entire file for reading.
+
+    Args:
+        file: The open file. The caller may close and delete it afterwards, unless it is temporary.
+        is_temporary: Whether the file has no name on disk. The mapping then owns it, and closes it.
+
+    Raises:
+        OSError: The file cannot be mapped.
+    """
     if not file.seek(0, 2):
         return memoryview(b"")
     mapped = MappedFile(file.fileno(), 0, access=mmap.ACCESS_READ)
@@ -63,12 +79,13 @@ def map_file(file: IO[bytes], is_temporary: bool = False) -> memoryview:
 
 
 def record_bytes_read(size_bytes: int) -> None:
-    """Tell that a loop has passed so many bytes, which may lie in a mapped file.
+    """Record that a loop has read `size_bytes`, possibly from a mapped file, and release pages when that is due.
 
-    A page that was read counts as the process's memory until it is released. It stays in the kernel's cache while there is room, and the next read
-    finds it there. All files are released together, because a tensor does not tell in which one it lies.
+    A page that was read counts as the process's memory until it is released. It then stays in the kernel's cache while
+    there is room, and the next read finds it there. The pages of all large mapped files are released together, because
+    a tensor does not know which file it belongs to.
     """
-    global _bytes_since_release  # noqa: PLW0603 - a count that two threads lose only delays a release
+    global _bytes_since_release  # noqa: PLW0603 - a race between threads only delays a release
     _bytes_since_release += size_bytes
     if _bytes_since_release >= CHUNK_BYTES:
         _bytes_since_release = 0
@@ -79,7 +96,7 @@ def record_bytes_read(size_bytes: int) -> None:
 
 
 def iter_chunks(content: bytes | bytearray | memoryview) -> Iterator[memoryview]:
-    """Yield the bytes in order, so that only one piece of a mapped file is resident at a time."""
+    """Yield the bytes chunk by chunk, so that only one chunk of a mapped file is resident at a time."""
     view = memoryview(content)
     for offset in range(0, len(view), CHUNK_BYTES):
         yield (chunk := view[offset : offset + CHUNK_BYTES])

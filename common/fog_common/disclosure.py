@@ -1,11 +1,13 @@
-"""What an error may say outside the node on which it happened (ADR 75). Pure.
+"""Controls how much of an error's text may leave the node on which it happened (ADR 75).
 
-An error's text may quote a row, so it is withheld from a private job unless the code that raises it declares what may leave:
+An error's text may quote a row of the node's data. A private job therefore withholds it, unless the code that raises
+the error declares what may leave:
 
     raise ConfigError(public(f"layer {name} is not supported"))
     raise OpError(Problem(f"label {label} is too large", public="a label is too large"))
 
-The declaration belongs to the text. `problem_of`, `wrap_problem` and `join_problems` keep it; `str` and f-strings drop it, which withholds more.
+The declaration is attached to the string. `problem_of`, `wrap_problem` and `join_problems` preserve it. `str` and
+f-strings drop it, so that more is withheld. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -26,18 +28,20 @@ _QUOTED: Final = re.compile(r"""(?<!\w)b?['"].*['"]""")
 _NUMBER: Final = re.compile(
     r"(?<=\s)(?<!line )(?<!row )(?<!column )(?<!has )(?<!than )(?!(?<=since )1970)[+-]?\.?\d[\d.e+-]*(?![\d.e+-])(?! (?:fields|files|columns))(?![\w/])"
 )
-"""One that is neither a place in a file nor a size."""
+"""Matches a number that is neither a position in a file nor a size."""
 _DECIMAL_MARK_REMEDY: Final = " to '.' or ','"
-"""The end of a remedy whose quotes hold no value."""
+"""The end of the advice about decimal marks. Its quotes contain no data, so it is not masked."""
 
 
 class Problem(str):
-    """The full text of an error, with the shorter forms that may leave the node."""
+    """The full text of an error, together with two redacted forms that may leave the node."""
 
     public: str
-    """Holds nothing that comes from the rows, except their number and the names of their columns."""
+    """The form that reveals nothing about the rows, except their number and the names of their columns."""
     unsealed: str
-    """Quotes no value, but may name a file and a line. It is `public` unless it is given."""
+    """The form for a job without end-to-end encryption. It quotes no value, but may name a file and a line. It defaults
+    to `public`.
+    """
 
     def __new__(cls, text: str, public: str = WITHHELD_TEXT, unsealed: str | None = None) -> Problem:
         problem = super().__new__(cls, text)
@@ -51,18 +55,23 @@ def public(text: str) -> Problem:
 
 
 def as_problem(text: str) -> Problem:
-    """Return a text of ours with its forms. One without a declaration is taken to quote no value, but is not public."""
+    """Convert an error text written by foglearn into a `Problem`.
+
+    A text without a declaration is assumed to quote no value, but is not public.
+    """
     if isinstance(text, Problem):
         return text
     return public(text) if text.startswith(PUBLIC_PREFIX) else Problem(text, unsealed=text)
 
 
 def problem_of(error: BaseException, *, reads_rows: bool = True) -> Problem:
-    """Return the text of an error with its forms. Of an exception that is not ours, only the type may leave the node.
+    """Return the text of an error together with its redacted forms.
+
+    If the exception is not one of foglearn's, only its type may leave the node.
 
     Args:
         error: Any exception.
-        reads_rows: False if the code that raised it has no access to rows, so that a text without a declaration is public.
+        reads_rows: False if the code that raised it has no access to rows. A text without a declaration is then public.
     """
     if len(error.args) == 1 and isinstance(error.args[0], Problem):
         return error.args[0]
@@ -79,20 +88,20 @@ def problem_of(error: BaseException, *, reads_rows: bool = True) -> Problem:
 
 
 def problem_with_type_name(error: BaseException) -> Problem:
-    """As `problem_of` for an exception that is not ours, with its type before its text."""
+    """Return `problem_of(error)` with the exception's type before the text. Use it for third-party exceptions."""
     problem = problem_of(error)
     text = f"{type(error).__name__}: {problem}" if problem else type(error).__name__
     return public(text) if problem.public == problem else Problem(text, problem.public)
 
 
 def wrap_problem(prefix: str, text: str, suffix: str = "") -> Problem:
-    """Put public words around each form of a text."""
+    """Add a public prefix and suffix to the full text and to each of its redacted forms."""
     problem = as_problem(text)
     return Problem(*(f"{prefix}{form}{suffix}" for form in (problem, problem.public, problem.unsealed)))
 
 
 def join_problems(texts: Iterable[str]) -> Problem:
-    """Make one sentence of several, in each form."""
+    """Join several error texts with semicolons, and their redacted forms likewise."""
     problems = [as_problem(text) for text in texts]
     return Problem(
         "; ".join(problems), "; ".join(each.public for each in problems), "; ".join(each.unsealed for each in problems)
@@ -100,6 +109,6 @@ def join_problems(texts: Iterable[str]) -> Problem:
 
 
 def without_values(text: str) -> str:
-    """Remove the texts in quotes and the numbers from a reader's message, except for places in a file and sizes."""
+    """Mask quoted strings and numbers in a data reader's error message, but keep file positions and sizes."""
     message = text.removesuffix(_DECIMAL_MARK_REMEDY)
     return _NUMBER.sub("…", _QUOTED.sub("'…'", message)) + text[len(message) :]

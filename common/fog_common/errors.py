@@ -1,13 +1,15 @@
-"""The error tree. Errors carry their numbers and say what to do; a peer's fault and ours are different types.
+"""The hierarchy of foglearn's errors.
+
+An error's message gives the values involved and says what to do. A peer's fault has a different type from a local one.
 
 FogError
 ├── ConfigError      a file or option of the user is wrong          (exit 2)
 │   └── FormatError  stored data of an unknown version (fog_common.compat.formats)
 ├── Unreachable      broker or coordinator cannot be reached        (exit 3)
 ├── Refused          policy or permission                           (exit 4)
-├── TimedOut         waiting ended before the thing did             (exit 5)
+├── TimedOut         a time limit expired while waiting             (exit 5)
 ├── JobFailed        the job itself failed                          (exit 1)
-├── OpError          a tensor computation failed; the machine hears `OpFailed`
+├── OpError          a tensor computation failed; the task receives `OpFailed`
 └── WireError        a peer sent something we must not act on: counted and dropped, never fatal
     └── TooLarge     a payload over a limit
 """
@@ -30,7 +32,7 @@ class ConfigError(FogError):
     others: tuple[ConfigError, ...] = ()
     """Further problems that the same check has found."""
     details: dict[str, list[str]]
-    """Only of an error that names several problems: `problems` has the text of each."""
+    """Set only if the error reports several problems. The key `problems` then has the text of each."""
 
 
 def raise_first(errors: list[ConfigError]) -> None:
@@ -65,11 +67,14 @@ class JobFailed(FogError):
 
 
 class OpError(FogError):
-    """A tensor computation could not be done; its task hears `OpFailed`."""
+    """A tensor computation failed. The task that asked for it receives an `OpFailed` event."""
 
 
 class WireError(FogError):
-    """A peer sent something we must not act on. Counted and dropped, never fatal."""
+    """A peer sent something that must not be acted on. The message is counted and dropped, and the process goes on.
+
+    `reason` is a short label under which the dropped message is counted.
+    """
 
     reason = "malformed"
 
@@ -80,12 +85,12 @@ class WireError(FogError):
 
 
 class TooLarge(WireError):
-    """A payload over a limit; refused before anything is allocated or sent."""
+    """A payload exceeds a limit. It is refused before anything is allocated or sent."""
 
     reason = "too_large"
 
     def __init__(self, size_bytes: int, limit_bytes: int, subject: str = "payload", unit: str = " B") -> None:
-        """unit: '' for a count."""
+        """Describe the excess. Pass an empty `unit` if the limit is on a count and not on bytes."""
         super().__init__(
             f"{subject} is {size_bytes}{unit}, limit {limit_bytes}{unit}; raise the limit or send less at a time"
         )

@@ -1,4 +1,7 @@
-"""Ids and their alphabet: checked where they enter, trusted afterwards."""
+"""The syntax of ids, such as the names of nodes, sites and jobs.
+
+An id is validated where it enters the program, and trusted afterwards.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,15 @@ Id = Annotated[
 
 
 def validate_id(text: str, subject: str = "id") -> str:
-    """`text` itself if it matches [a-z0-9][a-z0-9-]{0,31}; ConfigError otherwise (dots and slashes break brokers)."""
+    """Return `text` if it is a valid id. Dots and slashes are excluded because they break brokers.
+
+    Args:
+        text: The value to check.
+        subject: What the error message calls the value.
+
+    Raises:
+        ConfigError: The text does not match `[a-z0-9][a-z0-9-]{0,31}`.
+    """
     if not isinstance(text, str) or not _ID.fullmatch(text):
         raise ConfigError(
             f"{subject} {text!r} is not allowed: 1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit"
@@ -31,5 +42,5 @@ def validate_id(text: str, subject: str = "id") -> str:
 
 
 def is_id(text: str) -> bool:
-    """The same question about what a peer sent: no error, a decision."""
+    """Whether `text` is a valid id. Use this for input from a peer, which must not raise a `ConfigError`."""
     return bool(_ID.fullmatch(text))

@@ -1,6 +1,6 @@
-"""URLs in messages, which end in logs: without their passwords. Pure.
+"""Hides the passwords in URLs, since error messages end up in logs.
 
-A URL that appears in an error is often malformed, so it is not parsed: whatever may be a password is hidden.
+A URL that appears in an error is often malformed, so it is not parsed. Anything that might be a password is hidden.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ _SECRET_PARAMETER: Final = re.compile(
 
 
 def without_password(url: str) -> str:
-    """'postgresql://fog:s3cret@db/fog?sslpassword=x' -> 'postgresql://fog:***@db/fog?sslpassword=***'."""
+    """Return the URL with `***` in place of anything that might be a password.
+
+    For example, 'postgresql://fog:s3cret@db/fog?sslpassword=x' becomes 'postgresql://fog:***@db/fog?sslpassword=***'.
+    """
     redacted, offset = "", 0
     for start, end in secret_spans(url):
         if start >= offset:
@@ -28,7 +31,7 @@ def without_password(url: str) -> str:
 
 
 def secret_spans(url: str) -> list[tuple[int, int]]:
-    """(start, end) of each possible password, in order; they may overlap."""
+    """Return the (start, end) offsets of each possible password, in order. The spans may overlap."""
     return sorted(
         match.span(1)
         for match in (_PASSWORD_AFTER_USER.match(url), _TOKEN_AS_USER.match(url), *_SECRET_PARAMETER.finditer(url))

@@ -1,1 +1,3 @@
-"""What the command lines of all programs share: the `--json` envelope, errors, help texts and a plot. Read `json_envelope.py` first."""
+"""What the command lines of all programs share: the `--json` envelope, errors, help texts and a plot. Read
+`json_envelope.py` first.
+"""

@@ -1,4 +1,4 @@
-"""The end of a daemon's command with an error: one line on standard error, or the JSON envelope on standard output; a traceback on request."""
+"""Reports the error that ends a daemon's command, as one line of text or as the JSON envelope."""
 
 from __future__ import annotations
 
@@ -13,8 +13,14 @@ from fog_common.wire.text import printable
 
 
 def report_error(error: Exception, argv: Sequence[str], program: str, prefix: str) -> int:
-    """Say the error; its exit code (1 for a fault of the program). given: the command line, of which --debug and --json count. label: begins
-    the line on standard error."""
+    """Print an error and return the exit code, which is 1 for an internal error.
+
+    Args:
+        error: The exception that ended the command.
+        argv: The command line. `--debug` adds a traceback, and `--json` writes the envelope to standard output.
+        program: The name of the program, for the text of an internal error.
+        prefix: The start of the line on standard error.
+    """
     if "--debug" in argv:
         traceback.print_exception(error)
     error = missing_extra_error(error) or error
@@ -28,7 +34,7 @@ def report_error(error: Exception, argv: Sequence[str], program: str, prefix: st
 
 
 def usage_error(error: Exception, program: str) -> ConfigError | None:
-    """A mistake on the command line as the parser of typer found it, with the help to look at; None for any other error."""
+    """Convert a usage error from typer into a `ConfigError` that points to `--help`. Return None for other errors."""
     format_message = getattr(error, "format_message", None)
     if format_message is None:
         return None

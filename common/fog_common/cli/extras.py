@@ -58,7 +58,9 @@ def require_extra(extra: str, *libraries: str, purpose: str) -> None:
 
 
 def missing_extra_error(error: Exception) -> ConfigError | None:
-    """Turn the failed import of an optional library into an error that names its extra. Return None for any other error."""
+    """Turn the failed import of an optional library into an error that names its extra. Return None for any other
+    error.
+    """
     if not isinstance(error, ModuleNotFoundError):
         return None
     library = (error.name or "").partition(".")[0]

@@ -1,4 +1,4 @@
-"""The heat map of a number for each pair of nodes: its order, and its picture. The caller brings matplotlib."""
+"""Orders and draws a heat map that has one value for each pair of nodes. The caller imports matplotlib."""
 
 from __future__ import annotations
 
@@ -13,9 +13,13 @@ if TYPE_CHECKING:
 
 
 def order_by_clustering(pairs: PairMatrixInfo) -> PairMatrixInfo:
-    """The same with nodes of high numbers side by side: the leaves of a clustering by average linkage."""
+    """Reorder the matrix so that nodes with high mutual values are adjacent.
+
+    The new order is that of the leaves of an agglomerative clustering with average linkage.
+    """
     groups = {slot: [slot] for slot in range(len(pairs.nodes))}
     linkage_sums = {(a, b): pairs.values[a][b] for b in groups for a in range(b)}
+    # Merge the two groups with the highest mean value between their members, until one group is left.
     while linkage_sums:
         a, b = max(linkage_sums, key=lambda pair: linkage_sums[pair] / (len(groups[pair[0]]) * len(groups[pair[1]])))
         groups[a] += groups.pop(b)
@@ -31,13 +35,13 @@ def order_by_clustering(pairs: PairMatrixInfo) -> PairMatrixInfo:
 
 
 def value_range(pairs: PairMatrixInfo) -> tuple[float, float]:
-    """Lowest and highest number of two different nodes."""
+    """Return the lowest and the highest value off the diagonal."""
     values = [value for slot, row in enumerate(pairs.values) for value in row[:slot]]
     return min(values), max(values)
 
 
 def draw_pairs(axes: Axes, pairs: PairMatrixInfo) -> None:
-    """The diagonal stays empty, so that the colours span the other numbers."""
+    """Draw the heat map. The diagonal stays empty, so that the colour scale spans the other values."""
     ordered = order_by_clustering(pairs)
     cells = [[float("nan") if a == b else value for b, value in enumerate(row)] for a, row in enumerate(ordered.values)]
     image = axes.imshow(cells, aspect="auto")

@@ -1,4 +1,4 @@
-"""The `--help` of the programs whose command line typer reads."""
+"""Adjusts the `--help` output of the programs that use typer."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from typer.core import TyperGroup
 
 
 class ProgramGroup(TyperGroup):
-    """The root of a tree of commands whose flags show no type: newer versions of typer print `<bool>`, as if a value had to follow."""
+    """The top-level command group of a program, which hides the type of flags in `--help`.
+
+    Newer versions of typer print `<bool>` after a flag, as if a value had to follow.
+    """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         _hide_flag_types(self, ctx)

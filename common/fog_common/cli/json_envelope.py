@@ -1,7 +1,8 @@
-"""The JSON answer of every command with --json, and its errors: one line that names the problem and the remedy.
+"""Formats the output of every command that is run with `--json`.
 
-`{"schema_version": 1, "status": "ok", "data": …}` or `{…, "status": "error", "error": {"kind", "message", "exit_code", …}}`; what stands in an
-exception's `details` stands beside its message.
+Success is `{"schema_version": 1, "status": "ok", "data": …}`. A failure has `"status": "error"` and `"error": {"kind",
+"message", "exit_code", …}`. The message is one line that names the problem and the remedy. The entries of an
+exception's `details` are added next to it.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def one_line(error: BaseException) -> str:
 
 
 def internal_error(error: Exception, program: str) -> RuntimeError:
-    """Our own mistake, for people who did not make it: what, and where, without a traceback."""
+    """Describe a bug in foglearn for a user: the exception and where it was raised, without a traceback."""
     last_frames = traceback.extract_tb(error.__traceback__)[-1:]
     location = "".join(f" in {frame.filename.rpartition('/')[2]}:{frame.lineno}" for frame in last_frames)
     return RuntimeError(
@@ -46,7 +47,7 @@ def internal_error(error: Exception, program: str) -> RuntimeError:
 
 
 def replace_non_finite(value: Any) -> Any:
-    """NaN and infinity are not JSON: null."""
+    """Recursively replace NaN and infinity, which JSON cannot represent, with None."""
     if isinstance(value, float) and not math.isfinite(value):
         return None
     if isinstance(value, dict):

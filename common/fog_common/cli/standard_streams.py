@@ -1,4 +1,4 @@
-"""The standard streams of a program, whatever it was started with."""
+"""Keeps the standard streams of a program usable, however it was started."""
 
 from __future__ import annotations
 
@@ -8,8 +8,11 @@ import sys
 
 
 def ensure_usable() -> None:
-    """Make all three streams usable. A stream that is closed leads to /dev/null, before another file takes its number; a character that the
-    encoding of a stream lacks comes out escaped."""
+    """Make standard input, output and error usable.
+
+    A closed stream is opened on /dev/null, before another file can take its descriptor. Characters that a stream's
+    encoding lacks are written as escapes.
+    """
     for fd in range(3):
         try:
             os.fstat(fd)
@@ -24,7 +27,7 @@ def ensure_usable() -> None:
 
 
 def redirect_to_devnull(fd: int) -> None:
-    """Lead a stream whose reader is gone to /dev/null, so that nothing fails by it any more. number: 1 standard output, 2 standard error."""
+    """Redirect the descriptor `fd` to /dev/null after its reader has gone, so that later writes do not fail."""
     devnull = os.open(os.devnull, os.O_WRONLY)
     os.dup2(devnull, fd)
     os.close(devnull)

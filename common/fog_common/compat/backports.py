@@ -1,4 +1,6 @@
-"""Names of Python 3.11 that fog_common and fog_learning use. Both also run on 3.10, in the process of a Learner or a Strategy."""
+"""Names of Python 3.11 that fog_common and fog_learning use. Both also run on 3.10, in the process of a Learner or a
+Strategy.
+"""
 
 from __future__ import annotations
 

@@ -27,15 +27,16 @@ _WARNED: Final[dict[Any, Any]] = {}
 
 
 def warn(old: str, new: str, stacklevel: int = 2) -> None:
-    """Warn that `old` is deprecated. stacklevel: as in `warnings.warn`; by default the warning names the caller of the function that warns.
+    """Warn that `old` is deprecated in favour of `new`.
 
-    It is a FutureWarning, because Python hides a DeprecationWarning outside `__main__`.
+    `stacklevel` works as in `warnings.warn`. By default the warning names the caller of the function that warns. It is
+    a FutureWarning, because Python hides a DeprecationWarning outside `__main__`.
     """
     warnings.warn(f"{old} is deprecated; use {new} instead", FutureWarning, stacklevel=stacklevel + 1)
 
 
 def warn_operator(text: str) -> None:
-    """Warn of a command or a key of a file, for which no line of Python is at fault. The same text is shown once."""
+    """Warn about a deprecated command or configuration key, without naming a line of Python. Each text appears once."""
     warnings.warn_explicit(text, FutureWarning, "<foglearn>", 0, __name__, _WARNED)
 
 
@@ -46,7 +47,10 @@ def install() -> None:
 
 
 def keep_old_names(module: str) -> None:
-    """Let a module that still exists give the names that it has lost. Type checkers do not see this, so they report each use."""
+    """Let a module that still exists resolve the names that were moved out of it or renamed.
+
+    Type checkers do not see these names, so they report each use.
+    """
 
     def find(name: str) -> Any:
         folders = vars(sys.modules[module]).get("__path__")
@@ -88,7 +92,8 @@ def _forwarding_member(cls: type, old: str, new: str, keywords: Mapping[str, str
 
     def forward(self: Any, /, *arguments: Any, **options: Any) -> Any:
         warn(f"{cls.__name__}.{old}", f"{cls.__name__}.{new}")
-        # An override under the old name gets here through super(). It must reach the code that it overrides, and not itself.
+        # An override under the old name gets here through super(). It must reach the code that it overrides,
+        # and not itself.
         owner = next(base for base in type(self).__mro__ if getattr(base, old, None) is member)
         target = getattr(owner, new)
         if isinstance(target, property):
@@ -104,7 +109,11 @@ def _attribute_error(module: str, name: str) -> AttributeError:
 
 
 def _resolve_old_name(module: str, name: str, successor: ModuleType | None = None) -> Any:
-    """The object that `module.name` stands for. ImportError if it is gone for good, AttributeError if it is unknown."""
+    """Return the object that the deprecated name `module.name` refers to.
+
+    `successor` is the module that replaces `module`, if there is one. Raise ImportError if the name was removed for
+    good, and AttributeError if it is unknown.
+    """
     if name.startswith("__"):
         raise _attribute_error(module, name)
     from fog_common.compat.aliases import BECAME_PACKAGES, MODULES, NAMES, Gone, Kept
@@ -130,7 +139,7 @@ def _resolve_old_name(module: str, name: str, successor: ModuleType | None = Non
 
 
 class _OldModule(ModuleType):
-    """Reads and writes the names of the module that replaces it."""
+    """A stand-in for a renamed module, which forwards attribute access to the module that replaces it."""
 
     __successor__: ModuleType
 
@@ -156,6 +165,8 @@ class _OldModule(ModuleType):
 
 
 class _Loader:
+    """The import loader that creates an `_OldModule` and warns about its name."""
+
     def __init__(self, new: str) -> None:
         self._new_name = new
 
@@ -176,6 +187,8 @@ class _Loader:
 
 
 class _Finder:
+    """The import finder for the old names of renamed modules and packages."""
+
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:

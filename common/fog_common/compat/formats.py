@@ -1,16 +1,19 @@
 """The format version of everything that foglearn stores.
 
-Versions 1 and 2 carry no mark, so a reader tells them apart by their fields. From version 3 on, every record names its version.
+Versions 1 and 2 are not marked, so a reader tells them apart by their fields. From version 3 on, every record names its
+version.
 
 Where each format is marked and converted:
 
 - checkpoints (key `format`): fog_learning/migrations.py
-- the agent's state files (`format_version`): fog_agent/shared/state_files.py, fog_agent/daemon/node/assignment_files.py
+- the agent's state files (`format_version`): fog_agent/shared/state_files.py,
+  fog_agent/daemon/node/assignment_files.py
 - the journal (row `format` of the table `meta`): fog_coordinator/restart/journal_migrations.py
 - results (`foglearn_format`): fog_learning/serving/results/result_file.py
 - records of the registry: fog_coordinator/registry/version_records.py
-- numbered on their own, from 1: loops (fog_coordinator/state/retraining.py), captured rows (fog_agent/shared/capture_store.py), the
-  reference for drift (fog_agent/worker/monitor/drift_references.py), and a job's copy of those rows (fog_learning/training/captured.py)
+- numbered on their own, from 1: loops (fog_coordinator/state/retraining.py), captured rows
+  (fog_agent/shared/capture_store.py), the reference for drift (fog_agent/worker/monitor/drift_references.py), and a
+  job's copy of the captured rows (fog_learning/training/captured.py)
 - backups (`format` in backup.json, numbered on their own): fog_coordinator/shell/backup.py
 """
 
@@ -25,7 +28,9 @@ from fog_common.errors import ConfigError
 FORMAT: Final = 3
 """The version that this release writes, and the newest that it reads."""
 CHECKPOINT_FORMAT: Final = 4
-"""The newest version of checkpoints. Only jobs whose state differs from version 3 write it, so that the others also run on older nodes."""
+"""The newest version of checkpoints. Only jobs whose state differs from version 3 write it, so that the others also run
+on older nodes.
+"""
 
 
 class FormatError(ConfigError):
@@ -33,18 +38,18 @@ class FormatError(ConfigError):
 
 
 def check_format(description: str, version: object, max_version: int = FORMAT) -> int:
-    """Check the version that a stored record names.
+    """Check the format version that a stored record names.
 
     Args:
-        what: The record and where it is, for the message.
-        found: Its mark, as it was decoded.
-        newest: The newest version of this kind of record.
+        description: The record and where it is, for the error message.
+        version: The record's version field, as it was decoded.
+        max_version: The newest version of this kind of record.
 
     Returns:
         The version.
 
     Raises:
-        FormatError: The version is newer than that, or is no version at all.
+        FormatError: The version is newer than `max_version`, or is not a valid version.
     """
     if type(version) is not int or not 1 <= version <= max_version:
         raise FormatError(
@@ -59,10 +64,12 @@ class _FormatHeader(msgspec.Struct):
 
 
 def check_json_format(description: str, text: bytes) -> None:
-    """Check the key `format` of a JSON record before its other keys are read. A text without that key passes, as does one that is no JSON object.
+    """Check the key `format` of a JSON record before its other keys are read.
+
+    A record without that key passes, and so does a text that is not a JSON object.
 
     Raises:
-        FormatError: As of `check_format`.
+        FormatError: The version is too new, or is not a valid version.
     """
     try:
         version = msgspec.json.decode(text, type=_FormatHeader).format

@@ -26,11 +26,13 @@ def version(package: str = "foglearn") -> str:
 
 
 def version_at(packages_dir: Path, declared_version: str = _DECLARED_VERSION) -> str:
-    """Return the version of the foglearn in a folder. Between releases it ends with the commit, as in `0.3.0.dev0+g1a2b3c4d`.
+    """Return the version of the foglearn in a folder.
+
+    Between releases the version ends with the commit, as in `0.3.0.dev0+g1a2b3c4d`.
 
     Args:
-        packages: The folder that holds `fog_common`: `site-packages`, or `common` in a checkout.
-        declared: The version that the source names.
+        packages_dir: The folder that holds `fog_common`, which is `site-packages`, or `common` in a checkout.
+        declared_version: The version that the source names.
     """
     if ".dev" not in declared_version:
         return declared_version

@@ -1,1 +1,4 @@
-"""The types of all that travels over the broker, and its topics. Read `topics.py` first, then `control/messages.py`."""
+"""The types of everything that travels over the broker, and the MQTT topics.
+
+Read `topics.py` first, then `control/messages.py`.
+"""

@@ -1,4 +1,4 @@
-"""Bytes by the plane on which they travel, and by their use."""
+"""Counters of the bytes that a process sends, broken down by plane (the kind of route) and by purpose."""
 
 from __future__ import annotations
 
@@ -12,15 +12,20 @@ from fog_common.wire.types import MAX_SAFE_INTEGER, NonNegativeInt
 ByteUse = Literal["payload", "joiners", "headers", "acks", "copies", "result"]
 """Each byte that a worker sends has one use; `fog_common.wire.api.jobs.BytesByUse` explains them."""
 SENT_COUNTER_BY_USE: Final[dict[ByteUse, str]] = {use: f"sent_{use}" for use in get_args(ByteUse)}
-"""Use -> the worker's counter of its bytes."""
+"""Maps each use to the name of the worker's counter for it."""
 DISK_WRITTEN_COUNTER: Final = "disk_written_bytes"
-"""Counter of a worker and of its node: bytes of checkpoints, replicas and waiting updates that went into files."""
+"""The counter, of a worker and of its node, for the bytes of checkpoints, replicas and queued updates written to disk.
+"""
 CHECKPOINT_BYTES_COUNTER: Final = "saved_bytes"
-"""The worker's counter of the bytes of its Saves, and of the copies that it keeps."""
+"""The worker's counter for the bytes of its checkpoints and of the replicas that it holds."""
 
 
 class BytesByPlane(Struct, frozen=True):
-    """Payload bytes by plane since the process began."""
+    """The payload bytes since the process started, by plane.
+
+    A plane is a kind of route. `up` and `down` run between tiers, `d2d` (device to device) stays within a site, `cast`
+    is for broadcasts, and `ctl` is for control messages.
+    """
 
     up: NonNegativeInt = 0
     down: NonNegativeInt = 0
@@ -30,7 +35,7 @@ class BytesByPlane(Struct, frozen=True):
 
     @property
     def payload(self) -> int:
-        """Bytes of what tasks say to each other: all planes without control."""
+        """The bytes that tasks have exchanged, which is all planes except control."""
         return self.up + self.down + self.d2d + self.cast
 
     @property

@@ -1,16 +1,16 @@
-"""Wall clocks of different machines, compared and put into words. Pure."""
+"""Formats wall-clock times, and the skew between the clocks of two machines."""
 
 from __future__ import annotations
 
 from typing import Final
 
 MAX_CLOCK_SKEW_S: Final = 60.0
-"""Difference up to which two clocks agree; a reading is also late by the time that its message takes."""
+"""The largest skew at which two clocks count as agreeing. It allows for the time that a reading spends in transit."""
 DAY_S: Final = 86_400.0
 
 
 def format_utc(timestamp: float) -> str:
-    """Unix time as '2026-03-01 12:00 UTC'. Pure code cannot import `datetime`."""
+    """Format Unix time as '2026-03-01 12:00 UTC'. Code that is free of I/O may not import `datetime`."""
     days, minutes = divmod(int(timestamp // 60), 1440)
     cycles, days = divmod(days, 146_097)  # the calendar repeats every 400 years
     year, month = 1970 + 400 * cycles, 0
@@ -25,7 +25,7 @@ def _days_in_month(year: int, month: int) -> int:
 
 
 def format_clock_skew(skew_s: float) -> str:
-    """How one clock stands to another: '400 days ahead of', '10 min behind'."""
+    """Describe a skew in words, such as '400 days ahead of' or '10 min behind'."""
     magnitude_s = abs(skew_s)
     duration = (
         f"{magnitude_s / DAY_S:.0f} days"

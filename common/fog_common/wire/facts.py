@@ -1,4 +1,7 @@
-"""Facts of nodes and links between nodes: one type each for profile, peer table, placement and simulator. Pure."""
+"""The measured and configured properties ("facts") of nodes, and the links between nodes.
+
+A node's profile, the placement table, the planner and the simulator all use these types.
+"""
 
 from __future__ import annotations
 
@@ -25,40 +28,45 @@ Rate = Annotated[float, Meta(gt=0, le=MAX_SAFE_INTEGER)]
 
 
 class NodeLink(Struct, frozen=True, kw_only=True, gc=False):
-    """The link of a node to its broker, and what work costs there: what others of a job count with. None: unknown."""
+    """A node's link to its broker and its energy costs, which other nodes of a job plan with. None means unknown."""
 
     rtt_s: NonNegativeFloat | None = None
-    """To the broker and back."""
+    """The round-trip time to the broker."""
     bandwidth_bytes_s: NonNegativeFloat | None = None
-    """Each way."""
+    """The bandwidth in each direction."""
     byte_j: NonNegativeFloat | None = None
-    """Joules of a byte at the node's interface, as its energy model is configured."""
+    """The joules per byte at the node's network interface, as configured in its energy model."""
     core_w: NonNegativeFloat | None = None
-    """Power of a busy core, beside that at rest, as configured there."""
+    """The watts that a busy core draws above idle, as configured in the energy model."""
 
     @classmethod
     def of(cls, facts: NodeLink) -> NodeLink:
-        """The link alone, out of all that is known of a node."""
+        """Copy only the link's fields out of a subclass such as `NodeFacts`."""
         return cls(**{name: getattr(facts, name) for name in NodeLink.__struct_fields__})
 
 
 class Link(Struct, frozen=True):
-    """The way from one node to another."""
+    """The network path from one node to another."""
 
     latency_s: NonNegativeFloat
     """The one-way latency in seconds."""
     bytes_per_s: Rate
     """The bandwidth of the slowest hop, in bytes per second."""
     relay_bytes_per_s: Rate | None = None
-    """The bandwidth of the faster hop, if a relay receives each chunk in full before it forwards it. `null` means that there is no relay."""
+    """The bandwidth of the faster hop, if a relay receives each chunk in full before it forwards it. `null` means that
+    there is no relay.
+    """
 
 
 LOOPBACK_LINK: Final = Link(0.0, math.inf)
-"""From a node to itself."""
+"""The link from a node to itself."""
 
 
 class NodeFacts(NodeLink, frozen=True, gc=True):
-    """Facts of a node that decide where tasks go and what they cost. None, '' and 0 mean unknown."""
+    """The properties of a node that decide where tasks are placed and what they cost.
+
+    None, an empty string and 0 mean that a value is unknown.
+    """
 
     tier: Tier
     site: Id
@@ -66,52 +74,62 @@ class NodeFacts(NodeLink, frozen=True, gc=True):
     memory_bytes: NonNegativeInt = 0
     memory_free_bytes: NonNegativeInt = 0
     torch: bool = True
-    """False: torch is not installed, so the node takes light tasks only."""
+    """Whether torch is installed. Without it, the node takes only tasks that need no torch."""
     onnx: bool = False
     """ONNX Runtime is installed, so the node can serve models."""
     aes: bool = False
     """The processor has instructions for AES-GCM."""
     flops: NonNegativeFloat | None = None
-    """FLOP/s on the standard op."""
+    """The FLOP/s that the node reaches on the standard benchmark op."""
     op_s: NonNegativeFloat | None = None
-    """Seconds of an op's overhead, whatever its size."""
+    """The fixed overhead of an op in seconds, whatever its size."""
     step_s: NonNegativeFloat | None = None
-    """Overhead of each training step of the standard model inside an op; None: as much as an op's."""
+    """The overhead of each training step of the benchmark model within an op. None means the same as `op_s`."""
     forward_flops: NonNegativeFloat | None = None
-    """FLOP/s on the forward pass of the standard op, as in an evaluation."""
+    """The FLOP/s on the forward pass of the benchmark op, as in an evaluation."""
     message_s: NonNegativeFloat | None = None
-    """Processor seconds of sending and receiving one message, whatever its size; each end of a message takes half of its node's figure."""
+    """The CPU seconds to send and receive one message, whatever its size. The sender and the receiver each spend half
+    of their own node's value.
+    """
     save_s: NonNegativeFloat | None = None
-    """Seconds of a durable Save, whatever its size."""
+    """The fixed time in seconds to write a checkpoint durably, whatever its size."""
     machine: ShortStr = ""
     """Nodes with the same name here share their cores."""
     battery: Annotated[float, Meta(ge=0, le=1)] | None = None
-    """Charge, 0 to 1."""
+    """The battery's charge, from 0 to 1."""
     idle_w: NonNegativeFloat | None = None
     """Power at rest, as configured for the energy model."""
     datasets: Texts = ()
     labels: Annotated[dict[Text, Text], Meta(max_length=MAX_ITEMS)] = {}
     links: Annotated[dict[Id, Link], Meta(max_length=MAX_FLEET_ITEMS)] = {}
-    """Node -> the way there, where the way over the broker does not describe it."""
+    """The direct links to other nodes, by node. They are listed only where the path through the broker does not apply.
+    """
 
 
 class LinkMatrix:
-    """Links between nodes: a sparse matrix. A pair without an entry has the way over the broker, made of the links of both nodes.
+    """A sparse matrix of the links between nodes.
 
-    Memory grows with the nodes and the entries, never with the pairs.
+    A pair without an entry communicates through the broker, so its link is derived from the broker links of both nodes.
+    Memory grows with the nodes and the entries, never with the number of pairs.
     """
 
     def __init__(
         self, nodes: Mapping[str, NodeLink], entries: Mapping[tuple[str, str], Link] = {}, *, default: NodeLink
     ) -> None:
-        """nodes: by id. entries: (sender, receiver) -> link, for that direction only. usual: for what is unknown of a node's link."""
+        """Build the matrix.
+
+        Args:
+            nodes: Each node's link to the broker, by node id.
+            entries: Direct links by (sender, receiver). An entry applies to that direction only.
+            default: The values to assume where a node's link is unknown.
+        """
         self._default_hop = _broker_hop(default, default)
         self._hops = {name: _broker_hop(link, default) for name, link in nodes.items()}
         self._entries = dict(entries)
 
     @classmethod
     def of(cls, facts: Iterable[tuple[str, NodeFacts | None]], *, default: NodeLink) -> LinkMatrix:
-        """facts: (node, its facts or None for one that was never seen); entries are the `links` that nodes name."""
+        """Build the matrix from (node, facts) pairs. The facts are None for a node that was never seen."""
         known_facts = {name: node_facts for name, node_facts in facts if node_facts is not None}
         return cls(
             known_facts,
@@ -124,7 +142,7 @@ class LinkMatrix:
         )
 
     def between(self, sender: str, receiver: str) -> Link:
-        """The way from one node to another; INSIDE for one node. A node that is not known has the usual link."""
+        """Return the link from `sender` to `receiver`. An unknown node is assumed to have the default link."""
         if sender == receiver:
             return LOOPBACK_LINK
         if (entry := self._entries.get((sender, receiver))) is not None:
@@ -140,11 +158,11 @@ class LinkMatrix:
         )
 
     def direct_links(self, pairs: Iterable[tuple[str, str]]) -> list[Link]:
-        """Entries of those (sender, receiver) that have one: their bytes do not pass the nodes' links to the broker."""
+        """Return the direct links of the (sender, receiver) pairs that have one. Their traffic bypasses the broker."""
         return [self._entries[pair] for pair in pairs if pair in self._entries] if self._entries else []
 
 
 def _broker_hop(link: NodeLink, default: NodeLink) -> tuple[float, float]:
-    """(round trip in s, B/s), with the usual figures for unknown ones."""
+    """Return (round-trip seconds, bytes per second) of a link to the broker, with `default` for unknown values."""
     rtt_s = link.rtt_s if link.rtt_s is not None else default.rtt_s or 0.0
     return rtt_s, link.bandwidth_bytes_s or default.bandwidth_bytes_s or math.inf

@@ -1,9 +1,12 @@
-"""The format of tensors in blobs and files: safetensors. 8 bytes header length, JSON header, raw little-endian buffers.
+"""Reads and writes tensors in the safetensors format, which both blobs and files use.
+
+A blob has 8 bytes for the header's length, a JSON header, and then the raw little-endian buffers. A header looks like
+this:
 
     {"w": {"dtype": "F32", "shape": [2, 3], "data_offsets": [0, 24]}, "__metadata__": {"made_by": "…"}}
 
-No numpy, no torch: buffers go in and come out as bytes. Everything is checked before anything is allocated, and unpack()
-allocates nothing but its list.
+Buffers go in and come out as bytes, so neither numpy nor torch is needed. Everything is validated before anything is
+allocated, and `unpack` copies no tensor data.
 """
 
 from __future__ import annotations
@@ -43,13 +46,13 @@ METADATA_KEY: Final = "__metadata__"
 _HEADER_LENGTH = struct.Struct("<Q")
 _ALIGNMENT_BYTES = 8
 _MAX_CACHED_HEADER_BYTES = 32 << 10
-"""Longest header whose check is remembered: every update of a model has the same one."""
+"""The longest header whose validation is cached. Caching pays because all updates of a model have the same header."""
 
 Buffer = bytes | bytearray | memoryview
 
 
 class Tensor(NamedTuple):
-    """One entry: raw little-endian bytes in row-major order."""
+    """One tensor of a blob. Its buffer holds raw little-endian bytes in row-major order."""
 
     name: str
     dtype: str
@@ -64,7 +67,7 @@ class _HeaderEntry(Struct, forbid_unknown_fields=True):
 
 
 def size_bytes(dtype: str, shape: Iterable[int]) -> int:
-    """Bytes of a tensor. WireError for a dtype that is not one of ITEM_BYTES, or a negative length."""
+    """Return the size of a tensor in bytes. Raise WireError for an unknown dtype or a negative length."""
     if dtype not in ITEM_BYTES:
         raise WireError(f"dtype {dtype[:20]!r} is not allowed; allowed: {', '.join(ITEM_BYTES)}", "dtype")
     size = ITEM_BYTES[dtype]
@@ -78,7 +81,15 @@ def size_bytes(dtype: str, shape: Iterable[int]) -> int:
 def pack(
     entries: Iterable[tuple[str, str, Iterable[int], Buffer]], metadata: dict[str, str] | None = None
 ) -> bytearray:
-    """Tensors as one blob, in the given order. entries: (name, dtype, shape, raw bytes), each copied once. ValueError if one does not fit its shape."""
+    """Serialise tensors into one blob, in the given order, copying each buffer once.
+
+    Args:
+        entries: The (name, dtype, shape, raw bytes) of each tensor.
+        metadata: Strings to store in the header.
+
+    Raises:
+        ValueError: A name is repeated or reserved, a dtype is unknown, or a buffer does not fit its shape.
+    """
     views = [(name, dtype, list(shape), _byte_view(buffer)) for name, dtype, shape, buffer in entries]
     header_bytes, sizes = _build_header((entry[:3] for entry in views), metadata)
     for (name, dtype, shape, view), size in zip(views, sizes, strict=True):
@@ -90,9 +101,14 @@ def pack(
 def zeros(
     entries: Iterable[tuple[str, str, Iterable[int]]], allocator: Callable[[int], memoryview] = allocate
 ) -> bytearray | memoryview:
-    """A blob of tensors (name, dtype, shape) that are to be written in place. ValueError as of pack().
+    """Return a blob with a finished header, whose tensors the caller then writes in place.
 
-    allocator: gives a large blob its memory, and so its first values.
+    Args:
+        entries: The (name, dtype, shape) of each tensor.
+        allocator: Provides the memory of a large blob, and therefore its initial values.
+
+    Raises:
+        ValueError: A name is repeated or reserved, or a dtype is unknown.
     """
     header_bytes, sizes = _build_header(entries, None)
     size = len(header_bytes) + sum(sizes)
@@ -104,7 +120,7 @@ def zeros(
 def _build_header(
     entries: Iterable[tuple[str, str, Iterable[int]]], metadata: dict[str, str] | None
 ) -> tuple[bytes, list[int]]:
-    """(all that stands before the buffers, bytes of each buffer)."""
+    """Return the bytes that precede the buffers, and the size of each buffer."""
     header: dict[str, Any] = {} if metadata is None else {METADATA_KEY: metadata}
     sizes, end = [], 0
     for name, dtype, lengths in entries:
@@ -120,15 +136,19 @@ def _build_header(
 
 
 def _encode_header(header: dict[str, Any]) -> bytes:
-    """The header behind its length, padded so that the buffers are aligned."""
+    """Encode the header with its length in front, padded so that the buffers are aligned."""
     header_json = msgspec.json.encode(header)
     header_json += b" " * (-len(header_json) % _ALIGNMENT_BYTES)
     return _HEADER_LENGTH.pack(len(header_json)) + header_json
 
 
 def unpack(buffer: Buffer) -> list[Tensor]:
-    """The tensors of a blob, as views into it, ordered by their place in it. WireError (TooLarge) for whatever is not right:
-    header length, JSON, dtype, shape times item size against the offsets, gaps, overlaps, names that come twice."""
+    """Return the tensors of a blob as views into it, in the order of their offsets.
+
+    Raises:
+        WireError: The header is malformed or too large, a tensor's size does not match its offsets, a name is repeated,
+            or the buffers have gaps or overlap.
+    """
     view = _byte_view(buffer)
     header_json = _read_header_json(view)
     data = view[_HEADER_LENGTH.size + len(header_json) :]
@@ -140,7 +160,7 @@ def unpack(buffer: Buffer) -> list[Tensor]:
 
 @lru_cache(maxsize=16)
 def _tensor_slices(header_json: bytes, data_bytes: int) -> tuple[tuple[str, str, tuple[int, ...], slice], ...]:
-    """(name, dtype, shape, place) of the tensors of a header with so many bytes behind it."""
+    """Validate a header against the `data_bytes` that follow it, and return each (name, dtype, shape, slice)."""
     header = _decode_header(header_json)
     entries: list[tuple[int, int, str, _HeaderEntry]] = []
     _parse_metadata(header)
@@ -175,14 +195,17 @@ def _tensor_slices(header_json: bytes, data_bytes: int) -> tuple[tuple[str, str,
 
 
 def layout(tensors: Iterable[tuple[str, str, Iterable[int]]]) -> str:
-    """Digest of (name, dtype, shape) of a model's tensors, in any order: two models have the same if one's weights fit into the other."""
+    """Return a digest of the (name, dtype, shape) of a model's tensors, regardless of their order.
+
+    Two models have the same layout if the weights of one fit into the other.
+    """
     return str(
         blake3(msgspec.json.encode(sorted((name, dtype, list(shape)) for name, dtype, shape in tensors))).hexdigest()
     )
 
 
 def layout_of(buffer: Buffer) -> str:
-    """That of a blob. WireError as of unpack()."""
+    """Return the `layout` of the tensors in a blob. Raise WireError if the blob is malformed."""
     return layout((tensor.name, tensor.dtype, tensor.shape) for tensor in unpack(buffer))
 
 
@@ -217,7 +240,7 @@ def _decode_header(header_json: bytes) -> dict[str, Any]:
 
 
 def _dict_without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """A JSON object whose names are all different: decoders that keep the last one would hide the others."""
+    """Build a JSON object, but refuse repeated names, because keeping the last one would hide the others."""
     json_object = dict(pairs)
     if len(json_object) != len(pairs):
         raise WireError("a name comes twice in a tensor header", "duplicate_name")
@@ -239,12 +262,15 @@ def _parse_entry(name: str, value: Any) -> _HeaderEntry:
 
 
 def metadata(buffer: Buffer) -> dict[str, str]:
-    """The metadata of a blob. WireError as of unpack()."""
+    """Return the metadata of a blob. Raise WireError if its header is malformed."""
     return _parse_metadata(_decode_header(_read_header_json(_byte_view(buffer))))
 
 
 def replace_metadata(buffer: Buffer, metadata: dict[str, str]) -> tuple[bytes, memoryview]:
-    """(header, buffers) of the same tensors with other metadata; written one after the other they are a file. WireError as of unpack()."""
+    """Return (header, buffers) for the same tensors with other metadata, without copying the buffers.
+
+    Written one after the other, the two parts form a valid file. Raise WireError if the header is malformed.
+    """
     view = _byte_view(buffer)
     header_json = _read_header_json(view)
     return _encode_header({**_decode_header(header_json), METADATA_KEY: metadata}), view[

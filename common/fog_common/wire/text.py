@@ -1,4 +1,7 @@
-"""Text of other nodes for people: no control character reaches a terminal, a log or a label of a metric, and no list grows with the fleet."""
+"""Prepares text from other nodes for display.
+
+No control character may reach a terminal, a log or a metric's label, and no list may grow with the fleet.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +13,11 @@ from typing import Final
 MAX_TEXT_LENGTH: Final = 2000
 _WHITESPACE_TO_SPACE: Final = str.maketrans("\n\r\t\v\f", "     ")
 _UNPRINTABLE_CATEGORIES: Final = frozenset({"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"})
-"""Categories of characters that move the cursor, change the order of letters, begin a line, or show nothing."""
+"""The Unicode categories of characters that move the cursor, reorder text, begin a line, or are invisible."""
 
 
 def printable(text: str, max_length: int = MAX_TEXT_LENGTH) -> str:
-    """One line of visible characters, cut behind `max_length`; what is hidden becomes '�'."""
+    """Return the text as one line of at most `max_length` characters, with '�' in place of unprintable ones."""
     if len(text) <= max_length and text.isascii() and text.isprintable():
         return text
     truncated = text if len(text) <= max_length else text[: max_length - 1] + "…"
@@ -25,17 +28,17 @@ def printable(text: str, max_length: int = MAX_TEXT_LENGTH) -> str:
 
 
 def mask_paths_and_numbers(text: str) -> str:
-    """A worker's words without paths and numbers, by which one mistake reads differently on each node."""
+    """Mask the paths and numbers in a worker's error, so that the same mistake reads the same on every node."""
     return re.sub(r"(?<![\w/])/[^\s,;:]+|(?<![\w.-])\d[\d.,]*", "#", text)
 
 
 def format_list(names: Sequence[str], max_names: int = 5) -> str:
-    """'pi-1, pi-2 and 10 more'."""
+    """Join names into a list of limited length, such as 'pi-1, pi-2 and 10 more'."""
     return ", ".join(names[:max_names]) + (f" and {len(names) - max_names} more" if len(names) > max_names else "")
 
 
 def group_nodes_by_text(node_texts: Iterable[tuple[str, str]], max_names: int = 3) -> list[str]:
-    """Return 'pi-1, pi-2: TEXT' for each distinct text. remarks: (node, text)."""
+    """Group (node, text) pairs by their text, and return a line such as 'pi-1, pi-2: TEXT' for each group."""
     nodes_by_text: dict[str, list[str]] = {}
     for node, text in node_texts:
         nodes_by_text.setdefault(text, []).append(node)

@@ -1,10 +1,17 @@
-"""Every topic, once. At most 7 slashes; ids never hold '+', '#', '/' or dots.
+"""Defines every MQTT topic that foglearn uses.
 
-The last level of an inbox is its kind: `ctl` (control messages, daemon and coordinator), `bulk~{job}` (frames of
-fog_common.transfer for the job's worker on that node; for the coordinator, of any job), `reply~{session}` and
-`bulk~{session}` (fogctl), `files` and `files~{session}` (stored files, see fog_common.files), `infer~{model}` and
-`answer~{model}` (plain requests of devices and their replies, see fog_agent.worker.devices), `enrol` (a node that joins, see fog_common.wire.security.enrolment).
-{sender} is the connection's user: the broker's ACL enforces it.
+A topic has at most 7 slashes, and ids never contain '+', '#', '/' or dots. `{sender}` is the user of the connection
+that publishes, which the broker's ACL enforces.
+
+A node's inbox is the set of topics addressed to it. The last level, the *kind*, says what a topic carries:
+
+- `ctl`: control messages between an agent and the coordinator.
+- `bulk~{job}`: frames of `fog_common.transfer` for the job's worker on that node. The coordinator receives those of any
+  job.
+- `reply~{session}` and `bulk~{session}`: replies and frames for one session of fogctl.
+- `files` and `files~{session}`: stored files (see `fog_common.files`).
+- `infer~{model}` and `answer~{model}`: plain requests of devices, and the replies (see `fog_agent.worker.devices`).
+- `enrol`: the messages of a node that joins (see `fog_common.wire.security.enrolment`).
 """
 
 from __future__ import annotations
@@ -21,30 +28,30 @@ PREFIX: Final = "fog/v1"
 
 @dataclass(frozen=True, slots=True)
 class Topic:
-    """The template of a topic; QoS and retain are the message's (`Bus.publish`)."""
+    """The template of a topic. QoS and the retain flag are chosen per message, in `Bus.publish`."""
 
     template: str
 
     def format(self, **parts: str) -> str:
-        """The topic with its levels filled in. ValueError for a part that is not a topic level."""
+        """Return the topic with its levels filled in. Raise ValueError if a part is not a valid topic level."""
         if invalid_parts := [part for part in parts.values() if not part or "+" in part or "#" in part or "/" in part]:
             raise ValueError(f"not a topic level: {invalid_parts[0]!r}")
         return self.template.format(**parts)
 
     def filter(self, **parts: str) -> str:
-        """The subscription filter with the named levels fixed and '+' for the others."""
+        """Return a subscription filter with the given levels fixed, and '+' for the others."""
         return self.template.format_map(defaultdict(lambda: "+", parts))
 
 
 D2D = Topic(PREFIX + "/{fleet}/d2d/{site}/{node}/{sender}/{kind}")
-"""To a node of the sender's own site: never bridged."""
+"""Device to device: a message to a node at the sender's own site. It is never bridged to another broker."""
 CROSS_SITE = Topic(PREFIX + "/{fleet}/to/{site}/{node}/{sender}/{kind}")
-"""To a node of another site, or the coordinator: bridged."""
+"""A message to a node at another site, or to or from the coordinator. It is bridged between brokers."""
 BROADCAST = Topic(PREFIX + "/{fleet}/cast/{scope}/{group}/{sender}/{kind}")
-"""One to a group ({job}~{role}), published once. scope: a site (never bridged) or `all` (bridged)."""
+"""A message that is published once for a group, `{job}~{role}`. The scope is a site, or `all`, which is bridged."""
 PRESENCE = Topic(PREFIX + "/{fleet}/node/{node}/presence")
 REQUEST = Topic(PREFIX + "/{fleet}/ctl/{sender}/{kind}")
-"""fogctl to the coordinator; the kind is `request~{session}`."""
+"""A request from fogctl to the coordinator. The kind is `request~{session}`."""
 
 BULK: Final = "bulk"
 FILES: Final = "files"
@@ -52,21 +59,23 @@ CONTROL: Final = "ctl"
 ENROL: Final = "enrol"
 ALL_SITES: Final = "all"
 SESSION_SEPARATOR: Final = "~"
-"""Between user and session in the name of a peer (fog_common.runtime.delivery.ingress_sessions); topics have the user alone."""
+"""Separates user and session in a peer's name (see `fog_common.runtime.delivery.ingress_sessions`). Topics contain only
+the user.
+"""
 
 
 class Route(NamedTuple):
-    """A received topic, taken apart."""
+    """The levels of a received topic."""
 
     plane: str  # d2d | to | cast | node | ctl
-    scope: str  # site of the receiver, or scope of the cast; '' for node and ctl
-    target: str  # node, or {job}~{role} of the cast
+    scope: str  # the receiver's site or the broadcast's scope; empty for node and ctl
+    target: str  # the receiving node, or {job}~{role} of a broadcast
     sender: str  # node (user) that published it
     kind: str
 
 
 def parse(topic: str) -> Route:
-    """WireError for anything that is none of ours."""
+    """Split a topic into its levels. Raise WireError if it is not one of foglearn's topics."""
     parts = topic.split("/")
     match parts:
         case ["fog", "v1", _, ("d2d" | "to" | "cast") as plane, scope, target, sender, kind]:
@@ -80,7 +89,11 @@ def parse(topic: str) -> Route:
 
 
 def inbox(fleet: str, site: str, node: str, sender: str, sender_site: str, kind: str) -> str:
-    """The topic on which `sender` reaches `node`: d2d inside a site (the cloud is a site too), else, and for the coordinator, `to`."""
+    """Return the topic on which `sender` reaches `node`.
+
+    It is `D2D` within a site, and the cloud counts as a site. Between sites, and to or from the coordinator, it is
+    `CROSS_SITE`.
+    """
     topic = D2D if site == sender_site and COORDINATOR not in (node, sender) else CROSS_SITE
     return topic.format(fleet=fleet, site=site, node=node, sender=sender, kind=kind)
 
@@ -94,7 +107,9 @@ def from_coordinator(fleet: str, site: str, node: str, kind: str = CONTROL) -> s
 
 
 def files_kind(session: str = "") -> str:
-    """The kind on which stored files travel between the coordinator and a session of fogctl, or an agent ('')."""
+    """Return the kind on which stored files travel between the coordinator and a fogctl session or, by default, an
+    agent.
+    """
     return f"{FILES}~{session}" if session else FILES
 
 
@@ -111,17 +126,23 @@ def answer_kind(model: str) -> str:
 
 
 def answer_filter(fleet: str, site: str, user: str, model: str) -> str:
-    """The one subscription of a device: its inbox on both planes."""
+    """Return the only subscription that a device needs. It covers answers from its own site and from others."""
     return f"{PREFIX}/{fleet}/+/{site}/{user}/+/{answer_kind(model)}"
 
 
 def connection_claim(fleet: str, user: str) -> str:
-    """Where the program of this user of which only one may be connected claims its place (fog_common.bus.shared_state)."""
+    """Return the topic on which a process claims to be the only one connected as `user`.
+
+    See `fog_common.bus.shared_state`.
+    """
     return D2D.format(fleet=fleet, site=ALL_SITES, node=user, sender=user, kind="seat")
 
 
 def message_cost_probe(fleet: str, site: str, node: str, job: str) -> str:
-    """Where a job's worker sends messages to itself to measure their cost (fog_agent.worker.message_cost)."""
+    """Return the topic on which a worker sends messages to itself to measure their cost.
+
+    See `fog_agent.worker.message_cost`.
+    """
     return D2D.format(fleet=fleet, site=site, node=node, sender=node, kind=f"rally~{job}~")
 
 
@@ -130,12 +151,12 @@ def broadcast_group(job: str, role: str) -> str:
 
 
 def inbox_filters(fleet: str, site: str, node: str, kind: str) -> list[str]:
-    """Filters of a node's inbox of one kind."""
+    """Return the subscription filters for all messages of one kind to a node."""
     return [topic.filter(fleet=fleet, site=site, node=node, kind=kind) for topic in (D2D, CROSS_SITE)]
 
 
 def broadcast_filters(fleet: str, site: str, job: str, role: str, kind: str, sender: str = "") -> list[str]:
-    """Filters of the casts to a role. sender: the node that publishes them; '' = any."""
+    """Return the subscription filters for broadcasts to a role, from the node `sender` or, by default, from any."""
     return [
         BROADCAST.filter(fleet=fleet, scope=scope, group=broadcast_group(job, role), sender=sender or "+", kind=kind)
         for scope in (site, ALL_SITES)

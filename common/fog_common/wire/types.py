@@ -1,7 +1,8 @@
-"""Types of single values that may come from another node: each with its alphabet and its range. The decoder checks them.
+"""Bounded types for the values that arrive from other nodes. The decoder enforces their ranges and patterns.
 
-A number without a range is a hole: msgpack carries 2^64 - 1, infinity and NaN, and any of them in a sum that only grows, in the journal or
-in a comparison can stop a job or a process. Every `int`, `float` and `str` of a wire struct is therefore one of these types.
+An unbounded number is a vulnerability. msgpack can carry 2^64 - 1, infinity and NaN, and any of them can stop a job or
+a process once it gets into a running total, the coordinator's journal or a comparison. Every `int`, `float` and `str`
+of a wire struct is therefore one of these types. A type that ends in `OrNone` allows the empty string to mean "none".
 """
 
 from __future__ import annotations
@@ -16,28 +17,32 @@ from fog_common.errors import WireError
 T = TypeVar("T")
 
 MAX_SAFE_INTEGER: Final = 1 << 53
-"""Up to here integers and floats are the same numbers in every language and database."""
+"""Integers up to this one are exact as floats, and so mean the same in every language and database."""
 
 NonNegativeInt = Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)]
-"""A count, a label, a view, an incarnation, a number of bytes."""
+"""A count, a size in bytes, or a sequence number such as a view or an incarnation."""
 Round = Annotated[int, Meta(ge=0, le=1 << 40)]
-"""A round or step. Those that follow one that a peer told are in the range of Whole, too."""
+"""The number of a round or step. The limit is low, so that counting on from a peer's value stays a `NonNegativeInt`."""
 SlotNumber = Annotated[int, Meta(ge=0, lt=10_000)]
-"""A slot of a job's roster. Sets of slots are kept as bits, so that a large number would be a long string of them."""
+"""The number of a slot, which is one share of a job's training data. The limit is low because sets of slots are stored
+as bitmaps.
+"""
 CheckpointLabel = Annotated[int, Meta(ge=-1, le=MAX_SAFE_INTEGER)]
-"""The label of a Save; -1: none."""
+"""The number that identifies one of a task's checkpoints, or -1 for none."""
 Finite = Annotated[float, Meta(ge=-1e300, le=1e300)]
-"""Neither NaN nor infinite."""
+"""A float that is neither NaN nor infinite."""
 Moment = Annotated[float, Meta(ge=-1e100, le=1e100)]
-"""A mean, of which sums of squares over all rows are finite, too."""
+"""A mean, bounded so that sums of its squares over all rows stay finite."""
 AnyFloat = Annotated[float, Meta(description="a measurement, which may be NaN or infinite")]
-"""Only for what a model gives: its reader has to look. Everything else is Finite."""
+"""Only for values that a model produces, which the reader must check. Every other float is finite."""
 NonNegativeFloat = Annotated[float, Meta(ge=0, le=MAX_SAFE_INTEGER)]
-"""Seconds, bytes, joules, FLOP/s … of which none is negative."""
+"""A quantity that cannot be negative, such as seconds, bytes, joules or FLOP/s."""
 Ratio = Annotated[float, Meta(ge=0, le=1)]
 
 Digest = Annotated[str, Meta(pattern=r"^([0-9a-f]{64}|~[!-.0-~]{0,127})\Z")]
-"""A blob's name: BLAKE3 in 64 hex digits, or `~…` for bytes that are sent once. Without '/', as it becomes the name of a file."""
+"""The name of a blob: its BLAKE3 in 64 hex digits, or `~…` for bytes that are sent only once. It becomes a file name,
+so it cannot contain '/'.
+"""
 Hash = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 """The name of a blob that may be stored: BLAKE3 in 64 hex digits."""
 Integer = Annotated[int, Meta(ge=-MAX_SAFE_INTEGER, le=MAX_SAFE_INTEGER)]
@@ -45,46 +50,52 @@ Task = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9_-]{0,95}\Z")]
 """The id of a task: a role and a number. It becomes the name of a folder."""
 Tier = Annotated[str, Meta(pattern=r"^(thing|edge|fog|cloud)\Z", description="one of thing, edge, fog, cloud")]
 IdOrNone = Annotated[str, Meta(pattern=r"^([a-z0-9][a-z0-9-]{0,31})?\Z")]
-"""As fog_common.ids.Id; '' for none."""
+"""A `fog_common.ids.Id`, or the empty string for none."""
 TaskOrNone = Annotated[str, Meta(pattern=r"^([a-z0-9][a-z0-9_-]{0,95})?\Z")]
 HashOrNone = Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")]
 
 CertificateBytes = Annotated[bytes, Meta(max_length=2048)]
-"""X.509 as DER, unchecked; empty for none."""
+"""An X.509 certificate in DER that has not been verified, or empty bytes for none."""
 CipherName = Literal["aes-gcm", "chacha20-poly1305"]
 ShortBytes = Annotated[bytes, Meta(max_length=256)]
-"""A public key, a signature, a mark or a wrapped key."""
+"""A public key, a signature, a MAC or a wrapped key."""
 
 ShortStr = Annotated[str, Meta(max_length=128)]
 """A name or a version."""
 Text = Annotated[str, Meta(max_length=64_000)]
-"""Sentences for a person; `fog_common.wire.text.printable` comes before a terminal, a log or a metric."""
+"""Text for a person. Pass it through `fog_common.wire.text.printable` before it reaches a terminal, a log or a metric.
+"""
 
 MAX_ITEMS: Final = 1000
-"""Most things of a kind that one process tells of itself: data sets, counters, jobs, problems."""
+"""The longest list that one process may report about itself, such as its data sets, counters, jobs or problems."""
 MAX_FLEET_ITEMS: Final = 100_000
-"""Most things of a kind in a fleet or a table: nodes, tasks, columns, classes."""
+"""The longest list that describes a fleet or a table, such as its nodes, tasks, columns or classes."""
 ShortStrs = Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_ITEMS)]
 Texts = Annotated[tuple[Text, ...], Meta(max_length=MAX_ITEMS)]
 Names = Annotated[tuple[Text, ...], Meta(max_length=MAX_FLEET_ITEMS)]
-"""Columns or classes, as people wrote them."""
+"""The names of columns or classes, as the user wrote them."""
 Dims = Annotated[tuple[NonNegativeInt, ...], Meta(max_length=32)]
 NonNegativeInts = Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_FLEET_ITEMS)]
 ArrivalOrder = Annotated[tuple[tuple[SlotNumber, Round, Round], ...], Meta(max_length=MAX_ITEMS)]
-"""The updates of an asynchronous round as they arrived: (slot, its turn, round whose model the training began with; 0: the first weights)."""
+"""The updates of an asynchronous round in order of arrival. Each is (slot, the slot's training iteration, the round
+whose model that training started from), where round 0 stands for the initial weights.
+"""
 CheckpointLabels = Annotated[tuple[CheckpointLabel, ...], Meta(max_length=MAX_ITEMS)]
-"""Of Saves."""
 GaugeValues = Annotated[dict[ShortStr, Finite], Meta(max_length=MAX_ITEMS)]
 CounterValues = Annotated[dict[ShortStr, NonNegativeFloat], Meta(max_length=MAX_ITEMS)]
 """Counters of one process, by name."""
 FleetCounters = Annotated[dict[Text, Annotated[float, Meta(ge=0, le=1e300)]], Meta(max_length=MAX_FLEET_ITEMS)]
 """Sums over many processes, by name."""
 Builtins = Annotated[dict[str, Any], Meta(max_length=MAX_ITEMS)]
-"""A section of a file, decoded; fog_common.config checks what is in it."""
+"""A section of a file, decoded into built-in types. `fog_common.config` validates its contents."""
 
 
 def decode_checked(decoder: Decoder[T], content: bytes | bytearray | memoryview, subject: str) -> T:
-    """Decode bytes from another node. WireError, whose text begins with `subject`, if they do not fit the decoder's type."""
+    """Decode bytes from another node.
+
+    Raises:
+        WireError: The bytes do not fit the decoder's type. The message begins with `subject`.
+    """
     try:
         return decoder.decode(content)
     except (MsgspecError, ValueError, RecursionError) as error:

@@ -9,7 +9,7 @@ class ClassInfo(Struct, frozen=True, kw_only=True):
     label: int
     """Number of the class."""
     name: str
-    """As the data names it; else its number."""
+    """The class's name in the data, or else its number."""
     examples: int
     """Evaluated examples that have this class."""
     recall: float | None
@@ -24,6 +24,8 @@ class ClassMetrics(Struct, frozen=True, kw_only=True):
 
     round: int
     classes: tuple[ClassInfo, ...]
-    """Those that occur as a label or a prediction, in order."""
+    """The classes that occur as a label or a prediction, in order."""
     confusion: tuple[tuple[int, ...], ...] = ()
-    """A row for each true class and a column for each predicted class, both in the order of `classes`; () with more than 30 classes."""
+    """The confusion matrix, with a row for each true class and a column for each predicted class, in the order of
+    `classes`. It is empty with more than 30 classes.
+    """

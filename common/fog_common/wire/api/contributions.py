@@ -1,4 +1,4 @@
-"""What each node has added to a job's model, beside what it has spent."""
+"""Reports how much each node has improved a job's model, and what it has spent on that."""
 
 from __future__ import annotations
 
@@ -8,22 +8,26 @@ from msgspec import Struct
 class NodeContribution(Struct, frozen=True, kw_only=True):
     node: str
     gain: float
-    """Sum over the valued rounds, in the metric's unit. It is positive if the node has made the model better."""
+    """The node's gain in the metric's unit, summed over the rounds in which contributions were measured. It is positive
+    if the node has improved the model.
+    """
     share: float | None
-    """Of the sum of all positive gains; null if there is none."""
+    """The node's fraction of the sum of all positive gains, or null if there are none."""
     rounds: int
-    """Valued rounds that had its update."""
+    """The number of measured rounds that included the node's update."""
     pooled_rounds: int
-    """Those of them in which the root saw only its cluster, whose value the members share by their examples."""
+    """How many of those rounds measured only the node's cluster. Its members then share the gain in proportion to their
+    examples.
+    """
     sent_bytes: int
     received_bytes: int
     joules: float | None
-    """Of all its tasks in the job, with idle power and preparation."""
+    """The energy of all the node's tasks in the job, including idle power and preparation."""
 
 
 class ContributionReport(Struct, frozen=True, kw_only=True):
     by: str
     metric: str
-    """Its title."""
+    """The title of the metric."""
     nodes: tuple[NodeContribution, ...]
-    """The largest gain first; empty until a round is valued."""
+    """The nodes, with the largest gain first. It is empty until a round has been measured."""

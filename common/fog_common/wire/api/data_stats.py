@@ -1,4 +1,4 @@
-"""Statistics of a data set over the fleet: what `fogctl data stats` prints, and the reply from which it is made."""
+"""The fleet-wide statistics of a data set that `fogctl data stats` prints, and the reply that they are built from."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ FindingKind = Literal[
 
 
 class RelayedStats(Struct, frozen=True, kw_only=True):
+    """One node's statistics, as the coordinator relays them."""
+
     answer: StatsAnswer | None = None
-    """None: the node has not answered yet; the same question fetches its answer later."""
+    """It is null if the node has not answered yet. Repeat the request to fetch the answer later."""
     absent: str = ""
     """Why no answer is to be expected."""
 
@@ -25,7 +27,9 @@ class RelayedStats(Struct, frozen=True, kw_only=True):
 class Histogram(Struct, frozen=True, kw_only=True):
     edges: tuple[float, ...]
     counts: tuple[int, ...]
-    """One more than `edges`: the first is below them all, and the last above. They are estimates where a node has joined bins."""
+    """There is one more count than `edges`: the first lies below all edges, and the last above. Counts are estimates
+    where a node has merged bins.
+    """
 
 
 class ColumnStats(Struct, frozen=True, kw_only=True):
@@ -43,17 +47,19 @@ class ColumnStats(Struct, frozen=True, kw_only=True):
     quartiles: tuple[float, ...] = ()
     """Estimated from the histogram."""
     histogram: Histogram | None = None
-    """Only for the fleet."""
+    """Only the fleet-wide statistics have a histogram."""
     counts: dict[str, int] = {}
-    """Word, boolean or class -> its rows, on the nodes that have at least 10 of them. The most frequent comes first."""
+    """The rows with each word, boolean or class, the most frequent first. A node counts only if it has at least 10 such
+    rows.
+    """
     distance: float | None = None
-    """Only for a node: from the other nodes' values, between 0 (alike) and 1 (no overlap)."""
+    """How far one node's values are from those of the other nodes, from 0 (alike) to 1 (no overlap)."""
 
 
 class NodeStats(Struct, frozen=True, kw_only=True):
     node: str
     rows: int | None = None
-    """None: fewer than 10, or unknown."""
+    """The number of rows, or null if it is unknown or below 10."""
     distance: float | None = None
     """The largest of its columns' distances."""
     farthest: str = ""
@@ -77,7 +83,7 @@ class DataStats(Struct, frozen=True, kw_only=True):
 
     data: str
     rows: int
-    """Of the nodes that have given statistics."""
+    """The total rows of the nodes that have given statistics."""
     label: str
     """The column with the label; '' without one."""
     columns: tuple[ColumnStats, ...]

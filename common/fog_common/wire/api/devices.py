@@ -1,4 +1,4 @@
-"""The users that may send requests for inference as plain messages."""
+"""Replies about the users that may send inference requests as plain MQTT messages."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ class DeviceInfo(Struct, frozen=True, kw_only=True):
     name: str
     site: str
     infer: bool
-    """False: its right was revoked."""
+    """Whether the user has the right `infer`. It is false after a revocation."""
     node: bool
     """The user is a node with that right."""
 
@@ -17,4 +17,4 @@ class DeviceInfo(Struct, frozen=True, kw_only=True):
 class DeviceList(Struct, frozen=True, kw_only=True):
     devices: tuple[DeviceInfo, ...]
     unreached: tuple[str, ...]
-    """Nodes of serving jobs that are not online; they hear of a change when they are back."""
+    """The nodes of serving jobs that are not online. They receive the change when they are back."""

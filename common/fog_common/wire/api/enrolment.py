@@ -14,15 +14,16 @@ class EnrolmentTokenInfo(Struct, frozen=True, kw_only=True):
     expires_at: float
 
     def __repr__(self) -> str:
-        """Without the secret."""
+        """Leave out the secret, so that it cannot end up in a log."""
         return f"EnrolmentTokenInfo({self.node})"
 
 
 class EnrolmentTokenList(Struct, frozen=True, kw_only=True):
     tickets: tuple[EnrolmentTokenInfo, ...]
+    """The enrolment tokens, one for each node."""
     password_port: int
-    """Of the broker's listener for one-time users; 0: the coordinator makes no users at its broker."""
+    """The port of the broker's listener for one-time users, or 0 if the coordinator does not create broker users."""
     pending: str = ""
-    """Why the broker does not know the one-time users yet, for a person; '' once it does."""
+    """Why the broker does not know the one-time users yet. It is empty once it does."""
     certificate_ends_at: float | None = None
-    """Unix time at which a certificate ends that the coordinator issues now."""
+    """The Unix time at which a certificate that is issued now would expire."""

@@ -9,13 +9,15 @@ from msgspec import Struct
 from fog_common.buffers import MAX_BLOB_BYTES
 
 MAX_ONNX_BYTES: Final = 2 << 30
-"""Of a model that is served: an ONNX file is one message of Protocol Buffers."""
+"""The size limit of a served model, since an ONNX file is a single Protocol Buffers message."""
 MAX_FILE_BYTES: Final = MAX_BLOB_BYTES
-"""Of a file that the coordinator takes."""
+"""The size limit of a file that is uploaded to the coordinator."""
 
 
 class UploadState(Struct, frozen=True, kw_only=True):
+    """The progress of an upload. `have_bytes` have arrived, and `why` is the reason for a failure."""
+
     state: Literal["unknown", "receiving", "stored", "failed"]
-    """unknown: the upload was given up, or the coordinator has restarted; `file.put` goes on with it."""
+    """`unknown` means that the upload was abandoned or the coordinator has restarted. `file.put` resumes it."""
     have_bytes: int = 0
     why: str = ""

@@ -11,6 +11,8 @@ from fog_common.wire.security.privacy import PrivacyLedgerStates
 
 
 class Pong(Struct, frozen=True, kw_only=True):
+    """The reply to `ping`, which summarises the health of the coordinator and its fleet."""
+
     now: float
     nonce: str
     version: str
@@ -19,17 +21,19 @@ class Pong(Struct, frozen=True, kw_only=True):
     nodes_online: int
     jobs_active: int
     denied: tuple[str, ...]
-    """Subscriptions that the broker refuses the coordinator."""
+    """The coordinator's subscriptions that the broker has refused."""
     unknown: tuple[str, ...] = ()
-    """'pi-1 runs digits, which this coordinator does not know: …'."""
+    """Warnings about unknown jobs, such as 'pi-1 runs digits, which this coordinator does not know: …'."""
     open: tuple[str, ...] = ()
-    """Sections that the coordinator's configuration lacks, so that nodes, or operators, are believed whatever they say."""
+    """The sections that the coordinator's configuration lacks, with the result that nodes or operators are trusted
+    without a check.
+    """
     troubles: tuple[str, ...] = ()
-    """What nodes found out about their configuration and their brokers, one line each."""
+    """The problems that nodes have found with their configuration and their brokers, one line each."""
     clocks: dict[str, float] = {}
-    """Online node -> seconds by which its wall clock is ahead of the coordinator's."""
+    """The seconds by which each online node's wall clock is ahead of the coordinator's."""
     disk: str = ""
-    """What the coordinator cannot store, and what to do; `troubles` has it too."""
+    """What the coordinator cannot store, and the remedy. It also appears in `troubles`."""
     role: str = ""
     """The role of the operator who asks."""
 
@@ -56,17 +60,17 @@ class NodeSummary(Struct, frozen=True, kw_only=True):
     note: str
     """A line for a person, such as what a drain is waiting for or what is wrong with the node."""
     labels: dict[str, str] = {}
-    """Those of its agent, and those of `fogctl node set --label` over them."""
+    """The agent's labels, overridden by those of `fogctl node set --label`."""
     disk_free_bytes: int | None = None
-    """In the agent's state folder; null if it is unknown."""
+    """The free space in the agent's state folder, or null if it is unknown."""
     certificate_ends_at: float | None = None
-    """Null: the node has announced no certificate that counts."""
+    """When the node's certificate expires, or null if it has announced no valid one."""
 
 
 class NodeList(Struct, frozen=True, kw_only=True):
     now: float
     nodes: tuple[NodeSummary, ...]
-    """By name."""
+    """The nodes, sorted by name."""
 
 
 class WorkerInfo(Struct, frozen=True, kw_only=True):
@@ -80,7 +84,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
     counters: dict[str, float]
     provider: str = ""
     provider_note: str = ""
-    """Of a worker that serves, as in ServingNodeInfo."""
+    """For a serving worker, why a preferred execution provider is not used."""
 
 
 class NodeDetails(NodeSummary, frozen=True, kw_only=True):
@@ -91,11 +95,11 @@ class NodeDetails(NodeSummary, frozen=True, kw_only=True):
     counters: dict[str, float]
     energy_j: dict[str, float]
     rights: tuple[str, ...] | None = None
-    """Of its record (fog_common.wire.api.access_control.Right); null: it has none."""
+    """The rights in the node's record, or null if it has no record."""
     ledgers: PrivacyLedgerStates = ()
-    """The privacy that its data sets have spent, by its last heartbeat."""
+    """The privacy budget that each of its data sets has spent, as of its last heartbeat."""
     link: LinkReport | None = None
-    """By its last heartbeat; null if none has come, or the agent is too old to report it."""
+    """The link as of the last heartbeat. It is null if none has arrived, or the agent is too old to report it."""
 
 
 class NodeRemoved(Struct, frozen=True, kw_only=True):
@@ -108,7 +112,7 @@ class NodeDrained(Struct, frozen=True, kw_only=True):
     node: str
     state: str
     moving: tuple[str, ...]
-    """'server of digits': tasks that move away."""
+    """The tasks that move away, such as 'server of digits'."""
 
 
 class TreeEntry(Struct, frozen=True, kw_only=True):
@@ -133,28 +137,28 @@ class NodeUsage(Struct, frozen=True, kw_only=True):
     sent_bytes: int
     received_bytes: int
     up_bytes: int
-    """Of those sent, on the plane `up`."""
+    """The part of the sent bytes that went up to a higher tier."""
     down_bytes: int
-    """Of those received, on the planes `down` and `cast`."""
+    """The part of the received bytes that came down from a higher tier or as a broadcast."""
     joules: float | None
-    """With idle power and preparation."""
+    """The energy, including idle power and preparation."""
 
 
 class TreeReply(Struct, frozen=True, kw_only=True):
-    """Of a job's tasks, of a job file as it would be placed now, or of the fleet (job '')."""
+    """The tree of a job's tasks, of a job file as it would be placed now, or of the fleet if `job` is empty."""
 
     now: float
     job: str
     nodes: tuple[TreeEntry, ...]
     """Parents before children."""
     usage: dict[str, NodeUsage] = {}
-    """By node, for a job."""
+    """For a job, the costs on each node."""
     explanation: tuple[str, ...] = ()
     """With `topology: auto`: sentences that explain the tree, by the links as they are now."""
 
 
 class OverviewNode(Struct, frozen=True, kw_only=True):
-    """Figures are null where unknown."""
+    """One node in the fleet's overview. A measurement is null if it is unknown."""
 
     node: str
     state: str
@@ -163,7 +167,7 @@ class OverviewNode(Struct, frozen=True, kw_only=True):
     since: float
     draining: bool
     stopped: bool = False
-    """Offline, because its agent was stopped in order."""
+    """The node is offline because its agent was shut down cleanly."""
     revoked: bool = False
     jobs: tuple[str, ...]
     cpu_ratio: float | None = None
@@ -176,7 +180,7 @@ class OverviewNode(Struct, frozen=True, kw_only=True):
 
 
 class PlaneBytes(Struct, frozen=True, kw_only=True):
-    """Payload bytes by plane."""
+    """Payload bytes by route: `up` and `down` between tiers, `d2d` within a site, and `cast` for broadcasts."""
 
     up: int = 0
     down: int = 0
@@ -186,12 +190,12 @@ class PlaneBytes(Struct, frozen=True, kw_only=True):
 
 class OverviewJob(JobSummary, frozen=True, kw_only=True):
     recent: dict[str, tuple[float | None, ...]]
-    """Headline number -> its values in the last rounds, null where it was not evaluated."""
+    """The values of each primary metric in the last rounds, with null for a round that was not evaluated."""
     bytes: PlaneBytes
     energy_j: Energy
     budgets: tuple[BudgetUse, ...]
     sources: tuple[SourceInfo, ...] = ()
-    """The one that adds most and the one that adds least; () where fewer than two are measured."""
+    """The sources that contribute most and least. It is empty if fewer than two have been measured."""
 
 
 class FleetOverview(Struct, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""Where an operator's requests for inference go."""
+"""The reply that tells an operator's client where to send inference requests."""
 
 from __future__ import annotations
 
@@ -17,29 +17,31 @@ class InferenceTarget(Struct, frozen=True, kw_only=True):
     site: str
     tier: str
     incarnation: int
-    """Of its worker."""
+    """The sequence number of the task's worker process."""
     payload_bytes: int = 0
-    """As in Profile."""
+    """The longest message that the node's broker passes on, or 0 if no limit is known."""
     key: str = ""
-    """Name of the job's key, in hex digits; '': the job is not sealed."""
+    """The name of the job's key in hex digits. It is empty if the job is not encrypted end to end."""
 
 
 class IngressKey(Struct, frozen=True):
-    """The key for one user's requests to a sealed job. It opens nothing else of the job."""
+    """The key for one user's requests to an end-to-end encrypted job. It decrypts nothing else of the job."""
 
     cipher: CipherName
     wrapped: bytes
-    """For the key of the user's certificate."""
+    """The key, encrypted for the public key in the user's certificate."""
 
 
 class InferenceRoute(Struct, frozen=True, kw_only=True):
     model: str
     version: int
-    """The one that was named, or else the one that serves."""
+    """The requested version, or else the one that is being served."""
     signatures: dict[int, Signature]
-    """Of each version that may answer."""
+    """The inputs and outputs of each version that may answer."""
     targets: tuple[InferenceTarget, ...]
-    """() while no node is ready, or knows the operator: ask again."""
+    """The tasks that take requests. While no node is ready or knows the operator, it is empty, and the client should
+    ask again.
+    """
     jobs: tuple[str, ...]
     keys: dict[str, IngressKey] = {}
-    """By InferenceTarget.key."""
+    """The keys for the requests, by `InferenceTarget.key`."""

@@ -1,6 +1,10 @@
-"""Replies about jobs. Times are seconds of the coordinator's clock; `now` stands beside them, so that `now - since` is a duration.
+"""The coordinator's replies about jobs, and the model card of a job's result.
 
-Absent values are null. The JSON of `fogctl --json` has these fields, with the numbers of a round beside the others (see `json_form`).
+Times are seconds of the coordinator's clock. Replies include `now`, so that `now - since` is a duration. Absent values
+are null. `fogctl --json` prints these fields, with a round's metrics flattened into the round (see `json_form`).
+
+Field names are part of the JSON API. In them, `numbers` means metrics, `headline` the primary metrics, `why` a reason,
+and `own` personalised. A *slot* is a numbered share of the training data, and a *view* is a version of the placement.
 """
 
 from __future__ import annotations
@@ -30,21 +34,25 @@ from fog_common.wire.types import NonNegativeInt
 
 
 class MetricInfo(Struct, frozen=True, kw_only=True):
-    """A number by which the rounds of a job are judged: one of its method's headline."""
+    """One of the primary metrics by which the rounds of a job are judged."""
 
     name: str
-    """Its key in the numbers of a round."""
+    """Its key in a round's metrics."""
     title: str
-    """For a person: 'accuracy on held-out data'."""
+    """Its name for display, such as 'accuracy on held-out data'."""
     unit: str = ""
-    """'' for a ratio or a plain number; else a base unit: s, J, B."""
+    """A base unit such as s, J or B. It is empty for a ratio or a plain number."""
     better: Literal["more", "less"] = "more"
     most: float | None = None
-    """The largest value that is possible; null: no limit."""
+    """The largest possible value, or null if there is no limit."""
 
 
 class SentBytes(Struct, frozen=True, kw_only=True):
-    """Payload bytes by plane. total: all planes without control (BytesByPlane.payload); ideal: the tensors alone."""
+    """The payload bytes that a job has sent, by route.
+
+    `up` and `down` run between tiers, `d2d` stays within a site, `cast` is for broadcasts, and `ctl` is for control
+    messages. `total` is all of these except `ctl`, and `ideal` counts the tensors alone.
+    """
 
     up: int = 0
     down: int = 0
@@ -56,7 +64,10 @@ class SentBytes(Struct, frozen=True, kw_only=True):
 
 
 class LinkBytes(Struct, frozen=True, kw_only=True):
-    """What the links of a job's nodes have carried for it. Unlike SentBytes, this leaves out messages that a broken connection has dropped."""
+    """The traffic that the links of a job's nodes have carried for it.
+
+    Unlike `SentBytes`, this leaves out messages that a broken connection has dropped.
+    """
 
     sent: int | None
     received: int | None
@@ -80,35 +91,40 @@ class TransferInfo(Struct, frozen=True, kw_only=True):
 
 
 class BytesByUse(Struct, frozen=True, kw_only=True):
-    """The bytes of `SentBytes.total` by use. A cast counts once, a frame that is sent again counts again."""
+    """The bytes of `SentBytes.total` by purpose. A broadcast counts once, and a retransmitted frame counts again."""
 
     payload: int = 0
-    """Tensors that tasks send each other, as they are coded."""
+    """The tensors that tasks send each other, as encoded."""
     joiners: int = 0
     """Full models for tasks of a compressed job that have joined or fallen behind."""
     headers: int = 0
-    """Messages without their tensors, heads of frames, seals."""
+    """Messages without their tensors, frame headers and the overhead of encryption."""
     acks: int = 0
     """Acknowledgements, and probes for them."""
     copies: int = 0
-    """Saves on their way to a buddy, or to a task's next node."""
+    """Checkpoints that are sent to a replica holder, or to the node to which a task moves."""
     result: int = 0
     """The final model and history on their way to the coordinator."""
     unknown: int = 0
-    """Bytes of nodes that do not tell the use: an older version, or metrics switched off."""
+    """The bytes of nodes that do not report the purpose, because they are too old or have metrics switched off."""
     saved: int = 0
-    """Saves and their copies as written to disks; not a part of the total."""
+    """The checkpoints and replicas that were written to disk. They are not part of the total."""
     dense: float | None = None
-    """Payload of the same rounds without the job's `compression`, by formula; null without either, and until the job is finished."""
+    """The calculated payload of the same rounds without `compression`. It is null until the job has finished, and for a
+    job without compression or without a formula.
+    """
 
 
 class Energy(Struct, frozen=True, kw_only=True):
-    """Joules of the job's nodes by use (docs/reference/energy.md). Numbers are null, and source '', while nothing is known."""
+    """The joules that the job's nodes have used, by purpose (see docs/reference/energy.md).
+
+    While nothing is known, the values are null and `source` is empty.
+    """
 
     value: float | None = None
-    """Training: computing, sending and receiving by the job's workers, beside the power at rest."""
+    """The energy of training above idle power, for computing, sending and receiving."""
     source: str = ""
-    """measured, fitted, modelled: that of the least certain part."""
+    """`measured`, `fitted` or `modelled`, whichever applies to the least certain part."""
     preparing: float | None = None
     """Starting workers, reading data and the preflight, with the power at rest meanwhile."""
     idle: float | None = None
@@ -118,29 +134,29 @@ class Energy(Struct, frozen=True, kw_only=True):
 
 
 class BudgetUse(Struct, frozen=True, kw_only=True):
-    """used and ratio are null while unknown."""
+    """How much of one budget a job has used. `used` and `ratio` are null while they are unknown."""
 
     budget: str
-    """time, bytes, joules, node_cpu, node_bytes, node_joules."""
+    """One of `time`, `bytes`, `joules`, `node_cpu`, `node_bytes` and `node_joules`."""
     used: float | None
     limit: float
     ratio: float | None
     node: str = ""
-    """The node that used most, of a budget of nodes."""
+    """For a budget per node, the node that has used the most."""
 
 
 class WaitInfo(Struct, frozen=True, kw_only=True):
-    """A wait of a job. until and until_s are null where nothing bounds the wait."""
+    """Something that a job is waiting for. `until` and `until_s` are null if the wait has no deadline."""
 
     what: str
     who: tuple[str, ...] = ()
-    """Nodes."""
+    """The nodes that are being waited for."""
     since: float = 0.0
     until: float | None = None
     since_s: float = 0.0
     until_s: float | None = None
     minor: bool = False
-    """A task waits for another task that waits itself."""
+    """The task waits for another task that is itself waiting."""
 
 
 class TaskInfo(Struct, frozen=True, kw_only=True):
@@ -157,16 +173,16 @@ class TaskInfo(Struct, frozen=True, kw_only=True):
     """View since which the task is live."""
     round: int = 0
     labels: tuple[int, ...] = ()
-    """Of its durable Saves."""
+    """The labels of the task's durable checkpoints."""
     note: str = ""
-    """How the task works, for a person: 'd2d: energy: …'."""
+    """A description of how the task operates, such as 'd2d: energy: …'."""
     phase: str = ""
-    """Of its worker."""
+    """The phase of the task's worker."""
     rss_bytes: float | None = None
 
 
 class SourceInfo(Struct, frozen=True, kw_only=True):
-    """A source of a model that has several, and what it is worth. Numbers are null where unknown."""
+    """One data source of a model that combines several, and its contribution. Unknown values are null."""
 
     name: str
     """Its key in the job file's `data.views`, else 'source-SLOT'."""
@@ -174,46 +190,57 @@ class SourceInfo(Struct, frozen=True, kw_only=True):
     round: int | None = None
     """The newest round in which the source was measured."""
     adds: float | None = None
-    """By how much the first headline number was better with the source than with its features at 0, in that number's unit; negative: worse."""
+    """How much better the first primary metric was with the source than with its features set to 0, in the metric's
+    unit. A negative value means worse.
+    """
     share: float | None = None
     """Its part of the weights by which the model joins its sources, 0 to 1."""
     bytes_ratio: float | None = None
     """Part of the job's payload bytes that its node sent or received, 0 to 1."""
     serves: tuple[str, ...] = ()
-    """Other tasks whose bytes are among them: the node runs them, or keeps copies of their Saves."""
+    """The other tasks whose bytes are included, because the node runs them or holds replicas of their checkpoints."""
     present: bool | None = None
     """Whether the newest closed round has the source."""
 
 
 UsageCompleteness = Literal["exact", "pending", "spread"]
-"""Bytes and joules of a round. pending: a node has not reported its part yet. spread: reports were lost, and their sums are divided evenly."""
+"""How complete a round's bytes and joules are. `pending` means that a node has not reported its part yet. `spread`
+means that reports were lost, and their totals were divided evenly among the rounds.
+"""
 
 
 class RoundInfo(Struct, frozen=True, kw_only=True):
-    """A closed round. numbers: every headline number, null where it was not evaluated, and the method's further numbers."""
+    """A closed round.
+
+    `numbers` holds its metrics. Every primary metric is present, and is null if it was not evaluated.
+    """
 
     round: int
     wall_s: float
-    """Since the job's start."""
+    """The seconds since the job started."""
     updates: int
     examples: int
     bytes: int
-    """Payload of all planes in this round and the earlier ones."""
+    """The payload of this round and all earlier ones."""
     joules: float | None = None
     """Energy of training in this round and the earlier ones."""
     round_bytes: int = 0
-    """Of this round alone, as `round_joules`."""
+    """The payload of this round alone. `round_joules` is its energy."""
     round_joules: float | None = None
     counted: UsageCompleteness = "exact"
     absent: tuple[int, ...] = ()
-    """Slots whose data is missing in the round's model, the first 30 of them, without those that were not chosen; () also if the method does not tell."""
+    """The first 30 slots whose data is missing from the round's model, apart from those that were not chosen. It is
+    also empty if the method does not report them.
+    """
     order: tuple[tuple[int, int, int], ...] = ()
-    """Of an asynchronous round, as fog_common.wire.types.ArrivalOrder."""
+    """The updates of an asynchronous round in order of arrival, as (slot, its training iteration, the round that it
+    started from).
+    """
     numbers: dict[str, float | None] = {}
     evaluated_peer: EvaluatedPeer | UnsetType = UNSET
     """Only where the round's evaluation is that of a single peer's model."""
     gains: tuple[tuple[int, float], ...] | UnsetType = UNSET
-    """Only in a round that `contributions` has valued: (slot, its gain)."""
+    """The (slot, gain) pairs of a round in which `contributions` were measured."""
 
 
 class JobSummary(Struct, frozen=True, kw_only=True):
@@ -235,7 +262,9 @@ class JobSummary(Struct, frozen=True, kw_only=True):
     paused_s: float = 0.0
     """Seconds since started_at in which the job was paused, or waited to go on after that."""
     why: str
+    """The reason for the job's state, if there is one."""
     headline: tuple[MetricInfo, ...] = ()
+    """The primary metrics of the job's method."""
     serving: ServingInfo | None = None
     """Null for a job that does not serve."""
 
@@ -253,7 +282,7 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     problems: tuple[str, ...]
     waits: tuple[WaitInfo, ...]
     watching: tuple[str, ...]
-    """Online nodes that came later and stand by for the next free slot."""
+    """The online nodes that joined later, and stand by for the next free slot."""
     tasks: tuple[TaskInfo, ...]
     history: tuple[RoundInfo, ...]
     """The rounds after the one asked for, at most MAX_ROUNDS of them."""
@@ -263,18 +292,22 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     byte_parts: BytesByUse = BytesByUse()
     energy_j: Energy
     step_bytes: StepBytes | None
-    """The bytes of a training step; null if the method has no formula, or the coordinator lacks a fact about the model or the data."""
+    """The bytes of a training step; null if the method has no formula, or the coordinator lacks a fact about the model
+    or the data.
+    """
     plan: PlanReport | None
     """Null where the costs of the method are not known."""
     sources: tuple[SourceInfo, ...] = ()
-    """The model's sources in the order of their slots; empty for a model with one source, and until a round has measured their contributions."""
+    """The model's sources in the order of their slots; empty for a model with one source, and until a round has
+    measured their contributions.
+    """
     contributions: ContributionReport | UnsetType = UNSET
     """Only in a job with the key `contributions`."""
     slots: tuple[SlotInfo, ...] = ()
     by_node: NodeEvaluations | None = None
     """Null unless nodes have evaluated a model on their own data."""
     slots_move: bool = False
-    """The slots are bound to no data."""
+    """The slots are not tied to one node's data, so they can move between nodes."""
     own_models: tuple[PersonalisedModelInfo, ...] = ()
     """The personalised models in the order of the slots; empty before the end, and for a job that collects none."""
     pairs: PairMatrixInfo | None = None
@@ -287,36 +320,40 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     heads_with_data: str = ""
     """A sentence if the heads of a tier that `topology.layers` names also train; otherwise ''."""
     rows_stay: tuple[RowMoveRefusal, ...] = ()
+    """The nodes between which rows may not move, with the reasons."""
     rows_moved: RowMovementReport | None = None
     """Null for a job during which no samples arrive."""
     digest: str
     """The digest of the weights; '' before the end."""
     version: str = ""
-    """`NAME:N` of its model, as long as the registry has it."""
+    """The `NAME:N` of the job's model, as long as the registry has it."""
     module: ShippedModule | None = None
     """The shipped code that it runs."""
     sealed: bool = False
     class_metrics: ClassMetrics | UnsetType = UNSET
     """The metrics by class of an ended job whose evaluation counted classes."""
     peer_models: tuple[PeerModelInfo, ...] | UnsetType = UNSET
-    """Only of an ended job whose result is the mean of its peers' models: whose models it holds, in the order of the slots."""
+    """For an ended job whose result is the mean of its peers' models, each peer's part in it, in the order of the
+    slots.
+    """
     privacy: JobPrivacy | UnsetType = UNSET
-    """Of a job with secure aggregation or differential privacy."""
+    """Set for a job with secure aggregation or differential privacy."""
     link_bytes: LinkBytes | UnsetType = UNSET
     """Absent until a node has reported them."""
     transfers: tuple[TransferInfo, ...] = ()
-    """Those with the most bytes left."""
+    """The transfers with the most bytes left."""
     warnings: tuple[str, ...] = ()
-    """What its nodes have found wrong with its code although it goes on, each with the nodes' names and a remedy."""
+    """Problems that nodes have found in the job's code although it continues, each with the nodes' names and a remedy.
+    """
 
 
 class JobSubmitted(Struct, frozen=True, kw_only=True):
     job: str
     state: str
     repeated: bool
-    """The token was submitted before."""
+    """A job was already submitted with this token, so no new one was created."""
     replaced: bool = False
-    """An earlier try had this name, and was removed."""
+    """An earlier attempt had this name, and was removed."""
 
 
 class JobList(Struct, frozen=True, kw_only=True):
@@ -326,7 +363,10 @@ class JobList(Struct, frozen=True, kw_only=True):
 
 
 class JobStateReply(Struct, frozen=True, kw_only=True):
-    """The answer to a verb that changes the state of a job. A job that is to end runs on until the nodes have handed in its model."""
+    """The reply to a command that changes a job's state.
+
+    A job that is told to end keeps running until the nodes have delivered its model.
+    """
 
     job: str
     state: str
@@ -360,68 +400,92 @@ class Version1Data(Struct, frozen=True):
     """What a job of format version 1 stored about its data. It stored neither scale nor columns."""
 
     name: str = ""
-    """The job file's `data.name`; '': unknown."""
+    """The job file's `data.name`. It is empty if unknown."""
     local: bool = False
     """Each node had files of its own, and scaled them by their own mean and deviation."""
     classes: tuple[str, ...] = ()
-    """Names of the outputs; (): they are numbers, or not all were stored."""
+    """The names of the outputs. It is empty if the classes are only numbered, or not all names were stored."""
 
 
 class SourceInputs(Struct, frozen=True, kw_only=True):
-    """What one source of a model over several sources gives it."""
+    """The inputs that one source contributes to a model that combines several."""
 
     channels: tuple[NonNegativeInt, ...] = ()
-    """Its channels or columns of the examples in its data set, in this order; () = all."""
+    """The channels or columns that the source takes from its data set, in order. If it is empty, it takes all."""
     node: str = ""
-    """The source's node; with `scale: per_node` its scale is that of the source."""
+    """The source's node. With `scale: per_node`, the source uses this node's scale."""
     data: str = ""
-    """Its data set, a key of `ModelCard.inputs.others`; "": that of `ModelCard.inputs`."""
+    """The source's data set, as a key of `ModelCard.inputs.others`. If it is empty, `ModelCard.inputs` applies."""
     model: dict[str, Any] = {}
-    """The job file's `model` section of the source, whose last block is left out; {}: it has the first blocks of `ModelCard.model`."""
+    """The source's `model` section in the job file, whose last block is left out. If it is empty, the source has the
+    first blocks of `ModelCard.model`.
+    """
 
 
 class ModelCard(Struct, frozen=True, kw_only=True):
-    """The description of a result's model, in JOB.safetensors (CARD) and in JOB.json (`model`)."""
+    """The description of a result's model. It is in the metadata of JOB.safetensors, and under `model` in JOB.json."""
 
     job: str
     model: dict[str, Any]
-    """The job file's `model` section: a name with its parameters, or `arguments` with `import` or `module` (a ShippedModule)."""
+    """The job file's `model` section: a name with its parameters, or `arguments` with `import` or `module` (a
+    ShippedModule).
+    """
     outputs: int | None = None
     inputs: Inputs | None = None
-    """Shape, scale and names of inputs and outputs; null: they were never stored."""
+    """The shape, scale and names of the inputs and outputs, or null if they were never stored."""
     sources: dict[str, SourceInputs] = {}
-    """Sources that see the same examples, by name, in the order of their slots; {}: the model takes the examples themselves."""
+    """The sources that see different features of the same examples, by name, in the order of their slots. It is empty
+    for a model with a single source.
+    """
     scale: str = "shared"
-    """shared, per_node, none or given: the job file's `data.scale`."""
+    """The job file's `data.scale`, which is `shared`, `per_node`, `none` or `given`."""
     scales: dict[str, Scale] = {}
-    """per_node: node -> scale by its rows, of nodes with data.min_rows rows or more."""
+    """With `per_node`, the scale of each node that has at least `data.min_rows` rows."""
     label: str | None = None
     """Name of the column or array that was learned, if the job file says it."""
     loss: str = "cross_entropy"
     versions: dict[str, str] = {}
-    """Name -> version of foglearn, Python and libraries on the node of the job's root. With `learner`, those that the Learners had imported on the
-    nodes with data when the job began; where nodes differ, a list such as "2.8.0, 2.5.1", with the version of most nodes first."""
+    """Name -> version of foglearn, Python and libraries on the node of the job's root. With `learner`, those that the
+    Learners had imported on the nodes with data when the job began; where nodes differ, a list such as "2.8.0, 2.5.1",
+    with the version of most nodes first.
+    """
     owner: str | UnsetType = UNSET
-    """Of a job whose nodes have models of their own: the node whose model this is; '' for the shared weights."""
+    """In a job with personalised models, the node to which this one belongs. It is empty for the shared weights."""
     version1: Version1Data | UnsetType = UNSET
-    """Of a job that stored no inputs. With `scale: shared`, `inputs` are those of the usual files of its data set."""
+    """Set for a job that stored no inputs. With `scale: shared`, `inputs` then describes the standard files of its data
+    set.
+    """
     learner: dict[str, Any] | UnsetType = UNSET
-    """The job file's `learner` section, without the path of its project. Then `model` is {}, and the result holds the arrays that were shared."""
+    """The job file's `learner` section, without the path of its project. Then `model` is {}, and the result holds the
+    arrays that were shared.
+    """
     strategy: str | UnsetType = UNSET
-    """With `learner.flower`: the strategy that ran, such as `FedProx(proximal_mu=0.1)`, or the job's keys that took its place."""
+    """With `learner.flower`: the strategy that ran, such as `FedProx(proximal_mu=0.1)`, or the job's keys that took its
+    place.
+    """
     base_digest: str | UnsetType = UNSET
-    """With `learner`: its digest of the frozen weights, which the result lacks; '': it gave none."""
+    """With `learner`, the Learner's digest of the frozen weights, which the result leaves out. It is empty if the
+    Learner gave none.
+    """
     seed: NonNegativeInt | UnsetType = UNSET
-    """With `learner`, or with `method.layers` and a frozen base (`inputs.frozen`): the job's seed, with which the base is built again."""
+    """With `learner`, or with `method.layers` and a frozen base (`inputs.frozen`): the job's seed, with which the base
+    is built again.
+    """
     threshold: Threshold | UnsetType = UNSET
-    """With `loss: reconstruction`, unless no round of the job was evaluated."""
+    """The anomaly threshold of a job with `loss: reconstruction`, unless no round was evaluated."""
     privacy: JobPrivacy | UnsetType = UNSET
     lineage: LineageAccount | UnsetType = UNSET
-    """Of a job with differential privacy, or one that starts from given weights. Read `privacy.lineage` for the guarantee."""
+    """The privacy totals of a job with differential privacy, or of one that starts from given weights. Read
+    `privacy.lineage` for the guarantee.
+    """
 
 
 class JobResult(Struct, frozen=True, kw_only=True):
-    """The weights are the stored file `digest` for an hour at least (OpenFile); '' if there are none."""
+    """The result of a job. `numbers` holds its metrics.
+
+    `digest` names the stored file with the weights, which `file.open` offers for at least an hour. It is empty if there
+    are no weights.
+    """
 
     now: float
     job: str
@@ -432,6 +496,6 @@ class JobResult(Struct, frozen=True, kw_only=True):
     status: JobStatus
     model: ModelCard | None = None
     round: int = 0
-    """The earlier round of these weights and numbers; 0: the last one."""
+    """The earlier round to which these weights and metrics belong, or 0 for the last round."""
     overlaid: bool = False
-    """The weights give the tensors that the nodes' own models lack."""
+    """The personalised models are partial, and these weights supply the tensors that they lack."""

@@ -1,4 +1,7 @@
-"""A reply as the JSON of `fogctl --json`: the fields of its struct, with the numbers of rounds beside the other fields."""
+"""Converts a reply into the JSON that `fogctl --json` prints.
+
+The JSON has the fields of the reply's struct, except that the metrics of a round (`numbers`) are flattened into it.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,9 @@ from fog_common.wire.api.fleet import FleetOverview, OverviewJob
 from fog_common.wire.api.jobs import JobResult, JobStatus, RoundInfo
 
 OVERRIDABLE_ROUND_FIELDS: Final = frozenset({"evaluated_peer", "gains"})
-"""Fields of a round whose names a released program may have given to a metric. Such a metric takes the field's place in JSON."""
+"""Fields of a round whose names a released program may have given to a metric. Such a metric takes the field's place in
+JSON.
+"""
 RESERVED_METRIC_NAMES: Final = frozenset(
     {
         *(set(RoundInfo.__struct_fields__) - OVERRIDABLE_ROUND_FIELDS),
@@ -37,11 +42,16 @@ RESERVED_METRIC_NAMES: Final = frozenset(
         ),
     }
 )
-"""Keys of JSON beside which headline numbers stand, those of `fogctl demo` and `fogctl sim` included: no headline number has such a name."""
+"""The JSON keys next to which primary metrics appear, including those of `fogctl demo` and `fogctl sim`. A primary
+metric may not have one of these names.
+"""
 
 
 def reply_to_json(body: Struct) -> dict[str, Any]:
-    """The body as builtins. A round's numbers, and a job's recent numbers in Top, stand beside the other keys: `{round, accuracy, …}`."""
+    """Return a reply as built-in types, with its metrics flattened, as in `{round, accuracy, …}`.
+
+    This applies to the metrics of each round, and to the recent metrics of each job in a `FleetOverview`.
+    """
     fields: dict[str, Any] = _to_builtins(body)
     match body:
         case JobStatus():
@@ -71,5 +81,5 @@ def _to_builtins(body: Struct) -> dict[str, Any]:
 
 
 def _flatten_key(entry: dict[str, Any], key: str) -> dict[str, Any]:
-    """The entries of one key beside the others, which win."""
+    """Move the entries under `key` up into the dictionary itself. Its existing keys take precedence."""
     return {**entry.pop(key), **entry}

@@ -1,4 +1,4 @@
-"""The reply to a question for a worker's log."""
+"""The reply to a request for a worker's log."""
 
 from __future__ import annotations
 
@@ -11,9 +11,11 @@ class WorkerLog(Struct, frozen=True, kw_only=True):
     job: str
     node: str
     lines: tuple[str, ...] = ()
-    """Oldest first, printable, with the time stamps of the node's clock."""
+    """The lines, oldest first and without control characters. Their time stamps are from the node's clock."""
     end: LogCursor | None = None
-    """Where the next question goes on. None: the node has not answered yet; the same question fetches its answer later."""
+    """Where the next request continues. It is null if the node has not answered yet, in which case repeating the
+    request fetches the answer later.
+    """
     absent: str = ""
     """Why the node's answer is not to be expected soon."""
     gap: bool = False

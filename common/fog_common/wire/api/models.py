@@ -38,7 +38,11 @@ _PURPOSE_TEXTS: Final = {
 
 
 def split_reference(text: str) -> tuple[str, int | str]:
-    """(name, number or tag) of `NAME[:N|:TAG]`; a name alone has the tag LATEST. ConfigError for any other text."""
+    """Split `NAME[:N|:TAG]` into the name and the number or tag. A bare name gets the tag `LATEST`.
+
+    Raises:
+        ConfigError: The text has another form.
+    """
     match = _REFERENCE.fullmatch(text)
     if match is None:
         raise ConfigError(f"model {text[:80]!r}: expected {_REFERENCE_HELP}")
@@ -60,7 +64,7 @@ class Provenance(Struct, frozen=True, kw_only=True):
 
     @property
     def source_text(self) -> str:
-        """The value of `model.source` that gives the same checkpoint again; '' for a folder."""
+        """The value of `model.source` that gives the same pretrained weights again. It is empty for a local folder."""
         return f"{self.repository}@{self.commit}" if self.repository else ""
 
     @property
@@ -80,11 +84,13 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     created_at: float = 0.0
     user: str = ""
     job: str = ""
-    """The job whose result it is; '' for a pushed file, as are `method` and `data`."""
+    """The job that produced the version. For a pushed file it is empty, as are `method` and `data`."""
     method: str = ""
     data: str = ""
     data_keys: dict[str, Any] = {}
-    """The keys of the job's `data` section that determine how its samples are read. An export uses them with the job's `seed`."""
+    """The keys of the job's `data` section that determine how its samples are read. An export uses them with the job's
+    `seed`.
+    """
     seed: int = 0
     rounds: int = 0
     metrics: dict[str, float] = {}
@@ -98,19 +104,19 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     failed: dict[Precision, str] = {}
     """Why the last attempt at an export has failed."""
     is_base: bool = False
-    """It is plain pretrained weights, which jobs name as `weights`."""
+    """The version is plain pretrained weights, which jobs name as `weights`."""
     parent: str | UnsetType = UNSET
     """`NAME:N` of the version from which it was retrained."""
     reason: str | UnsetType = UNSET
-    """Why it was."""
+    """Why the model was retrained."""
     provenance: Provenance | UnsetType = UNSET
-    """Of a pretrained base, or of the base from which the version was fine-tuned."""
+    """The origin of a pretrained base, or of the base from which the version was fine-tuned."""
     exported_with: dict[Precision, dict[str, Any]] | UnsetType = UNSET
     """The `learner` section of each export that was made by other code or arguments than the card names."""
 
     @property
     def exporting_learner(self) -> dict[str, Any] | UnsetType:
-        """The `learner` section that makes further exports: that of the newest one with mended code, or else that of the card."""
+        """The `learner` section for further exports: the newest one in `exported_with`, or else that of the card."""
         if self.exported_with:
             return next(reversed(self.exported_with.values()))
         return UNSET if self.card is None else self.card.learner
@@ -137,14 +143,14 @@ def files_of(export: Export) -> list[StoredFile]:
 
 
 class ModelUse(Struct, frozen=True, kw_only=True):
-    """A job that has not ended needs a version, or a trained model needs its module."""
+    """A reason why a version is needed: an active job uses it, or a trained model needs its module."""
 
     job: str = ""
     model: str = ""
-    """`NAME:N` of that model."""
+    """The `NAME:N` of the trained model that needs the module."""
     purpose: UsePurpose
     nodes: tuple[str, ...] = ()
-    """Nodes on which it answers now."""
+    """The nodes on which the version answers requests now."""
 
     @property
     def text(self) -> str:
@@ -181,16 +187,16 @@ class ModelRow(Struct, frozen=True, kw_only=True):
 class ModelList(Struct, frozen=True, kw_only=True):
     now: float
     versions: tuple[ModelRow, ...]
-    """By name, the newest of each first."""
+    """The versions, sorted by name and then from newest to oldest."""
 
 
 class ModelPushed(Struct, frozen=True, kw_only=True):
     model: str
-    """`NAME:N`; '' while the file is checked."""
+    """The `NAME:N` of the version. It is empty while the file is being checked."""
     repeated: bool = False
     """The file was a version before this push."""
     notes: Texts | UnsetType = UNSET
-    """As `Export.notes`."""
+    """Notes on what is unused in the file, and on what a client must take care of."""
 
 
 class ModelTagged(Struct, frozen=True, kw_only=True):

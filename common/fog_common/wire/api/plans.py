@@ -1,4 +1,6 @@
-"""Replies about plans: where placement puts tasks, what a training step is predicted to cost, and what it was measured to cost."""
+"""Replies about plans: where placement puts tasks, what a training step is predicted to cost, and what it was measured
+to cost.
+"""
 
 from __future__ import annotations
 
@@ -15,38 +17,43 @@ class StepTimePart(Struct, frozen=True, kw_only=True):
 
 
 class PlanInfo(Struct, frozen=True, kw_only=True):
-    """Of one training step, with its share of what a round costs besides. All figures are modelled."""
+    """A plan and the predicted costs of one training step, which include the step's share of a round's overhead.
+
+    All values come from a cost model, not from a run of the job.
+    """
 
     title: str
     settings: dict[str, Any]
     """Keys of the `method` section that placement fixed."""
     places: dict[str, str]
-    """Task id -> node, of the free tasks."""
+    """The node of each task that the planner was free to place, by task id."""
     step_s: float
     step_bytes: float
     step_joules: float
     round_steps: float
     total_s: float
-    """Of all rounds."""
+    """The duration of all rounds."""
     value: float
-    """The objective's, in its own unit."""
+    """The value of the objective, in its own unit."""
     parts: tuple[StepTimePart, ...]
     guessed: tuple[str, ...]
-    """Figures of nodes that nobody has measured yet."""
+    """The properties of nodes that were guessed, because they have not been measured yet."""
     assumed: tuple[str, ...]
-    """Watts and joules per byte that nobody has configured."""
+    """The watts and joules per byte that were assumed, because they are not configured."""
     source: str = "modelled"
     messaging_s: float = 0.0
-    """Of step_s, the fixed costs of the messages: what a step would take with empty messages and no other work."""
+    """The part of `step_s` that is the fixed cost of messages, which a step would take with empty messages and no other
+    work.
+    """
 
     @property
     def dominated_by_messaging(self) -> bool:
-        """Whether the fixed costs of messages are most of a step. The prediction alone decides this, never its error."""
+        """Whether the fixed costs of messages are most of the predicted step time."""
         return self.messaging_s > self.step_s / 2
 
 
 class MeasuredStepCosts(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Of one training step, over the closed rounds but the first one or two."""
+    """The measured costs of one training step, over all closed rounds except the first one or two."""
 
     step_s: float
     steps: float
@@ -64,23 +71,23 @@ class PlanReport(Struct, frozen=True, kw_only=True):
 
 
 class StepBytes(Struct, frozen=True, kw_only=True):
-    """Bytes of a training step. measured, tensors and error are null until the job is finished."""
+    """The bytes of a training step. `measured`, `tensors` and `error` are null until the job has finished."""
 
     steps: float
     formula: float
-    """Tensors alone, as built."""
+    """The calculated bytes of the tensors alone, for the method as it is implemented."""
     paper: float | None
-    """As the paper counts; null if it does not."""
+    """The bytes as the method's paper counts them, or null if it does not."""
     measured: float | None = None
-    """With headers, acknowledgements and copies of Saves."""
+    """The measured bytes, including headers, acknowledgements and replicas of checkpoints."""
     tensors: float | None = None
-    """Of what was measured, the tensors alone."""
+    """The part of `measured` that is tensors."""
     error: float | None = None
     """(measured - formula) / formula."""
     step: str = "step"
     """The method's word for a step."""
     compared: dict[str, float] = {}
-    """Title -> bytes by formula of a part of `formula`, or of another way to learn."""
+    """Calculated bytes for comparison, by title. Each is a part of `formula`, or the cost of another way to train."""
 
 
 class PlannedTask(Struct, frozen=True, kw_only=True):
@@ -92,18 +99,21 @@ class PlannedTask(Struct, frozen=True, kw_only=True):
 
 
 class RowMoveRefusal(Struct, frozen=True, kw_only=True):
-    """Nodes to which no rows of a node move, in a job that moves rows between its nodes."""
+    """The nodes to which one node's rows may not move, in a job that moves rows. `why` is the reason."""
 
     sender: str
     receivers: tuple[str, ...]
-    """The first of them."""
+    """The first few of these nodes."""
     count: int
-    """Of all receivers."""
+    """The total number of these nodes."""
     why: str
 
 
 class DryRun(Struct, frozen=True, kw_only=True):
-    """The plan that the coordinator would choose for a job now. choice is null where the costs of the method are not known: `note` says so."""
+    """The plan that the coordinator would choose for a job now.
+
+    If the costs of the method are unknown, `choice` is null and `note` says so.
+    """
 
     now: float
     name: str
@@ -116,7 +126,7 @@ class DryRun(Struct, frozen=True, kw_only=True):
     runner_up: PlanInfo | None
     """The next best of the plans that the job allows; never better than the choice under the job's objective."""
     with_placement: PlanInfo | None = None
-    """Of a job without a `placement` section: a faster plan that the section would allow."""
+    """For a job without a `placement` section, a faster plan that such a section would allow."""
     waits_for: tuple[str, ...]
     """The jobs that it would wait for."""
     unknown: tuple[str, ...]
@@ -126,14 +136,18 @@ class DryRun(Struct, frozen=True, kw_only=True):
     """A sentence if the heads of a tier that `topology.layers` names also train; otherwise ''."""
     rows_stay: tuple[RowMoveRefusal, ...] = ()
     rows: tuple[RowNodeProfile, ...] = ()
-    """By slot, for a job during which samples arrive; also empty if the coordinator does not know the model's costs."""
+    """The profile of each slot's node, for a job during which samples arrive. It is also empty if the coordinator does
+    not know the model's costs.
+    """
     codecs: tuple[str, ...] = ()
     """With `compression.up: auto`: sentences on the nodes' codecs, by their announced links."""
     memory_bytes: dict[str, int] = {}
-    """Role -> estimated memory of its worker."""
+    """The estimated memory of a worker, by role."""
     checkpoint_bytes: int = 0
-    """Disk for the root's checkpoints, and as much for their replicas; 0 for a small model, or one of unknown size."""
+    """The disk space for the root's checkpoints. Their replicas need as much again. It is 0 for a small model, or one
+    of unknown size.
+    """
     waiting_bytes: int = 0
-    """Further disk of the root, if all updates of a round arrive at once."""
+    """The further disk space that the root needs if all updates of a round arrive at once."""
     tree: tuple[str, ...] = ()
     """With `topology: auto`: sentences that explain the tree."""

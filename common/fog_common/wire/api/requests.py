@@ -1,8 +1,10 @@
-"""The control API: what a person asks of the coordinator, and the type of each reply.
+"""The control API: the requests that operators send to the coordinator, and the type of each reply.
 
-A request is `Request(verb, arguments)` on `ctl/{user}/request~{session}`; the reply goes to the user's inbox, kind `reply~{session}`, as
-`Reply(body)` or `Reply(exit_code, error)` with the exit code of the CLI: 1 failed, 2 bad input or unknown name, 4 refused. Unknown
-arguments are refused.
+A request travels as `Request(command, arguments)` on `ctl/{user}/request~{session}`. Unknown arguments are refused. The
+reply goes to the user's inbox with the kind `reply~{session}`, as `Reply(body)` or `Reply(exit_code, error)`. The exit
+code is that of the CLI: 1 for a failure, 2 for bad input or an unknown name, and 4 for a refusal.
+
+The docstrings of the request classes also describe the operations of the HTTP API.
 """
 
 from __future__ import annotations
@@ -53,12 +55,14 @@ MAX_TOKEN_LIFETIME_S: Final = 30 * 86_400
 
 
 class ApiRequest(Struct, Generic[ReplyBody], frozen=True, forbid_unknown_fields=True):
-    """The arguments of a verb. Body: the type of its reply."""
+    """The base class of requests. Its fields are the command's arguments, and `ReplyBody` is the type of the reply."""
 
     command: ClassVar[str]
     reply_type: ClassVar[type[Struct]]
     required_role: ClassVar[OperatorRole] = "read"
-    """The least role that may ask for it. Whatever needs more changes something, and stands in the audit log."""
+    """The lowest role that may send the request. A request that needs more than `read` changes something, and is
+    recorded in the audit log.
+    """
 
 
 class Ping(ApiRequest[Pong], frozen=True):
@@ -68,13 +72,13 @@ class Ping(ApiRequest[Pong], frozen=True):
 class SubmitJob(ApiRequest[JobSubmitted], frozen=True):
     command, reply_type, required_role = "job.submit", JobSubmitted, "submit"
     spec: dict[str, Any]
-    """The job file as builtins."""
+    """The contents of the job file."""
     token: str = ""
-    """The same token never submits twice; '' = the request's id."""
+    """An idempotency key: the same token never submits a job twice. It defaults to the request's id."""
 
 
 class PlanJob(ApiRequest[DryRun], frozen=True):
-    """A dry run: nothing is done."""
+    """Plan a job as a dry run, without submitting it."""
 
     command, reply_type = "job.plan", DryRun
     spec: dict[str, Any]
@@ -90,34 +94,39 @@ class ReadJob(ApiRequest[JobStatus], frozen=True):
     command, reply_type = "job.status", JobStatus
     job: str
     after: int = 0
-    """History only of later rounds."""
+    """Return the history only for rounds after this one."""
 
 
 class StopJob(ApiRequest[JobStateReply], frozen=True):
-    """The job finishes with its present model, as at the end of a budget. Refused for a job that has not begun."""
+    """Finish a job with its current model, as if a budget had run out. Refused for a job that has not begun."""
 
     command, reply_type, required_role = "job.stop", JobStateReply, "submit"
     job: str
 
 
 class CancelJob(ApiRequest[JobStateReply], frozen=True):
-    """Refused for a job that finished or failed."""
+    """Cancel a job. Refused for a job that has finished or failed."""
 
     command, reply_type, required_role = "job.cancel", JobStateReply, "submit"
     job: str
     keep: bool = False
-    """A job that has begun ends once its root has handed in the newest model, see `Rules.cancel_s`; otherwise all jobs end at once."""
+    """Keep the newest model. A job that has begun then ends once its root has delivered the model (see
+    `Rules.cancel_s`). Otherwise it ends at once.
+    """
 
 
 class PauseJob(ApiRequest[JobStateReply], frozen=True):
-    """The job's workers end, its nodes are free, its Saves stay. Refused for a job that has ended, or is about to."""
+    """Pause a job, which ends its workers and frees its nodes but keeps its checkpoints.
+
+    Refused for a job that has ended, or is about to.
+    """
 
     command, reply_type, required_role = "job.pause", JobStateReply, "submit"
     job: str
 
 
 class ResumeJob(ApiRequest[JobStateReply], frozen=True):
-    """A paused job goes on as soon as its nodes are free. Refused for a job that has ended."""
+    """Resume a paused job as soon as its nodes are free. Refused for a job that has ended."""
 
     command, reply_type, required_role = "job.resume", JobStateReply, "submit"
     job: str
@@ -129,31 +138,34 @@ class RemoveJob(ApiRequest[JobRemoved], frozen=True):
     command, reply_type, required_role = "job.rm", JobRemoved, "submit"
     job: str
     discard: str = ""
-    """Digest of the model that may be lost. Refused if the job has another one."""
+    """The digest of the model that may be lost. The request is refused if the job has a different one."""
 
 
 class ReadLog(ApiRequest[JobLog], frozen=True):
     command, reply_type = "job.logs", JobLog
     job: str
     lines: int = 100
-    """1 to 500."""
+    """The number of events, from 1 to 500."""
     after: int = -1
     """Only events with a higher number."""
 
 
 class ReadWorkerLog(ApiRequest[WorkerLog], frozen=True):
-    """Only for the job's owner and admins, because a worker may print values of its node's data."""
+    """Read a worker's log. Only the job's owner and admins may, because a worker can print its node's data."""
 
     command, reply_type = "job.worker_log", WorkerLog
     job: str
     node: str
     lines: LineCount = 100
     after: LogCursor | None = None
-    """The `end` of the last reply; None: the last `lines` lines."""
+    """The `end` of the previous reply. Without it, the last `lines` lines are returned."""
 
 
 class ReadDataStats(ApiRequest[RelayedStats], frozen=True):
-    """One query to one node. It changes nothing, but needs the role `submit`, as a job on the node's data does."""
+    """Ask one node for statistics of a data set.
+
+    This changes nothing, but needs the role `submit`, as a job on the node's data does.
+    """
 
     command, reply_type = "data.stats", RelayedStats
     node: str
@@ -164,11 +176,11 @@ class FetchResult(ApiRequest[JobResult], frozen=True):
     command, reply_type = "job.result", JobResult
     job: str
     round: str = ""
-    """'best' or a number: the model of an earlier round, if the job kept it; '' = the last one."""
+    """`best` or a number selects the model of an earlier round, if the job kept it. The default is the last round."""
 
 
 class OpenFile(ApiRequest[StoredFile], frozen=True):
-    """The user's session may fetch this file (fog_common.files)."""
+    """Allow the user's session to download a stored file (see `fog_common.files`)."""
 
     command, reply_type = "file.open", StoredFile
     digest: Hash
@@ -176,7 +188,7 @@ class OpenFile(ApiRequest[StoredFile], frozen=True):
 
 
 class PutFile(ApiRequest[UploadState], frozen=True):
-    """The coordinator fetches this file from the user's session, as long as that keeps asking ReadUpload."""
+    """Start an upload. The coordinator fetches the file from the user's session while that keeps polling `file.upload`."""
 
     command, reply_type, required_role = "file.put", UploadState, "submit"
     digest: Hash
@@ -193,7 +205,7 @@ class ReadUpload(ApiRequest[UploadState], frozen=True):
 class ListModels(ApiRequest[ModelList], frozen=True):
     command, reply_type = "model.list", ModelList
     model: str = ""
-    """'': all."""
+    """The name of one model. By default all are listed."""
 
 
 class ReadModel(ApiRequest[ModelDetails], frozen=True):
@@ -201,11 +213,11 @@ class ReadModel(ApiRequest[ModelDetails], frozen=True):
     model: str
     """`NAME[:N|:TAG]`."""
     wanted: Precision | None = None
-    """An export that is to be there or pending; an error if it cannot be."""
+    """The precision of an export that must exist or be pending. The request fails if that is impossible."""
 
 
 class PushModel(ApiRequest[ModelPushed], frozen=True):
-    """An uploaded file is checked, and then becomes a version."""
+    """Check an uploaded model file, and register it as a version."""
 
     command, reply_type, required_role = "model.push", ModelPushed, "submit"
     model: Id
@@ -213,7 +225,7 @@ class PushModel(ApiRequest[ModelPushed], frozen=True):
 
 
 class PushModule(ApiRequest[ModelPushed], frozen=True):
-    """An uploaded Python file becomes a version."""
+    """Register an uploaded Python file as a version."""
 
     command, reply_type, required_role = "module.push", ModelPushed, "submit"
     model: Id
@@ -221,7 +233,10 @@ class PushModule(ApiRequest[ModelPushed], frozen=True):
 
 
 class PushWeights(ApiRequest[ModelPushed], frozen=True):
-    """An uploaded safetensors file becomes a version that jobs can name as `weights`. The nodes that load it check it."""
+    """Register an uploaded safetensors file as a version that jobs can name as `weights`.
+
+    The nodes check the file when they load it.
+    """
 
     command, reply_type, required_role = "weights.push", ModelPushed, "submit"
     model: Id
@@ -230,7 +245,7 @@ class PushWeights(ApiRequest[ModelPushed], frozen=True):
 
 
 class ReadPush(ApiRequest[ModelPushed], frozen=True):
-    """An error with the reason if the file has failed its check."""
+    """Read the state of a push. The request fails with the reason if the file has failed its check."""
 
     command, reply_type = "model.pushed", ModelPushed
     model: Id
@@ -238,7 +253,7 @@ class ReadPush(ApiRequest[ModelPushed], frozen=True):
 
 
 class TagModel(ApiRequest[ModelTagged], frozen=True):
-    """A tag names one version of its model: it moves."""
+    """Set or remove a tag. A tag names one version of its model, so setting it moves it from any other."""
 
     command, reply_type, required_role = "model.tag", ModelTagged, "submit"
     model: str
@@ -247,23 +262,26 @@ class TagModel(ApiRequest[ModelTagged], frozen=True):
 
 
 class RemoveModel(ApiRequest[ModelRemoved], frozen=True):
-    """Only by number. Refused for a version that is tagged, or that a job needs."""
+    """Remove a version, which must be given by number. Refused if it is tagged, or a job needs it."""
 
     command, reply_type, required_role = "model.rm", ModelRemoved, "submit"
     model: str
 
 
 class OpenInference(ApiRequest[InferenceRoute], frozen=True):
-    """The nodes that serve a model, which take this user's requests from now on. Whoever may pull a model may ask it."""
+    """Find the nodes that serve a model, and let them take this user's requests from now on.
+
+    Anyone who may pull a model may also send it requests.
+    """
 
     command, reply_type = "infer.open", InferenceRoute
     model: str
-    """NAME[:N|:TAG]; a name alone: whichever version answers."""
+    """`NAME[:N|:TAG]`. A bare name selects whichever version is being served."""
     node: str = ""
 
 
 class ReadRollout(ApiRequest[RolloutStatus], frozen=True):
-    """Of the job, or of the one that serves the model; with neither, of the only one that serves."""
+    """Read the rollout of a job, or of the job that serves a model. With neither, read that of the only serving job."""
 
     command, reply_type = "rollout.status", RolloutStatus
     job: str = ""
@@ -271,8 +289,11 @@ class ReadRollout(ApiRequest[RolloutStatus], frozen=True):
 
 
 class StartRollout(ApiRequest[RolloutStatus], frozen=True):
-    """Refused during the rollout of another version. For the one under way it changes the policy; for the one that is served, nodes that
-    have failed to catch up try again."""
+    """Start the rollout of a version. Refused while another version is being rolled out.
+
+    If this version is being rolled out, the request changes the policy. If it is already served, nodes that have failed
+    to load it try again.
+    """
 
     command, reply_type, required_role = "rollout.start", RolloutStatus, "submit"
     job: str
@@ -283,7 +304,10 @@ class StartRollout(ApiRequest[RolloutStatus], frozen=True):
 
 
 class ControlRollout(ApiRequest[RolloutStatus], frozen=True):
-    """abort is refused for a rollout that is done, rollback is not; neither goes further back than the last rollout."""
+    """Promote, abort or roll back a rollout.
+
+    A completed rollout can be rolled back but not aborted. Neither action goes further back than the last rollout.
+    """
 
     command, reply_type, required_role = "rollout.steer", RolloutStatus, "submit"
     job: str
@@ -291,22 +315,22 @@ class ControlRollout(ApiRequest[RolloutStatus], frozen=True):
 
 
 class StartLoop(ApiRequest[LoopStatus], frozen=True):
-    """For a model that has a loop, it replaces the file from the next cycle on."""
+    """Start a retraining loop. If the model already has one, the new file applies from the next cycle on."""
 
     command, reply_type, required_role = "loop.start", LoopStatus, "submit"
     model: str
     spec: dict[str, Any]
-    """The other keys of the loop file, as builtins."""
+    """The other keys of the loop file."""
 
 
 class ReadLoops(ApiRequest[LoopList], frozen=True):
     command, reply_type = "loop.status", LoopList
     model: str = ""
-    """'' = all."""
+    """The name of one model. By default all loops are listed."""
 
 
 class StopLoop(ApiRequest[LoopStatus], frozen=True):
-    """It also ends the job or the rollout of a cycle that is under way."""
+    """Stop a retraining loop. This also ends the job or the rollout of a cycle that is under way."""
 
     command, reply_type, required_role = "loop.stop", LoopStatus, "submit"
     model: str
@@ -332,22 +356,22 @@ class DrainNode(ApiRequest[NodeDrained], frozen=True):
 
 
 class SetNode(ApiRequest[NodeUpdated], frozen=True):
-    """The operators' record of a node, which may not have been seen yet. What is not named stays as it is."""
+    """Change the record of a node, even before it has connected. Whatever is not given stays as it is."""
 
     command, reply_type, required_role = "node.set", NodeUpdated, "admin"
     node: str
     tier: str = ""
     site: str = ""
     rights: tuple[Right, ...] = ()
-    """To add …"""
+    """The rights to grant."""
     without: tuple[Right, ...] = ()
-    """… and to take away."""
+    """The rights to withdraw."""
     labels: NodeLabels | UnsetType = UNSET
     """Labels to set. They win over those in the agent's configuration."""
     without_labels: tuple[Id, ...] | UnsetType = UNSET
     """Keys of labels to remove."""
     link: LinkKind | UnsetType = UNSET
-    """`normal` leaves it to the agent's configuration. The node must have been seen."""
+    """The kind of link. With `normal`, the agent's configuration decides. The node must have connected before."""
 
 
 class RemoveNode(ApiRequest[NodeRemoved], frozen=True):
@@ -367,8 +391,11 @@ class ReadRevocationList(ApiRequest[RevocationList], frozen=True):
 
 
 class EnrolNodes(ApiRequest[EnrolmentTokenList], frozen=True):
-    """A one-time key for each node, in place of the one that it has. The same token gets the same keys again. Refused unless the request
-    is signed, because only then is the reply sealed."""
+    """Issue a one-time key for each node, replacing any that it has.
+
+    Repeating the request with the same `token` returns the same keys. The request must be signed, because only then is
+    the reply encrypted.
+    """
 
     command, reply_type, required_role = "node.enroll", EnrolmentTokenList, "admin"
     nodes: Annotated[tuple[Id, ...], Meta(min_length=1, max_length=MAX_ITEMS)]
@@ -384,7 +411,7 @@ class ListDevices(ApiRequest[DeviceList], frozen=True):
 
 
 class AddDevices(ApiRequest[DeviceList], frozen=True):
-    """Records with the right `infer` alone, of users that run no agent."""
+    """Register devices, which are users that run no agent and have only the right `infer`."""
 
     command, reply_type, required_role = "device.add", DeviceList, "admin"
     devices: tuple[Id, ...]
@@ -397,15 +424,15 @@ class RevokeDevices(ApiRequest[DeviceList], frozen=True):
 
 
 class ReadAudit(ApiRequest[AuditLog], frozen=True):
-    """Requests that changed something or were refused."""
+    """Read the audit log of requests that changed something or were refused."""
 
     command, reply_type = "audit", AuditLog
     lines: int = 100
-    """1 to 5000."""
+    """The number of entries, from 1 to 5000."""
 
 
 class ReadTree(ApiRequest[TreeReply], frozen=True):
-    """Of a job, of a job file (spec), or of the fleet."""
+    """Read the tree of a job, of a job file (`spec`), or of the fleet."""
 
     command, reply_type = "topology", TreeReply
     job: str = ""
@@ -413,4 +440,4 @@ class ReadTree(ApiRequest[TreeReply], frozen=True):
 
 
 API_REQUESTS: Final[dict[str, type[ApiRequest[Any]]]] = {each.command: each for each in ApiRequest.__subclasses__()}
-"""verb -> its question."""
+"""Maps each command to its request class."""

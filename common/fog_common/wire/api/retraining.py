@@ -1,4 +1,4 @@
-"""A retraining loop as people describe it and see it."""
+"""The configuration and the status of a retraining loop, which retrains a served model as labels arrive."""
 
 from __future__ import annotations
 
@@ -17,8 +17,12 @@ Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 
 
 class Trigger(Struct, frozen=True, forbid_unknown_fields=True):
+    """The conditions under which a loop starts a cycle."""
+
     labels: Annotated[int, Meta(ge=1, le=10**9)] = 500
-    """How many new labels a cycle needs, on all nodes together. Without `accuracy_below` and `every_s`, that is all it needs."""
+    """How many new labels a cycle needs, on all nodes together. Without `accuracy_below` and `every_s`, that is all it
+    needs.
+    """
     accuracy_below: Annotated[float, Meta(gt=0, le=1)] | UnsetType = UNSET
     """With enough new labels, a cycle begins if the served version's accuracy over all nodes is below this."""
     every_s: Seconds | UnsetType = UNSET
@@ -33,7 +37,9 @@ class LoopFile(Struct, frozen=True, forbid_unknown_fields=True):
     model: Id
     """The name of the served model. It can have one loop."""
     job: dict[str, Any]
-    """The training job of each cycle, with the keys of a job file. It runs under the model's name, on the serving nodes that capture."""
+    """The training job of each cycle, with the keys of a job file. It runs under the model's name, on the serving nodes
+    that capture.
+    """
     old_rows: Annotated[float, Meta(ge=0, lt=1)] = 0.5
     """The fraction of each batch that comes from the job's `data`, as in `retrain.old_rows` of a job file."""
     trigger: Trigger = Trigger()
@@ -44,6 +50,7 @@ class LoopFile(Struct, frozen=True, forbid_unknown_fields=True):
     """A cycle fails if its training and export take longer than this, as they do when a node stays away."""
 
     def cycle_job(self, parent: str, reason: str = "") -> dict[str, Any]:
+        """Return the job file of a cycle that retrains the version `parent`."""
         return {
             **self.job,
             "name": self.model,
@@ -52,17 +59,19 @@ class LoopFile(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Cycle(Struct, frozen=True, kw_only=True):
+    """One pass of a loop, which trains a new version, exports it and tests it against the served one."""
+
     number: NonNegativeInt
     phase: CyclePhase = "training"
     started_at: Finite
     ended_at: Finite | None = None
     parent: NonNegativeInt
-    """The version that was served when it began."""
+    """The version that was served when the cycle began."""
     reason: Text
     job: ShortStr = ""
-    """That trains."""
+    """The name of the training job."""
     version: NonNegativeInt = 0
-    """That it has made."""
+    """The version that the cycle has produced."""
     outcome: Text = ""
 
 
@@ -72,17 +81,17 @@ class LoopStatus(Struct, frozen=True, kw_only=True):
     user: str
     state: Literal["watching", "training", "exporting", "gating", "stopped"]
     line: str
-    """What it does or waits for."""
+    """What the loop is doing or waiting for."""
     new_labels: int
     accuracy: float | None
-    """Of the served version, over all nodes; null without labels."""
+    """The served version's accuracy over all nodes, or null without labels."""
     drifting: tuple[str, ...]
     trigger: Trigger
     gate: LabelGate
     cycles: tuple[Cycle, ...]
-    """The last ones, oldest first."""
+    """The most recent cycles, oldest first."""
     privacy: JobPrivacy | UnsetType = UNSET
-    """Of the served version, if it was trained with secure aggregation or differential privacy."""
+    """The served version's privacy, if it was trained with secure aggregation or differential privacy."""
 
 
 class LoopList(Struct, frozen=True, kw_only=True):

@@ -1,4 +1,7 @@
-"""A rollout as people ask for it and see it."""
+"""The policy and the status of a rollout, which switches a serving job to another version of its model.
+
+Canary nodes try the new version first. A *gate* is a condition that it must meet there before all nodes switch.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,9 @@ ENDED_ROLLOUT_PHASES: Final = ("done", "rolled_back")
 
 class LabelGate(Struct, frozen=True, forbid_unknown_fields=True):
     min_labels: Annotated[int, Meta(ge=5, le=10**6)] = 50
-    """How many labelled, held-out examples both versions must have answered, on all nodes together, before the gate decides."""
+    """How many labelled, held-out examples both versions must have answered, on all nodes together, before the gate
+    decides.
+    """
     significance: Annotated[float, Meta(gt=0, le=0.5)] = 0.01
     """The level of the one-sided sign test: at most this share of the versions that are no better pass by chance."""
     promote: Literal["manual", "auto"] = "manual"
@@ -28,13 +33,15 @@ class RolloutPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     """How a new version is tried, and the gates that it must pass."""
 
     canary: Ratio = 0.1
-    """Part of the nodes that shadow requests, rounded up; 0: no canary and no gates."""
+    """The fraction of the nodes that run the new version on copies of requests, rounded up. With 0, there are no
+    canaries and no gates.
+    """
     min_requests: Annotated[int, Meta(ge=1, le=10**9)] = 200
     min_agreement: Ratio = 0.98
     max_slowdown: Annotated[float, Meta(gt=0, le=1e6)] = 1.2
-    """The new version's p95 over the old one's."""
+    """The highest allowed ratio of the new version's p95 compute time to the old one's."""
     max_more_errors: Ratio = 0.001
-    """The new version's error rate minus the old one's."""
+    """The most by which the new version's error rate may exceed the old one's."""
     load_timeout_s: Annotated[float, Meta(ge=1, le=1e6)] = 120.0
     """Time for a node that is online to fetch, load and test a version."""
     breaking: bool = False
@@ -44,7 +51,7 @@ class RolloutPolicy(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class GateResult(Struct, frozen=True):
-    """One gate, by the requests so far."""
+    """The result of one gate, based on the requests so far."""
 
     gate: Literal["requests", "agreement", "p95", "errors", "labels", "sign test"]
     passed: bool
@@ -53,7 +60,7 @@ class GateResult(Struct, frozen=True):
 
 
 class RolloutStatus(Struct, frozen=True, kw_only=True):
-    """The present or last rollout of a job that serves."""
+    """The current or most recent rollout of a serving job."""
 
     now: float
     job: str
@@ -61,7 +68,7 @@ class RolloutStatus(Struct, frozen=True, kw_only=True):
     old: int
     new: int
     phase: RolloutPhase | None = None
-    """None: there was no rollout, or none is needed; `old` and `new` are the job's version."""
+    """It is null if there was no rollout, or none is needed. `old` and `new` are then both the job's version."""
     line: str = ""
     """What the rollout waits for, or how it ended."""
     advice: str = ""
@@ -70,14 +77,14 @@ class RolloutStatus(Struct, frozen=True, kw_only=True):
     policy: RolloutPolicy | None = None
     canaries: tuple[str, ...] = ()
     counts: ShadowCounts = ShadowCounts()
-    """Of all canaries; after that phase, the figures that decided."""
+    """The totals of all canaries. After the canary phase, they are the counts that decided it."""
     gates: tuple[GateResult, ...] = ()
     stalled: bool = False
-    """It waits for something that may never come: requests, a node, the end of a pause."""
+    """The rollout waits for something that may never come, such as requests, a node or the end of a pause."""
     answering: dict[int, int] = {}
-    """Version -> nodes that are online and answer with it."""
+    """The number of online nodes that answer with each version."""
     behind: dict[str, str] = {}
-    """Node that has yet to catch up -> why it cannot; '' if it has not tried yet."""
+    """The nodes that have yet to switch, each with the reason. The reason is empty if the node has not tried yet."""
     not_rolled_back: tuple[str, ...] = ()
     """Nodes that have failed to go back, and stay with `new`."""
     labels: LabelCounts | UnsetType = UNSET

@@ -1,4 +1,7 @@
-"""Replies about rows that arrive during a job and move between its nodes: the facts for a plan, and what was measured beside it."""
+"""Replies about jobs in which data rows arrive during training and may move between nodes.
+
+They hold the inputs of the plan for moving rows, and the planned and measured costs.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from fog_common.wire.facts import NodeLink
 
 
 class RowNodeProfile(Struct, frozen=True, kw_only=True):
-    """A node with data as a plan for rows sees it before the job begins."""
+    """A node with data, as the planner of row movement sees it before the job begins."""
 
     sharer: SharingNode
     row_s: float
@@ -17,11 +20,11 @@ class RowNodeProfile(Struct, frozen=True, kw_only=True):
     row_bytes: float
     link: NodeLink
     guessed: tuple[str, ...] = ()
-    """Figures that nobody has measured yet."""
+    """The properties that were guessed, because they have not been measured yet."""
 
 
 class RowCosts(Struct, frozen=True, kw_only=True):
-    """In the unit of the job's prices, which are seconds unless the job says otherwise."""
+    """The costs of handling rows, in the unit of the job's prices. That is seconds, unless the job says otherwise."""
 
     processing: float
     sending: float
@@ -33,14 +36,15 @@ class RowCosts(Struct, frozen=True, kw_only=True):
 
 
 class RowFlow(Struct, frozen=True, kw_only=True):
+    """The number of rows that one node has sent to another."""
+
     sender: str
-    """Node."""
     receiver: str
     rows: int
 
 
 class RowMovementReport(Struct, frozen=True, kw_only=True):
-    """Over all closed rounds."""
+    """The movement of rows over all closed rounds."""
 
     flows: tuple[RowFlow, ...]
     """The largest first."""
@@ -48,8 +52,8 @@ class RowMovementReport(Struct, frozen=True, kw_only=True):
     discarded: int
     measured: RowCosts
     since: int | None
-    """First round that was wholly planned; null without any."""
+    """The first round that was fully planned, or null if there is none."""
     planned: RowCosts | None
-    """Of the rounds from `since` on."""
+    """The planned costs of the rounds from `since` on."""
     measured_since: RowCosts | None
-    """Of the same rounds."""
+    """The measured costs of the same rounds."""

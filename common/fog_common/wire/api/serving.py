@@ -10,25 +10,30 @@ from fog_common.wire.serving.deployment import EarlyExit, Signature
 from fog_common.wire.serving.monitoring import CaptureState, DriftState
 
 ServingNodeState = Literal["answering", "helping", "starting", "refused", "failed", "draining", "offline"]
-"""helping: it computes segments for other nodes, or is ready to; refused: by the coordinator or by the node; failed: it cannot get or load the model, or its worker has ended."""
+"""`helping` means that the node computes blocks for other nodes, or is ready to. `refused` means that the coordinator
+or the node has refused the job. `failed` means that the node cannot fetch or load the model, or that its worker has
+exited.
+"""
 
 
 class ModelSplitInfo(Struct, frozen=True, kw_only=True):
-    """How an entry runs the blocks of the version that answers."""
+    """How the blocks of the served version are split across nodes, for the requests that enter at one node."""
 
     taken: str = ""
-    """The way of its requests: 'c1 on pi-1, c2 to head on cloud-1'; '': it has none."""
+    """The path that requests take, such as 'c1 on pi-1, c2 to head on cloud-1'. It is empty if there is none."""
     chosen: str = ""
-    """The way that the coordinator wants; '': none is possible, or none is chosen yet."""
+    """The path that the coordinator has chosen. It is empty if none is possible, or none is chosen yet."""
     settled: bool = False
-    """The two are the same, and the choice has had its measurements."""
+    """`taken` equals `chosen`, and the measurements for the choice are complete."""
     row_s: float | None = None
     row_j: float | None = None
     row_bytes: float | None = None
-    """Modelled costs of a row on the chosen way, from measured block times and links."""
+    """`row_s`, `row_j` and `row_bytes` are the modelled costs of a row on the chosen path, from measured block times
+    and links.
+    """
     rows: int = 0
     early_rows: int = 0
-    """Since its worker began."""
+    """How many of the `rows` since the worker started have ended at an early exit."""
 
 
 class ServingNodeInfo(Struct, frozen=True, kw_only=True):
@@ -37,23 +42,23 @@ class ServingNodeInfo(Struct, frozen=True, kw_only=True):
     node: str
     state: ServingNodeState
     version: int = 0
-    """The one that answers; 0: none is known to."""
+    """The version that answers requests, or 0 if none is known to."""
     url: str = ""
-    """Of its HTTP entry, as seen from the node; '': it has none."""
+    """The URL of the node's HTTP server, as seen from the node. It is empty if there is none."""
     requests: int = 0
-    """Since the job began, with the errors."""
+    """The number of requests since the job began, including those that failed."""
     errors: int = 0
     note: str = ""
     """Why it does not answer, or has no URL."""
     cut: ModelSplitInfo | None = None
-    """Of an entry of a model that is run by blocks."""
+    """How the model is split, if this node takes requests for a model that is run block by block."""
     provider: str = ""
-    """The execution provider that computes: 'cuda', or 'cuda+cpu' if the blocks differ; '': unknown."""
+    """The execution provider, such as 'cuda', or 'cuda+cpu' if the blocks differ. It is empty if unknown."""
     provider_note: str = ""
-    """Why a preferred provider does not."""
+    """Why a preferred provider is not used."""
     drift: DriftState | None = None
     capture: CaptureState | None = None
-    """Null where the node does not measure, or may not capture."""
+    """`drift` and `capture` are null if the node does not measure drift, or may not capture requests."""
 
 
 class ServingInfo(Struct, frozen=True, kw_only=True):
@@ -63,7 +68,9 @@ class ServingInfo(Struct, frozen=True, kw_only=True):
     requests: int = 0
     errors: int = 0
     nodes: tuple[ServingNodeInfo, ...] = ()
-    """By name; in a list of jobs only the first ones. () unless the job is preparing or running."""
+    """The nodes, sorted by name. A list of jobs has only the first few. It is empty unless the job is preparing or
+    running.
+    """
     nodes_hidden: int = 0
     exits: tuple[EarlyExit, ...] = ()
     signature: Signature | None = None

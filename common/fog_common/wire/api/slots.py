@@ -1,4 +1,7 @@
-"""The data slots of a job in its status. A value is null or empty where it is unknown, or its node withholds it."""
+"""The part of a job's status that describes its slots. A slot is a numbered share of the data, held by one node.
+
+A value is null or empty if it is unknown, or if the node withholds it. In field names, `rating` means an evaluation.
+"""
 
 from __future__ import annotations
 
@@ -10,25 +13,27 @@ from fog_common.ids import Id
 from fog_common.wire.control.personalised_models import MissingModelReason
 
 PeerModelOutcome = Literal["averaged", "away", "silent", "refused", "untrained"]
-"""What became of a peer's last model: it is in the result; its node was offline; it did not come in time; it did not fit the job's model or was not
-finite; the peer had no model that it had trained."""
+"""What became of a peer's last model. `averaged` means that it is in the result, `away` that its node was offline, and
+`silent` that it did not arrive in time. `refused` means that it did not fit the job's model or was not finite, and
+`untrained` that the peer had not trained one.
+"""
 
 
 class SlotRounds(Struct, frozen=True, kw_only=True):
-    """The closed rounds of a job by the part that one slot had in them."""
+    """Counts of a job's closed rounds, by how one slot took part in them."""
 
     counted: int
-    """The round's model has its data."""
+    """The rounds whose model includes the slot's data."""
     unchosen: int
-    """Client sampling left it out."""
+    """The rounds in which client sampling left the slot out."""
     missed: int
-    """It was away, late, failed or was refused."""
+    """The rounds in which the slot was offline or late, failed, or was refused."""
     share: float
-    """`counted` as a part of all three, 0 to 1."""
+    """`counted` as a fraction of all three counts."""
 
 
 class AdaptedEvaluation(Struct, frozen=True):
-    """The job's first headline number on a slot's held-out rows, after so many steps on its training rows."""
+    """The job's first primary metric on a slot's held-out rows, after `steps` steps on its training rows."""
 
     steps: int
     rating: float
@@ -50,23 +55,23 @@ class SlotInfo(Struct, frozen=True, kw_only=True):
     node: str
     """The node that has the slot now."""
     rows: int | None = None
-    """Training rows when it began."""
+    """The number of training rows when the job began."""
     classes: dict[str, int] = {}
-    """Class -> its part of `rows`, without classes that have none."""
+    """How many of `rows` each class has. Classes without rows are left out."""
     rounds: SlotRounds | None = None
     rating: float | None = None
-    """The job's first headline number on the slot's held-out rows, for the model of `rated_round`."""
+    """The job's first primary metric on the slot's held-out rows, for the model of `rated_round`."""
     rated_round: int | None = None
     held_out: bool = False
     """`adaptation.held_out` keeps it from training."""
     adapted: tuple[AdaptedEvaluation, ...] = ()
-    """Of the last round's model, in a job with `adaptation`."""
+    """The evaluations of the last round's model after local fine-tuning, in a job with `adaptation`."""
     model: str = ""
     """Its group in the job's section `models`; '' for the job's model."""
 
 
 class NodeEvaluations(Struct, frozen=True, kw_only=True):
-    """The job's first headline number on each node's own held-out rows, by its newest rating."""
+    """The latest value of the job's first primary metric on each node's own held-out rows."""
 
     name: str
     worst: float
@@ -75,7 +80,7 @@ class NodeEvaluations(Struct, frozen=True, kw_only=True):
     best: float
     best_node: str
     nodes: dict[str, float]
-    """By name, the worst first."""
+    """The value of each node, the worst first."""
 
 
 class EvaluatedPeer(Struct, frozen=True, kw_only=True):
@@ -100,6 +105,6 @@ class PersonalisedModelInfo(Struct, frozen=True, kw_only=True):
     slot: int
     node: Id
     digest: str = ""
-    """Of the stored file with the node's own tensors; '' if the result lacks them …"""
+    """The digest of the stored file with the node's personalised tensors. It is empty if the result lacks them."""
     lack: MissingModelReason | None = None
-    """… and why."""
+    """Why the result lacks the node's model."""

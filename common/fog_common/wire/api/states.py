@@ -1,4 +1,4 @@
-"""The states of jobs and nodes, as they are shown and as they are kept."""
+"""The states of jobs and nodes. These strings are both displayed and stored."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ FINISHED: Final = "finished"
 FAILED: Final = "failed"
 CANCELLED: Final = "cancelled"
 PLACED_STATES: Final = (PREPARING, RUNNING)
-"""States in which a job has nodes of its own."""
+"""The states in which a job has nodes assigned to it."""
 ENDED_STATES: Final = (FINISHED, FAILED, CANCELLED)
 JOB_STATES: Final = (WAITING, QUEUED, *PLACED_STATES, PAUSED, *ENDED_STATES)
 
 ONLINE: Final = "online"
 OFFLINE: Final = "offline"
 UNKNOWN: Final = "unknown"
-"""Not heard of since the coordinator's start."""
+"""The node has not been heard from since the coordinator started."""
 NODE_STATES: Final = (ONLINE, OFFLINE, UNKNOWN)

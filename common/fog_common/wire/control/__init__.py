@@ -1,1 +1,4 @@
-"""The messages between agents and the coordinator, such as heartbeats and desired state, and their parts. Read `messages.py` first."""
+"""The messages between agents and the coordinator, such as heartbeats and desired state.
+
+Read `messages.py` first.
+"""

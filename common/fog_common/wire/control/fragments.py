@@ -1,8 +1,8 @@
-"""Control messages as payloads of a bounded size, and back. Pure.
+"""Splits long control messages into payloads of a bounded size, and reassembles them.
 
-A message that is longer than a part travels as several `MessagePart` messages, in order, on the topic of the message. The receiver puts them
-together; a message of which a part was lost is given up when the sender's next message begins. What is repeated until it is confirmed
-(Desired, Request) comes again whole, what is not (Heartbeat) is replaced by the next one.
+A long message travels as several `MessagePart` messages, in order, on the topic of the original. If a part is lost, the
+receiver abandons the message when the sender's next one begins. Single parts are never sent again: `Desired` and
+`Request` are repeated in full until they are confirmed, and a `Heartbeat` is superseded by the next one.
 """
 
 from __future__ import annotations
@@ -20,26 +20,30 @@ from fog_common.wire.control.messages import ControlMessage, MessagePart
 from fog_common.wire.types import decode_checked
 
 PART_BYTES: Final = 100_000
-"""Payload of a part, in bytes, also where the sender's own broker takes more: a broker on the way may take only 128 KB (AWS IoT)."""
+"""The largest payload of a part. It applies even if the sender's broker accepts more, because a broker further along
+the path may accept only 128 KB, as AWS IoT does.
+"""
 MAX_MESSAGE_BYTES: Final = 16_000_000
-"""Of a message in parts."""
+"""The size limit of a message that travels in parts."""
 MAX_PENDING_BYTES: Final = 64_000_000
-"""Of all unfinished messages of a receiver; those of one sender never hold more than one of the longest messages."""
+"""The most that a receiver buffers for all incomplete messages. One sender may use up to `MAX_MESSAGE_BYTES` of it."""
 MAX_SENDERS: Final = 10_000
 MAX_MESSAGES_PER_SENDER: Final = 64
-"""Messages of a sender that are remembered, finished ones too, so that a repeated part is known."""
+"""How many messages are remembered per sender. Completed ones count too, so that duplicate parts are recognised."""
 MAX_BUILTINS_BYTES: Final = 1_000_000
-"""Of the sections without a type (job files, arguments) in a message of anybody but the coordinator: a byte may become an object of 64 bytes."""
+"""The size limit of the untyped sections (job files, arguments) in a message from anyone but the coordinator. Decoding
+can turn each of their bytes into an object of 64 bytes.
+"""
 ENVELOPE_BYTES: Final = 200
-"""Most that a MessagePart adds to its data: tag, field names, id, numbers."""
+"""The most that a `MessagePart` adds to its data for the tag, the field names, the id, the index and the count."""
 MIN_PART_BYTES: Final = 1000
-"""Of data, but for the last part of a message."""
+"""The least data that a part may hold, unless it is the last one of its message."""
 MAX_ID_LENGTH: Final = 100
 
 
 @dataclasses.dataclass(slots=True)
 class _PartialMessage:
-    """A message of which parts are missing; `count` is 0 once it is finished."""
+    """A message that is being reassembled. Once it is complete, an entry with a `count` of 0 takes its place."""
 
     id: str
     count: int
@@ -49,19 +53,19 @@ class _PartialMessage:
 
 @dataclasses.dataclass(slots=True)
 class _SenderBuffer:
-    """Messages of one sender by kind, the newest last, and their bytes."""
+    """The messages of one sender by topic kind, with the newest last, and their total size in bytes."""
 
     messages: dict[str, _PartialMessage] = dataclasses.field(default_factory=dict)
     size: int = 0
 
 
 def min_known_limit(*limits: int) -> int:
-    """The smallest limit that is known; 0 = none is."""
+    """Return the smallest known limit. A limit of 0 is unknown, and 0 is returned if all are."""
     return min((limit for limit in limits if limit), default=0)
 
 
 def payload_limit_warning(payload_bytes: int) -> str:
-    """A node's finding about its broker, for a person. payload_bytes: as in Profile."""
+    """Return the warning for a node whose broker silently drops messages longer than `payload_bytes`."""
     return (
         f"the broker silently drops messages longer than about {payload_bytes // 1024} KiB, so that tensors travel in small pieces; "
         "raise its limit (message_size_limit in mosquitto.conf) to 262144 B or more"
@@ -69,7 +73,11 @@ def payload_limit_warning(payload_bytes: int) -> str:
 
 
 class ControlCodec:
-    """Control messages of one connection. name: of the process, unique among its lives; the ids of messages in parts begin with it."""
+    """Encodes and decodes the control messages of one connection, splitting and reassembling long ones.
+
+    At most one message is incomplete for each sender and topic kind, and the memory for all of them is bounded. `name`
+    identifies the process and must differ after each restart, because the ids of split messages begin with it.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name[: MAX_ID_LENGTH // 2]
@@ -77,16 +85,20 @@ class ControlCodec:
         self._max_payload = PART_BYTES
         self._senders: dict[str, _SenderBuffer] = {}
         self.pending_bytes = 0
-        """Of unfinished messages."""
+        """The bytes that are buffered for incomplete messages."""
 
-    # -- out ---------------------------------------------------------------------------------
+    # -- sending -----------------------------------------------------------------------------
 
     def on_connected(self, max_payload: int) -> None:
-        """max_payload: largest payload that the broker takes, in bytes; 0 = unknown."""
+        """Record the largest payload that the broker accepts, in bytes. Pass 0 if it is unknown."""
         self._max_payload = min(PART_BYTES, max_payload or PART_BYTES)
 
     def encode(self, message: ControlMessage) -> list[bytes]:
-        """The message as payloads to publish in this order on one topic. TooLarge for a message over MAX_MESSAGE_BYTES."""
+        """Return the payloads of a message, which must be published in this order on one topic.
+
+        Raises:
+            TooLarge: The message is longer than `MAX_MESSAGE_BYTES`.
+        """
         encoded = messages.encode(message)
         if len(encoded) <= self._max_payload:
             return [encoded]
@@ -100,13 +112,21 @@ class ControlCodec:
             messages.encode(MessagePart(message_id, index, len(chunks), chunk)) for index, chunk in enumerate(chunks)
         ]
 
-    # -- in ----------------------------------------------------------------------------------
+    # -- receiving ---------------------------------------------------------------------------
 
     def decode(self, sender: str, kind: str, payload: bytes) -> ControlMessage | None:
-        """The message that `payload` is or completes; None while parts of it are missing, and for a part that came before.
+        """Decode a payload, which is a full message or one part of a message.
 
-        sender, kind: of the topic; each pair has at most one unfinished message. WireError for a payload that is dropped, with the
-        reason; the parts that came before it are dropped as well if it contradicts them.
+        Args:
+            sender: The sender that the topic names.
+            kind: The last level of the topic.
+            payload: The bytes that have arrived.
+
+        Returns:
+            The message, or None if parts are still missing or this part is a duplicate.
+
+        Raises:
+            WireError: The payload is dropped. If it contradicts earlier parts, those are dropped too.
         """
         message = messages.decode(payload)
         if not isinstance(message, MessagePart):
@@ -122,10 +142,10 @@ class ControlCodec:
         return reassembled
 
     def _add_part(self, sender_name: str, kind: str, part: MessagePart) -> bytes | None:
-        """The encoding of the message, if this part completes it."""
+        """Store a part, and return the encoded message if this part completes it."""
         _validate_part(part)
         sender = self._senders.pop(sender_name, None) or _SenderBuffer()
-        self._senders[sender_name] = sender  # the newest is the last
+        self._senders[sender_name] = sender  # keeps the senders in order of their last activity
         partial = sender.messages.get(kind)
         if partial is None or partial.id != part.id:
             self._remove_message(sender, kind)
@@ -158,7 +178,11 @@ class ControlCodec:
             self.pending_bytes -= removed.size
 
     def _enforce_limits(self, sender: _SenderBuffer) -> None:
-        """A sender over its bounds loses its oldest message; over those of all, the one with the most bytes does. So a flood harms its sender."""
+        """Evict messages until all limits hold, in such a way that a flood harms only its sender.
+
+        A sender over its own limits loses its oldest message. If the total is over the limit, the sender with the most
+        bytes does.
+        """
         while sender.size > MAX_MESSAGE_BYTES or len(sender.messages) > MAX_MESSAGES_PER_SENDER:
             self._remove_message(sender, next(iter(sender.messages)))
         while self.pending_bytes > MAX_PENDING_BYTES:
@@ -170,7 +194,7 @@ class ControlCodec:
 
 
 def _validate_part(part: MessagePart) -> None:
-    """WireError for numbers, an id or data that no sender of ours writes."""
+    """Raise WireError if a part has an index, count, id or size that `ControlCodec.encode` never produces."""
     max_parts = -(-MAX_MESSAGE_BYTES // MIN_PART_BYTES)
     if not 1 < part.count <= max_parts or not 0 <= part.index < part.count or not 0 < len(part.id) <= MAX_ID_LENGTH:
         raise WireError(f"part {part.index} of {part.count}, its id has {len(part.id)} characters", "bad_part")
@@ -183,7 +207,7 @@ class _SpecBytes(Struct, frozen=True):
 
 
 class _BuiltinsBytes(Struct, frozen=True):
-    """Parts of a message without a type of their own, undecoded."""
+    """The untyped sections of a message, left undecoded so that they can be measured."""
 
     jobs: tuple[_SpecBytes, ...] = ()
     arguments: msgspec.Raw = msgspec.Raw()
@@ -194,6 +218,6 @@ _builtins_decoder = msgspec.msgpack.Decoder(_BuiltinsBytes)
 
 
 def _builtins_bytes(payload: bytes) -> int:
-    """Bytes of job files, arguments and bodies in a message, before any of them is decoded. WireError if it is malformed."""
+    """Measure the untyped sections of a message without decoding them. Raise WireError if it is malformed."""
     raw_sections = decode_checked(_builtins_decoder, payload, "control message")
     return len(raw_sections.arguments) + len(raw_sections.body) + sum(len(job.spec) for job in raw_sections.jobs)

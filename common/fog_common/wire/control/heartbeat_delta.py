@@ -1,7 +1,7 @@
-"""Heartbeats as their difference from the last full one, the keyframe (ADR 72). Pure.
+"""Compresses a heartbeat against the last full one, which is called the keyframe (ADR 72).
 
-A delta is the heartbeat's encoding, compressed with the keyframe as the dictionary. So it needs no knowledge of the fields, and a lost delta
-does not affect the next one. zlib's checksums detect a wrong keyframe.
+A delta is the encoded heartbeat, compressed with the keyframe as zlib's dictionary. This needs no knowledge of the
+fields, and a lost delta does not affect the next one. zlib's checksums detect a wrong keyframe.
 """
 
 from __future__ import annotations
@@ -20,18 +20,25 @@ _MEMORY_LEVEL: Final = 4
 
 
 class DeltaWriter:
-    """Chooses between a delta and a new keyframe, which it sends once the growth of the deltas has cost as much as one."""
+    """Decides for each heartbeat whether to send a delta or a new keyframe.
+
+    Deltas grow as the node's state drifts from the keyframe. A new keyframe is sent once their accumulated growth,
+    measured against the shortest delta, has cost as much as a keyframe.
+    """
 
     def __init__(self) -> None:
         self._keyframe = b""
         self._shortest_bytes = self._growth_bytes = 0
 
     def reset(self) -> None:
-        """The receiver may lack the keyframe."""
+        """Send the next heartbeat in full, because the receiver may lack the keyframe."""
         self._keyframe = b""
 
     def compress(self, heartbeat: Heartbeat, max_bytes: int = 0) -> Heartbeat | HeartbeatDelta:
-        """Return the message to send. max_bytes: the longest that the broker passes on in one part; 0 = any."""
+        """Return the message to send for this heartbeat.
+
+        `max_bytes` is the longest payload that the broker passes on, or 0 if there is no limit.
+        """
         encoded = messages.encode(heartbeat)
         if len(encoded) > min(MAX_KEYFRAME_BYTES, max_bytes or MAX_KEYFRAME_BYTES):
             self.reset()
@@ -48,7 +55,11 @@ class DeltaWriter:
 
 
 def expand_heartbeat(delta: HeartbeatDelta, keyframe: bytes) -> Heartbeat | None:
-    """Return the heartbeat, or None if the delta does not belong to this keyframe. WireError if it holds anything else."""
+    """Return the heartbeat in a delta, or None if the delta was made for another keyframe.
+
+    Raises:
+        WireError: The delta is truncated, too long, or does not contain a heartbeat.
+    """
     decompressor = zlib.decompressobj(zdict=keyframe)
     try:
         encoded = decompressor.decompress(delta.data, MAX_KEYFRAME_BYTES + 1)

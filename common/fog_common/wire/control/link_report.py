@@ -12,16 +12,17 @@ from fog_common.wire.types import NonNegativeFloat, NonNegativeInt, ShortStr
 LinkKind = Literal["normal", "metered"]
 
 SLOW_HEARTBEAT_S: Final = 45.0
-"""Time between the heartbeats of a metered node that neither trains nor downloads. With its jitter it stays below the 50 s after which a
-connection pings."""
+"""The heartbeat interval of a node on a metered link while it neither trains nor downloads. Even with jitter, it stays
+below the 50 s after which an idle connection sends a ping.
+"""
 MAX_TRANSFERS: Final = 8
 MAX_ABSENCE_LENGTH: Final = 300
 
 LINK_SENT_COUNTER: Final = "link_sent_bytes"
 LINK_RECEIVED_COUNTER: Final = "link_received_bytes"
-"""Counters of a worker: the IP bytes of its connections, by the kernel's count."""
+"""This counter and the one above hold the IP bytes of a worker's connections, as the kernel counts them."""
 DOWNLOADED_COUNTER: Final = "downloaded_bytes"
-"""Counter that the agent adds to those of a worker: the bytes that have arrived for the job's files."""
+"""The counter for the downloaded bytes of a job's files. The agent adds it to the worker's counters."""
 
 
 class TransferState(Struct, frozen=True):
@@ -38,30 +39,33 @@ class TransferState(Struct, frozen=True):
 
 
 class LinkReport(Struct, frozen=True, kw_only=True):
-    """A node's link to its broker, over the connections of its agent and all its workers. Null: not measured, or not set."""
+    """Statistics of a node's link to its broker, over the connections of its agent and all its workers.
+
+    A field is null if it is not measured or not configured.
+    """
 
     metered: bool = False
     day_bytes: NonNegativeInt | None = None
     """IP bytes in both directions since the node's midnight."""
     month_bytes: NonNegativeInt | None = None
-    """The same since the first day of its month."""
+    """IP bytes in both directions since the first day of the node's month."""
     max_month_bytes: NonNegativeFloat | None = None
-    """From `policy.month.bytes`."""
+    """The monthly limit, from `policy.month.bytes`."""
     max_bytes_per_s: NonNegativeFloat | None = None
-    """From `policy.max_kbit`."""
+    """The rate limit, from `policy.max_kbit`."""
     up_bytes_per_s: NonNegativeFloat | None = None
     down_bytes_per_s: NonNegativeFloat | None = None
     """The rates of the link, as measured when a transfer last filled it."""
     rtt_s: NonNegativeFloat | None = None
     """The shortest recent round trip."""
     reconnections: NonNegativeInt = 0
-    """Since the agent started."""
+    """The number of reconnections since the agent started."""
     recent_outage_s: NonNegativeFloat | None = None
     """The length of the last outage, if that ended within the last hour."""
     absence: Annotated[str, Meta(max_length=MAX_ABSENCE_LENGTH)] = ""
     """Why the node was last away, such as 'the machine rebooted'; '' if it never was."""
     transfers: Annotated[tuple[TransferState, ...], Meta(max_length=MAX_TRANSFERS)] = ()
-    """Those with the most bytes left."""
+    """The transfers with the most bytes left."""
 
     @property
     def month_used_up(self) -> bool:

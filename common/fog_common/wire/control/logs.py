@@ -1,4 +1,7 @@
-"""Control messages by which the coordinator reads a worker's log, one piece per question. An agent sends no log unasked."""
+"""The control messages with which the coordinator reads a worker's log, one chunk per query.
+
+An agent never sends a log without being asked.
+"""
 
 from __future__ import annotations
 
@@ -15,34 +18,37 @@ LineCount = Annotated[int, Meta(ge=1, le=500)]
 
 
 class LogCursor(Struct, frozen=True):
-    """A place in a log that stays valid when the log is rotated."""
+    """A position in a log that stays valid when the log is rotated."""
 
     file: NonNegativeInt = 0
-    """Checksum of the file's first line; 0: before the first file."""
+    """The checksum of the file's first line. 0 means a position before the first file."""
     offset: NonNegativeInt = 0
 
 
 class LogQuery(Struct, frozen=True, tag="LogQuery"):
-    """Coordinator -> agent. A lost query is sent again; a repeated one is answered again."""
+    """The coordinator's request to an agent for log lines. It is sent again if lost, and answered each time."""
 
     request_id: ShortStr = field(name="ticket")
     job: Id
     lines: LineCount = 100
     after: LogCursor | None = None
-    """None: the last `lines` lines."""
+    """Where to continue reading. None asks for the last `lines` lines."""
 
 
 class LogChunk(Struct, frozen=True, tag="LogPiece"):
-    """Agent -> coordinator: whole lines. Ignored unless it is the first answer to an open query to that node."""
+    """An agent's answer to a `LogQuery`, which holds complete lines.
+
+    The coordinator ignores it unless it is the first answer to a pending query to that node.
+    """
 
     node: Id
     request_id: ShortStr = field(name="ticket")
     text: Annotated[bytes, Meta(max_length=MAX_LOG_CHUNK_BYTES)] = b""
     end: LogCursor = LogCursor()
     gap: bool = False
-    """The place that was asked for has been rotated away."""
+    """The requested position was lost to log rotation."""
     has_more: bool = field(default=False, name="more")
-    """The log goes on behind `end`."""
+    """The log continues after `end`."""
     running: bool = False
     """A worker of the job runs, so that the log may grow."""
     refusal: ShortStr = ""

@@ -1,7 +1,19 @@
-"""Control messages: what daemons, coordinator and fogctl say to each other. msgpack of tagged structs.
+"""The control messages that agents, the coordinator and fogctl exchange, as tagged structs in msgpack.
 
-Unknown fields are ignored; unknown tags and malformed payloads raise WireError: counted and dropped by the receiver.
-What tasks say to each other travels in frames (fog_common.transfer.frames); the tables of both are the contract.
+An agent introduces itself with `Announce` and reports its state in each `Heartbeat`. The coordinator sends it
+`Desired`, the full description of what should run on the node. fogctl sends a `Request` and gets a `Reply`. Messages
+between tasks are not defined here, because they travel in frames (see `fog_common.transfer.frames`).
+
+These terms recur:
+
+- A *table* is a job's `Placement`, which has one row for each task.
+- A *view* is the version number of a table. It rises whenever the placement changes.
+- An *incarnation* numbers the successive worker processes of a job on one node.
+- *Job time* is the number of seconds for which a job has run.
+- A *sealed* job encrypts its messages end to end.
+
+Unknown fields are ignored. An unknown tag or a malformed payload raises WireError, and the receiver counts and drops
+it. `field(name=…)` gives a field's name on the wire, which must not change.
 """
 
 from __future__ import annotations
@@ -57,173 +69,199 @@ from fog_common.wire.types import (
 )
 
 MAX_CONTROL_BYTES: Final = 1_000_000
-"""Of a payload; a longer message travels in parts (fog_common.wire.control.fragments)."""
+"""The size limit of one payload. A longer message travels in parts (see `fog_common.wire.control.fragments`)."""
 MAX_WARNINGS: Final = 16
 MAX_WARNING_LENGTH: Final = 500
-"""Characters of one of a node's warnings."""
+"""The most characters in one of a node's warnings."""
 
 _TABLE_NAMES_PATTERN: Final = re.compile(r"([a-z0-9][a-z0-9_-]{0,95}\n|\n)*([a-z0-9][a-z0-9_-]{0,95})?")
-"""Names of a table, one a line: a pattern for each string would cost ten times as long as the rest of the decoding."""
+"""Matches all names of a table at once, one per line. Matching each string separately would take ten times as long as
+the rest of the decoding.
+"""
 
 
 # -- nodes ---------------------------------------------------------------------------------
 
 
 class Profile(NodeFacts, frozen=True):
-    """The facts of a node as its agent announces them, and what people and the record of refusals read besides."""
+    """Everything that an agent announces about its node: the facts for placement, its software and its policies."""
 
     disk_free_bytes: NonNegativeInt = 0
     arch: ShortStr = ""
     python: ShortStr = ""
     libraries: Annotated[dict[ShortStr, ShortStr], Meta(max_length=MAX_ITEMS)] = field(default_factory=dict)
-    """Name -> installed version of what a worker computes with."""
+    """The installed version of each library that a worker computes with, by name."""
     version: ShortStr = ""
     oldest_peer: ShortStr = ""
-    """Oldest version of a coordinator with which the agent works."""
+    """The oldest version of a coordinator that the agent works with."""
     energy_source: ShortStr = ""
     contents: Annotated[tuple[DatasetContents, ...], Meta(max_length=MAX_ITEMS)] = ()
-    """Of the data sets here, once they were opened."""
+    """A description of each of the node's data sets, once it has been opened."""
     payload_bytes: NonNegativeInt = 0
-    """Longest message that came back from the node's broker, if that silently drops longer ones; 0 = it drops none, as far as is known."""
+    """The longest message that came back from the node's broker, if the broker silently drops longer ones. It is 0 if
+    no such limit is known.
+    """
     rows: RowPolicies = RowPolicies()
-    """With whom the node shares rows, by its agent's configuration."""
+    """The nodes with which this one shares rows of data, according to its agent's configuration."""
     certificate: CertificateBytes = b""
     insecure: bool = False
     warnings: Annotated[
         tuple[Annotated[str, Meta(max_length=MAX_WARNING_LENGTH)], ...], Meta(max_length=MAX_WARNINGS)
     ] = ()
-    """What the agent finds wrong with its node, each as a sentence with the remedy. They are shown to people, and decide nothing."""
+    """Problems that the agent has found on its node, each as a sentence with the remedy. They are only displayed."""
     sd_card: bool = False
-    """Its state is on flash memory that wears out."""
+    """The agent's state is on flash memory that wears out."""
     privacy: Literal["real", "simulated"] | UnsetType = UNSET
-    """Where its secrets come from. UNSET: the agent is too old for secure aggregation and differential privacy."""
+    """Whether the node's secrets are real or simulated. It is unset if the agent is too old for secure aggregation and
+    differential privacy.
+    """
     max_row_share: Ratio | UnsetType = UNSET
     """Its `policy.secure_aggregation.max_row_share`, which the node enforces itself."""
 
 
 class Presence(Struct, frozen=True, tag="Presence"):
-    """Retained; also the will (online=False). The nonce names the connection, so that a stale will is ignored."""
+    """A retained message that says whether a node is online. With `online=False` it is also the MQTT last will.
+
+    The nonce identifies the connection, so that the will of an earlier connection is ignored.
+    """
 
     node: Id
     nonce: ShortStr
     online: bool
     site: IdOrNone = ""
-    """Where it can be asked who it is, should the coordinator not know; '' = unknown."""
+    """The site at which a coordinator that does not know the node can reach it. It is empty if unknown."""
     stopped: bool = False
-    """The agent was asked to stop, and has ended in order."""
+    """The agent was asked to stop, and has shut down cleanly."""
 
 
 class Announce(Struct, frozen=True, tag="Announce"):
-    """Agent -> coordinator on every connect and when asked: who I am."""
+    """An agent's introduction to the coordinator, sent on every connect and in answer to `Identify`."""
 
     node: Id
     nonce: ShortStr
     profile: Profile
     jobs: Annotated[tuple[DesiredJob, ...], Meta(max_length=MAX_ITEMS)] = ()
-    """What the agent was told of the jobs that an Identify names."""
+    """The agent's stored copies of the jobs that an `Identify` has asked for."""
     ended_jobs: Annotated[tuple[JobEnd, ...], Meta(max_length=MAX_JOB_ENDS)] = field(default=(), name="ended")
-    """The last ends of jobs that the agent was told."""
+    """The most recent notices of ended jobs that the agent has received."""
 
 
 class TaskState(Struct, frozen=True):
-    """One task as its host sees it."""
+    """The state of one task, as reported by the worker that runs it."""
 
     task: Task
     since_view: NonNegativeInt = field(name="since")
-    """View in which the instance that reports was placed."""
+    """The view in which this instance of the task was placed."""
     checkpoint_labels: CheckpointLabels = field(default=(), name="labels")
-    """Durable Saves here, oldest first."""
+    """The task's durable checkpoints on this node, oldest first."""
     round: NonNegativeInt = 0
     waiting: Waiting | None = None
     now: Finite = 0.0
-    """Job time of this state."""
+    """The job time at which this state was recorded."""
     history: Annotated[tuple[RoundRecord, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
-    """Closed rounds newer than the coordinator has confirmed (root only)."""
+    """The closed rounds that the coordinator has not confirmed yet. Only the root task reports them."""
     finished: bool = False
     reason: Text = field(default="", name="why")
-    """Not '' if the task failed."""
+    """Why the task failed. It is empty if it has not failed."""
     status_note: Text = field(default="", name="note")
-    """How it works, for a person: Machine.status_note()."""
+    """A description for the user of how the task operates, from `Machine.status_note()`."""
     busy: bool = False
-    """Something of it is being computed, saved or sent."""
+    """The task has a computation, a checkpoint or a message in progress."""
     op_failure: OpFailure | None = field(default=None, name="fault")
-    """The op for which it could do nothing in most rounds of this worker; None: all went well."""
+    """The op whose failures have cost the task the most rounds in this worker, or None if no round was lost."""
     refusing_holders: Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="refusers")
-    """Nodes that were to keep copies of its Saves and did not."""
+    """The nodes that should hold replicas of the task's checkpoints, but have refused them."""
     serving: ServingState | None = None
 
 
 class ReplicaState(Struct, frozen=True):
-    """Saves of a task of another node that are kept here."""
+    """The checkpoints that this node holds as replicas for a task on another node."""
 
     task: Task
     checkpoint_labels: CheckpointLabels = field(default=(), name="labels")
 
 
 class WorkerState(Struct, frozen=True):
-    """One worker process as its daemon sees it. phase: queued, starting, ready (preflight passed), refused (problems), exited."""
+    """The state of one worker process, as its agent reports it.
+
+    `phase` is `queued`, `starting`, `ready` (the preflight has passed), `refused` (see `problems`) or `exited`.
+    """
 
     job: Id
     incarnation: NonNegativeInt
     phase: ShortStr
     view: NonNegativeInt = 0
-    """Placement that the worker has applied."""
+    """The view of the placement that the worker has applied."""
     problems: Texts = ()
     tasks: Annotated[tuple[TaskState, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
     replicas: Annotated[tuple[ReplicaState, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
     sent: BytesByPlane = BytesByPlane()
     received: BytesByPlane = BytesByPlane()
     ideal_bytes: NonNegativeInt = 0
-    """Payload of the tensors sent, each counted once per Send or Cast, without headers and repairs."""
+    """The bytes of the tensors sent, counted once per `Send` or `Broadcast`, without headers and retransmissions."""
     usage: Usage = Usage()
     counters: CounterValues = {}
-    """Measured sums since the worker began: op_seconds, rejected_*, repaired_chunks, cpu_seconds …"""
+    """Totals since the worker started, such as `op_seconds`, `rejected_*`, `repaired_chunks` and `cpu_seconds`."""
     gauges: GaugeValues = {}
-    """Last values: rss_bytes, loss, accuracy, spool_bytes, queue …"""
+    """The latest values of gauges such as `rss_bytes`, `loss`, `accuracy`, `spool_bytes` and `queue`."""
     waited_s: NonNegativeFloat | None = None
-    """For how long it has waited for what `problems` say: since it ended, is queued, cannot save. None: it does not wait."""
+    """How long the worker has been blocked by `problems`: since it exited, was queued or failed to write a checkpoint.
+    It is None if the worker is not waiting.
+    """
     retry_s: NonNegativeFloat | None = None
-    """In how many seconds that is tried again; None: something else must happen first."""
+    """The seconds until the next attempt, or None if something else must happen first."""
     classes: ClassSet | None = None
-    """None: it has no data (or has not looked yet)."""
+    """The classes in the worker's data. It is None if the worker has no data, or has not read it yet."""
     examples: ExampleSummary | None = None
-    """None: as for `classes`, or the coordinator knows."""
+    """A summary of the worker's examples. It is None in the same cases as `classes`, and once the coordinator has it.
+    """
     blocks: Annotated[tuple[BlockReport, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
-    """Of a user's own module, from a worker that owns no data: placement needs them."""
+    """The blocks of a custom model, which placement needs. A worker without data reports them."""
     weights_digest: ShortStr = field(default="", name="weights")
-    """Digest of the file that the job begins with (`model.weights`); '' = drawn from the seed, or not looked yet."""
+    """The digest of the job's initial weights (`model.weights`). It is empty if they come from the seed, or have not
+    been read yet.
+    """
     layout: HashOrNone = ""
-    """Digest of names, types and shapes of the model's tensors (fog_common.wire.tensors.layout); '' = not looked yet, or no tensors."""
+    """The digest of the names, types and shapes of the model's tensors (see `fog_common.wire.tensors.layout`). It is
+    empty if there are none, or they have not been read yet.
+    """
     age_s: NonNegativeFloat = 0.0
-    """Seconds since the worker said all this."""
+    """The seconds since the worker reported this state."""
     start_s: NonNegativeFloat | None = None
-    """Seconds from the start of its process until the job was prepared; None: it is not."""
+    """The seconds from the start of the process until the job was prepared, or None if it is not prepared yet."""
     made_progress: bool = field(default=False, name="advanced")
-    """It has done lasting work since it began: a new Save, or ops of two rounds of a task."""
+    """The worker has written a new checkpoint since it started, or has run ops in two rounds of one task."""
     given_up: bool = False
-    """refused: its workers ended too often without lasting work, and the agent starts none any more."""
+    """The job's workers have exited too often without progress, so the agent starts no more. The phase is `refused`."""
     submitted_at: NonNegativeFloat = 0.0
-    """Of its job, as in DesiredJob; 0 = unknown."""
+    """The job's `DesiredJob.submitted_at`, or 0 if it is unknown."""
     partial_table: bool = field(default=False, name="partial")
-    """Of its agent's table, as in Placement."""
+    """`Placement.partial` of the agent's table."""
     fetching: Annotated[tuple[FileState, ...], Meta(max_length=MAX_ITEMS)] = ()
-    """Files of the job that the node lacks; set by the agent."""
+    """The job's files that the node still lacks. The agent sets this."""
     challenge: ShortStr = ""
-    """Random; the worker of a sealed job takes its first key only from a grant that repeats it, and so is not older than the worker."""
+    """A random value. The worker of a sealed job accepts its first key only from a grant that repeats the value, which
+    proves that the grant is not older than the worker.
+    """
     frozen_digest: ShortStr | UnsetType = field(default=UNSET, name="frozen")
     """Digest of the frozen base that the worker can leave out of the job's weights; see Inputs.frozen."""
     error_details: SealedEnvelope | UnsetType = UNSET
-    """The full texts of its newest errors that quote values, for the coordinator alone (fog_common.sealing.error_details)."""
+    """The full texts of the latest errors that quote data, encrypted for the coordinator (see
+    `fog_common.sealing.error_details`).
+    """
     epsilon_spent: NonNegativeFloat | UnsetType = UNSET
-    """By this job on this node, under differential privacy."""
+    """The differential-privacy budget that this job has spent on this node."""
     dp_noise: Annotated[tuple[NoiseSetting, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
-    """The kinds of noise that the job uses on this node, under differential privacy. They are known before its first training."""
+    """The noise settings that the job uses on this node for differential privacy. They are known before it trains."""
     warnings: Annotated[tuple[Text, ...], Meta(max_length=MAX_WARNINGS)] | UnsetType = UNSET
-    """What the user should know although the job goes on. They are shown to people, and decide nothing."""
+    """What the user should know although the job continues. These texts are only displayed."""
 
 
 class Heartbeat(Struct, frozen=True, tag="Heartbeat"):
-    """Agent -> coordinator, periodically and at once on a change. desired: number of the last Desired that was applied."""
+    """An agent's report to the coordinator, sent periodically and immediately after a change.
+
+    `desired_number` is the number of the last `Desired` that the agent has applied, and so acknowledges it.
+    """
 
     node: Id
     nonce: ShortStr
@@ -240,26 +278,29 @@ class Heartbeat(Struct, frozen=True, tag="Heartbeat"):
     clock: NonNegativeFloat | UnsetType = UNSET
     """Unix time by the node's wall clock. It is only shown, and decides nothing."""
     retained_jobs: Annotated[tuple[RetainedJob, ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="held")
-    """Tables on the node's disk whose jobs are not among `workers`."""
+    """The jobs that have a table on the node's disk, but are not among `workers`."""
     privacy_ledgers: PrivacyLedgerStates | UnsetType = field(default=UNSET, name="ledgers")
     term: NonNegativeInt | UnsetType = UNSET
-    """The highest that the agent has obeyed."""
+    """The highest coordinator term that the agent has obeyed (see `Desired.term`)."""
     link: LinkReport | UnsetType = UNSET
     slow_interval: bool | UnsetType = field(default=UNSET, name="slow")
-    """True: the next heartbeat may take SLOW_HEARTBEAT_S."""
+    """If true, the next heartbeat may take as long as `SLOW_HEARTBEAT_S`."""
 
 
 class HeartbeatDelta(Struct, frozen=True, tag="Delta", omit_defaults=True):
-    """Agent -> coordinator in place of a Heartbeat (fog_common.wire.control.heartbeat_delta). One that cannot be used is answered with Identify."""
+    """A compressed heartbeat (see `fog_common.wire.control.heartbeat_delta`).
+
+    If the coordinator cannot expand it, it answers with `Identify`.
+    """
 
     data: Annotated[bytes, Meta(max_length=MAX_CONTROL_BYTES)] = b""
-    """Empty: the node is alive, and has nothing to report."""
+    """The compressed heartbeat. It is empty if the node is alive but has nothing to report."""
     site: IdOrNone = ""
     """As in Presence."""
 
 
 class Goodbye(Struct, frozen=True, tag="Goodbye"):
-    """Agent -> coordinator on SIGTERM or drain: move my tasks, then I go."""
+    """An agent's request, on SIGTERM or a drain, that the coordinator move its tasks away so that it can exit."""
 
     node: Id
     nonce: ShortStr
@@ -269,34 +310,42 @@ class Goodbye(Struct, frozen=True, tag="Goodbye"):
 
 
 class Placement(Struct, frozen=True):
-    """The table of a job's tasks under one view, or the part of it that a node needs (ADR 23). root: task id whose Saves free the spools."""
+    """The table that says where a job's tasks run in one view, or the part of it that one node needs (ADR 23).
+
+    `root` is the id of the task whose checkpoints make a round final, after which senders may discard the messages that
+    they keep for resending.
+    """
 
     job: Id
     view: NonNegativeInt
     root: TaskOrNone
     tasks: Annotated[tuple[Peer, ...], Meta(max_length=MAX_FLEET_ITEMS)]
     buddies: Annotated[dict[ShortStr, ShortStr], Meta(max_length=MAX_FLEET_ITEMS)] = {}
-    """task -> node that keeps a copy of its Saves."""
+    """Maps a task to its replica holder, the node that keeps a copy of the task's checkpoints."""
     fetch: Annotated[dict[ShortStr, ShortStr], Meta(max_length=MAX_FLEET_ITEMS)] = {}
-    """task -> node to ask for the task's newest Save, when the task was moved there."""
+    """Maps a task that has moved to the node from which it fetches its newest checkpoint."""
     places: Annotated[dict[ShortStr, tuple[ShortStr, ShortStr]], Meta(max_length=MAX_FLEET_ITEMS)] = {}
-    """node -> (site, tier) of nodes named in buddies, fetch and ingress that have no task in the table."""
+    """The (site, tier) of each node that `buddies`, `fetch` or `ingress` names, but that has no task in the table."""
     stop: Text = ""
-    """Not '': the root is to end now with the model as it is (Machine.stop); the reason."""
+    """If not empty, the reason for which the root must finish now with the current model (see `Machine.stop`)."""
     ingress: Annotated[dict[ShortStr, ShortStrs], Meta(max_length=MAX_ITEMS)] = {}
-    """Peer that has no task in the table -> roles whose tasks it may ask. A peer is named by its user at the broker; tasks answer to that name."""
+    """Maps a client that has no task in the table to the roles to which it may send requests. A client is named by its
+    user at the broker, and tasks reply to that name.
+    """
     terms: Annotated[dict[ShortStr, RowTerms], Meta(max_length=MAX_FLEET_ITEMS)] = {}
-    """Node -> on what terms rows move from and to it, where not on any; for a job whose rows move between its nodes with data."""
+    """The restrictions on moving rows from and to a node, for each node that has any. Only a job that moves rows
+    between nodes has them.
+    """
     partial: bool = False
     """The job may have tasks that this table leaves out."""
     slots: NonNegativeInt = 0
-    """Data slots of the whole job; 0: those of `tasks`."""
+    """The number of data slots in the entire job. 0 means that `tasks` has them all."""
     base_view: NonNegativeInt | None = None
-    """Newest view that all nodes of the job are told; None: `view`."""
+    """The newest view that is sent to all nodes of the job. None means `view`."""
     views: Annotated[dict[ShortStr, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = {}
-    """Node -> view of its table, where that is newer than `base_view`."""
+    """The view of each node's table, where that is newer than `base_view`."""
     tree: NonNegativeInt | UnsetType = UNSET
-    """In a job whose tree may change while it runs: the view in which the present one was formed."""
+    """The view in which the current aggregation tree was formed, in a job whose tree may change while it runs."""
 
     def __post_init__(self) -> None:
         names = {
@@ -308,7 +357,10 @@ class Placement(Struct, frozen=True):
 
 
 class DesiredJob(Struct, frozen=True):
-    """The part of a job that one node is to run. spec: the job file as builtins (fog_learning.job.sections decodes it)."""
+    """The part of a job that one node must run.
+
+    `spec` is the job file as built-in types, which `fog_learning.job.sections` decodes.
+    """
 
     job: Id
     spec: Builtins
@@ -318,35 +370,39 @@ class DesiredJob(Struct, frozen=True):
     stale_incarnation: NonNegativeInt = field(default=0, name="stale")
     """A worker of this incarnation, or of an earlier one, is to be replaced."""
     stored_rounds: NonNegativeInt = field(default=0, name="history_seen")
-    """Rounds of the history that the coordinator has durably."""
+    """The number of rounds of the history that the coordinator has stored durably."""
     age_s: NonNegativeFloat = 0.0
-    """Job time already used, for a task that starts without a Save."""
+    """The job time that has already passed, for a task that starts without a checkpoint."""
     inputs: Inputs | None = None
-    """None: the job has not begun, or has no data."""
+    """The model's inputs and outputs. It is None if the job has not begun, or has no data."""
     submitted_at: NonNegativeFloat = 0.0
-    """Seconds of the coordinator's clock. It tells apart jobs that had the same name one after the other."""
+    """The time of submission by the coordinator's clock. It distinguishes successive jobs with the same name."""
     mac: HashOrNone = field(default="", name="seal")
-    """By which the coordinator knows that spec, submitted_at, placement and user are its own, should it have to ask for them."""
+    """Authenticates `spec`, `submitted_at`, `placement` and `user`, so that the coordinator can trust them if it has to
+    recover them from the node.
+    """
     torch_free: bool = field(default=False, name="light")
     """The tasks for which the node's worker starts need no torch."""
     max_payload_bytes: NonNegativeInt = field(default=0, name="payload_bytes")
-    """Longest message that the brokers of the job's nodes pass on; 0 = of any length, as far as is known."""
+    """The longest message that the brokers of the job's nodes pass on, or 0 if no limit is known."""
     user: ShortStr = ""
-    """Who submitted the job, as the coordinator says; a node's policy may ask for it."""
+    """The user who submitted the job, according to the coordinator. A node's policy may check it."""
     delta: Annotated[bytes, Meta(max_length=16 * MAX_CONTROL_BYTES)] = b""
-    """Not empty: `placement` has the node's own rows only, and the agent makes the table out of this (fog_common.wire.control.table_delta)."""
+    """If not empty, the encoded table (see `fog_common.wire.control.table_delta`). `placement` then has only the node's
+    own rows.
+    """
     base_mac: HashOrNone = field(default="", name="base")
-    """Seal of the table that `delta` changes; '' = it has all rows."""
+    """The MAC of the table to which `delta` applies. It is empty if the delta has all rows."""
     files: Annotated[tuple[StoredFile, ...], Meta(max_length=MAX_ITEMS)] = ()
     """Files that the agent fetches before it starts the worker."""
     deployment: Deployment | None = None
-    """Of a job that serves. The agent fetches its files while the worker runs."""
+    """What a serving job must serve. The agent fetches its files while the worker runs."""
     memory_bytes: NonNegativeInt = 0
-    """Estimate for the node's worker; 0 = unknown."""
+    """The estimated memory of the node's worker, or 0 if it is unknown."""
     devices: DeviceTable | None = None
-    """Set by the agent for a job that serves."""
+    """The devices that may send requests to a serving job. The agent sets this."""
     grant: KeyGrant | None = None
-    """None: the job is not sealed."""
+    """The job's encryption key for this node, or None if the job is not sealed."""
     pause: PauseRecord | UnsetType = UNSET
     """Set in the table of a paused job, for which no worker starts."""
 
@@ -358,52 +414,61 @@ class DesiredJob(Struct, frozen=True):
 
 
 class Desired(Struct, frozen=True, tag="Desired"):
-    """Coordinator -> agent: all that should run there; what is not named stops. Level-triggered: repeated until confirmed."""
+    """The coordinator's full description of what should run on a node. Any job that it does not name stops.
+
+    It describes a state and not a change, and is repeated until a heartbeat confirms its `number`.
+    """
 
     number: NonNegativeInt
     nonce: ShortStr
-    """Of the coordinator's process; numbers compare only within one."""
+    """Identifies the coordinator's process. Values of `number` are comparable only within one process."""
     jobs: Annotated[tuple[DesiredJob, ...], Meta(max_length=MAX_ITEMS)] = ()
     drain_done: bool = field(default=False, name="release")
-    """The drain is done: the agent may go."""
+    """The drain is complete, so the agent may exit."""
     untouched_jobs: ShortStrs = field(default=(), name="untouched")
-    """Jobs of which this node knows more than the coordinator: they go on as they are."""
+    """The jobs about which this node knows more than the coordinator. They continue unchanged."""
     paused_jobs: ShortStrs = field(default=(), name="paused")
-    """Jobs whose Saves stay on the node's disk, however long they have no worker."""
+    """The jobs whose checkpoints stay on the node's disk, however long they have no worker."""
     removed_jobs: Annotated[dict[Id, NonNegativeFloat], Meta(max_length=MAX_ITEMS)] = field(default={}, name="removed")
-    """Job -> its `submitted_at`: the node deletes its Saves and logs, but not those of a later job of this name."""
+    """Maps each removed job to its `submitted_at`. The node deletes its checkpoints and logs, but not those of a later
+    job with the same name.
+    """
     devices: DeviceTable | None = None
-    """For a node that serves; None: the node keeps the table that it has."""
+    """The devices that may send requests to a serving node. With None, the node keeps its current list."""
     retained_jobs: Annotated[tuple[DesiredJob, ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="held")
     """Tables of jobs in `paused_jobs` that the node does not hold yet. It stores them, and starts no worker."""
     ended_jobs: Annotated[tuple[JobEnd, ...], Meta(max_length=MAX_JOB_ENDS)] = field(default=(), name="ended")
-    """Ends of jobs of which the node has a worker or a table. It stores them."""
+    """Notices of ended jobs for which the node has a worker or a table. The node stores them."""
     revoked: bool = False
     """The node is revoked, and stops serving."""
     term: NonNegativeInt | UnsetType = UNSET
-    """An agent ignores a lower term than it has obeyed. UNSET: the coordinator is older than terms, and only the nonce counts."""
+    """A counter that rises with each start or takeover of a coordinator. An agent ignores a lower term than it has
+    obeyed. Older coordinators send none, and then only the nonce counts.
+    """
     link: LinkKind | UnsetType = UNSET
-    """As an operator has set it. UNSET: the coordinator is older than this, and needs full heartbeats at the fleet's interval."""
+    """The kind of link that an operator has set. Older coordinators send none, and need full heartbeats at the fleet's
+    interval.
+    """
 
 
 class Probe(Struct, frozen=True, tag="Probe"):
-    """Agent -> itself, over the broker: how long so many bytes take."""
+    """A message that an agent sends to itself through the broker, to time a payload of a given size."""
 
     number: NonNegativeInt
     padding: Annotated[bytes, Meta(max_length=MAX_CONTROL_BYTES)] = field(name="filler")
 
 
 class Identify(Struct, frozen=True, tag="Identify"):
-    """Coordinator -> agent: announce yourself again: I do not know you, or these jobs of yours."""
+    """The coordinator's request that an agent announce itself again, because the node or these jobs are unknown."""
 
     jobs: ShortStrs = ()
 
 
-# -- people --------------------------------------------------------------------------------
+# -- operators -----------------------------------------------------------------------------
 
 
 class Request(Struct, frozen=True, tag="Request"):
-    """fogctl -> coordinator. verb and arguments: see fog_common.wire.api.requests; the coordinator checks them."""
+    """A request from fogctl to the coordinator, which validates it against `fog_common.wire.api.requests`."""
 
     id: ShortStr
     command: ShortStr = field(name="verb")
@@ -412,28 +477,33 @@ class Request(Struct, frozen=True, tag="Request"):
 
 
 class Reply(Struct, frozen=True, tag="Reply"):
-    """Coordinator -> fogctl. Either body or (exit_code, error); to a signed request, a parcel with such a reply."""
+    """The coordinator's reply to fogctl, with either a `body`, or an `exit_code` and an `error`.
+
+    The reply to a signed request is encrypted, and travels in the `envelope` of an outer reply.
+    """
 
     id: ShortStr
     body: Any = None
-    """At the sender the struct that the question names (ApiRequest.reply_type), after decoding its builtins; None with an error."""
+    """The sender sets an instance of `ApiRequest.reply_type`, and the receiver gets it as built-in types. It is None
+    after an error.
+    """
     exit_code: NonNegativeInt = 0
     error: Text = ""
     envelope: SealedEnvelope | None = field(default=None, name="parcel")
 
 
-# -- what no broker takes whole ----------------------------------------------------------------
+# -- messages in parts ---------------------------------------------------------------------
 
 
 class MessagePart(Struct, frozen=True, tag="Part"):
-    """A piece of the encoding of a longer message; all pieces travel on the topic of the message, in order."""
+    """One part of a message that is too long for a broker. The parts travel in order on the message's topic."""
 
     id: ShortStr
-    """Of the message; unique per sender."""
+    """The id of the message, which is unique per sender."""
     index: NonNegativeInt
-    """0 to count - 1."""
+    """The position of this part, from 0 to `count - 1`."""
     count: NonNegativeInt
-    """Parts of the message, at least 2."""
+    """The number of parts of the message, which is at least 2."""
     data: Annotated[bytes, Meta(max_length=MAX_CONTROL_BYTES)]
 
 
@@ -465,7 +535,11 @@ def encode(message: ControlMessage) -> bytes:
 
 
 def decode(payload: bytes | bytearray | memoryview, limit_bytes: int = MAX_CONTROL_BYTES) -> ControlMessage:
-    """The message in `payload`; WireError (malformed, unknown_tag) or TooLarge for anything else."""
+    """Decode a control message.
+
+    Raises:
+        WireError: The payload is malformed, has an unknown tag, or is longer than `limit_bytes`.
+    """
     if len(payload) > limit_bytes:
         raise TooLarge(len(payload), limit_bytes, "control message")
     try:
@@ -477,7 +551,10 @@ def decode(payload: bytes | bytearray | memoryview, limit_bytes: int = MAX_CONTR
 
 
 def _classify_validation_error(text: str) -> str:
-    """Kind of a ValidationError: a message of another version, a value outside its type's alphabet or range, or anything else."""
+    """Return the reason under which a ValidationError is counted.
+
+    `unknown_tag` suggests another version of foglearn, and `bad_value` is a value outside its range or pattern.
+    """
     if text.endswith("`$.type`") and "Invalid value" in text:
         return "unknown_tag"
     return (

@@ -1,4 +1,7 @@
-"""Rounds in which a task could do nothing because one of its ops failed, counted by the host for every method. Pure."""
+"""Counts the rounds that a task has lost because one of its ops (tensor computations) failed.
+
+The runtime does this for every training method.
+"""
 
 from __future__ import annotations
 
@@ -9,26 +12,26 @@ from msgspec import Struct, field
 from fog_common.wire.types import NonNegativeInt, Text
 
 MAX_REASON_LENGTH: Final = 400
-"""Characters of a reason, which every heartbeat repeats; some errors of torch fill pages."""
+"""The most characters of a reason. Every heartbeat repeats it, and some errors of torch fill pages."""
 
 
 class OpFailure(Struct, frozen=True):
-    """An op of a task that failed. why: the reason of its last failure, for a person."""
+    """The failures of one op of a task. `reason` describes the latest one for the user."""
 
     rounds: NonNegativeInt
-    """Rounds in which it failed and did not succeed later."""
+    """The number of rounds in which the op failed, and did not succeed on a later attempt."""
     reason: Text = field(name="why")
     never_succeeded: bool = field(default=True, name="always")
-    """It has never succeeded in this worker."""
+    """The op has never succeeded in this worker."""
 
 
 class OpFailureTracker:
-    """Ends of the ops of one task."""
+    """Tracks the failures and successes of the ops of one task."""
 
     def __init__(self) -> None:
         self._failures: dict[str, OpFailure] = {}
         self._last_failed_round: dict[str, int] = {}
-        """op -> the last round in which it failed and has not succeeded since."""
+        """The last round in which each op failed, unless it has succeeded since."""
         self._succeeded_ops: set[str] = set()
 
     def record_failure(self, op: str, round_number: int, reason: str) -> None:
@@ -47,7 +50,7 @@ class OpFailureTracker:
 
     @property
     def worst_failure(self) -> OpFailure | None:
-        """The op that failed in most rounds; None if no round was lost."""
+        """The failure of the op that has cost the most rounds, or None if no round was lost."""
         return max(
             (failure for failure in self._failures.values() if failure.rounds),
             key=lambda failure: failure.rounds,

@@ -1,4 +1,7 @@
-"""A number from -1 to 1 for each pair of a job's slots, in one byte: (1, 0), (2, 0), (2, 1), (3, 0) …"""
+"""Packs a symmetric matrix that has a value from -1 to 1, such as a similarity, for each pair of a job's slots.
+
+Each value takes one byte. Only the lower triangle is stored, in the order (1, 0), (2, 0), (2, 1), (3, 0) and so on.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +12,13 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 MAX_PAIRED_SLOTS: Final = 128
-"""Slots of which a round can tell all pairs."""
+"""The most slots for which a round can report all pairs."""
 PackedPairs = Annotated[bytes, Meta(max_length=MAX_PAIRED_SLOTS * (MAX_PAIRED_SLOTS - 1) // 2)]
 QUANTISATION_STEPS: Final = 100
 
 
 def pack_pair_matrix(matrix: Sequence[Sequence[float]]) -> bytes:
-    """Of a symmetric matrix, in hundredths."""
+    """Pack the lower triangle of a symmetric matrix, rounded to hundredths."""
     return bytes(
         QUANTISATION_STEPS + round(QUANTISATION_STEPS * value)
         for slot, row in enumerate(matrix)
@@ -24,7 +27,7 @@ def pack_pair_matrix(matrix: Sequence[Sequence[float]]) -> bytes:
 
 
 def unpack_pair_matrix(pairs: bytes) -> tuple[tuple[float, ...], ...]:
-    """The symmetric matrix, with 1 on its diagonal; () for bytes that are not those of one."""
+    """Return the symmetric matrix with 1 on its diagonal, or an empty tuple if the bytes are not a packed matrix."""
     slot_count = (1 + isqrt(1 + 8 * len(pairs))) // 2
     if not pairs or slot_count * (slot_count - 1) // 2 != len(pairs) or max(pairs) > 2 * QUANTISATION_STEPS:
         return ()

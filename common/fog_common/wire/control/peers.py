@@ -1,4 +1,4 @@
-"""A row of the placement table."""
+"""Defines `Peer`, one row of the placement table that says where a job's tasks run."""
 
 from __future__ import annotations
 
@@ -12,29 +12,35 @@ from fog_common.wire.types import CheckpointLabel, NonNegativeInt, ShortStr
 
 
 class Peer(Struct, frozen=True, gc=False):
-    """One task of the job as the placement table knows it. The table checks the alphabet of all names at once."""
+    """One task of a job, as the placement table describes it. The table validates the names of all rows at once."""
 
     task: ShortStr
     role: ShortStr
     slot: CheckpointLabel
-    """Number in the job's roster for a task that owns data; -1 for others."""
+    """The number of the task's share of the training data, or -1 for a task without data."""
     node: ShortStr
     site: ShortStr
     tier: ShortStr
     incarnation: NonNegativeInt = 0
-    """Incarnation of the worker that runs the task; 0 = placed, but the worker is not ready. Messages of another one are refused."""
+    """The sequence number of the worker process that runs the task. Messages from any other incarnation are refused. It
+    is 0 if the task is placed but its worker is not ready.
+    """
     since: NonNegativeInt = 0
-    """View in which this instance of the task was placed."""
+    """The view (the version of the table) in which this instance of the task was placed."""
     parent: ShortStr = ""
-    """Task id of the aggregator above this task; '' for the root."""
+    """The id of the aggregator above this task. It is empty for the root."""
     layer: NonNegativeInt = 0
-    """Layer of an inner task of the tree, counted from the data: 1 aggregates tasks with data; 0 for all other tasks."""
+    """The layer of an inner task of the tree, where layer 1 aggregates the tasks with data. It is 0 for all other
+    tasks.
+    """
     link: NodeLink = NodeLink()
-    """Link of its node, measured when this instance went live. Tasks with data can count on it only if it is slow, or in a job whose rows move."""
+    """The node's link, as measured when this instance went live. For a task with data, it is only sure to be set if the
+    link is slow or the job moves rows between nodes.
+    """
     examples: NonNegativeInt = 0
-    """Training rows of its slot, as its node told before the job began; 0: unknown."""
+    """The slot's training rows, as its node reported them before the job began, or 0 if unknown."""
     model: ShortStr | UnsetType = UNSET
-    """Group of the job's section `models` to which its slot belongs; UNSET: the task has the job's model."""
+    """The slot's group in the job's `models` section. It is unset if the task uses the job's main model."""
 
     @property
     def live(self) -> bool:
@@ -57,5 +63,8 @@ class Peer(Struct, frozen=True, gc=False):
 
 
 def model_groups_on(tasks: Iterable[Peer], node: str) -> list[str]:
-    """The groups whose models a node needs; '' for the job's model, which also a node without a task needs."""
+    """Return the model groups that a node needs.
+
+    The empty string stands for the job's main model, which a node without a task needs too.
+    """
     return sorted({peer.model or "" for peer in tasks if peer.node == node}) or [""]

@@ -1,4 +1,4 @@
-"""The nodes' own models in a job's result: why one is not there, and the tensors of a whole one (ADR 44)."""
+"""Helpers for the personalised models, one per node, that a job's result can contain (ADR 44)."""
 
 from __future__ import annotations
 
@@ -17,16 +17,19 @@ MISSING_MODEL_TEXTS: Final[dict[MissingModelReason, str]] = {
     "too_large": "it does not fit into own_models.most_mb",
     "unfit": "its tensors do not match the node's model",
 }
-"""For a person."""
+"""Explains to the user why a node's model is missing from the result."""
 
 
 def owner_names(nodes: Mapping[int, str]) -> dict[int, str]:
-    """Slot -> the name of its own model: that of its node, or slot-N for a further slot of a node. nodes: by slot."""
+    """Return the name of each slot's personalised model, given the node of each slot.
+
+    A node's first slot is named after the node, and its further slots are named `slot-N`.
+    """
     first_slots = {node: slot for slot, node in sorted(nodes.items(), reverse=True)}
     return {slot: node if first_slots[node] == slot else f"slot-{slot}" for slot, node in nodes.items()}
 
 
 def overlay_tensors(personalised: tensors.Buffer, shared: tensors.Buffer | None) -> list[tensors.Tensor]:
-    """The tensors of `personalised`, and the other ones of `shared`. WireError for bytes that hold no tensors."""
+    """Return the tensors of `personalised`, completed by those of `shared`. Raise WireError for a malformed blob."""
     layers = (personalised,) if shared is None else (shared, personalised)
     return list({tensor.name: tensor for layer in layers for tensor in tensors.unpack(layer)}.values())

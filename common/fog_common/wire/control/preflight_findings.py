@@ -8,32 +8,36 @@ from fog_common.wire.types import Dims, Names, NonNegativeInt, ShortStr, Text, T
 
 
 class ClassSet(Struct, frozen=True):
-    """Meaning of the labels of a worker's data. Nodes of one job must agree, or one output would stand for two things."""
+    """The meaning of the labels in a worker's data.
+
+    All nodes of a job must agree on it, or one output of the model would stand for two classes.
+    """
 
     output_count: NonNegativeInt = field(name="outputs")
-    """Of the model, on this node."""
+    """The number of outputs of the model on this node."""
     label_count: NonNegativeInt = field(name="labels")
-    """Labels are 0 to labels - 1."""
+    """The number of labels. They run from 0 to `label_count - 1`."""
     digest: ShortStr = ""
-    """Of the names in their order; '' = labels are plain numbers."""
+    """The digest of the class names in order. It is empty if the labels are plain numbers."""
     names: Names = ()
-    """The first few, for a person."""
+    """The first few class names, for display."""
     notes: Texts = ()
-    """Sentences for a person about data that was read otherwise than it may seem; the job's log has each of them once. Told until the
-    worker's tasks are live."""
+    """Notes for the user on data that was read differently than they might expect. They are reported until the worker's
+    tasks are live, and the job's log shows each once.
+    """
     public_data_digest: ShortStr | UnsetType = field(default=UNSET, name="public")
     """Digest of the rows of `data.public`."""
 
 
 class BlockReport(Struct, frozen=True):
-    """Shapes and costs of a block of a user's own module, per example, as torch measures them."""
+    """The shapes and per-example costs of one block of a custom model, as torch measures them."""
 
     name: Text
     input_shape: Dims
     output_shape: Dims
-    """() where no cut behind it is possible."""
+    """The shape of the block's output. It is empty if the model cannot be cut after this block."""
     parameters: NonNegativeInt
     flops: NonNegativeInt
-    """Of a forward pass."""
+    """The floating-point operations of a forward pass."""
     frozen_parameters: NonNegativeInt | UnsetType = field(default=UNSET, name="frozen")
-    """Those of the parameters that need not travel."""
+    """How many of the parameters are frozen, and so need not be sent."""

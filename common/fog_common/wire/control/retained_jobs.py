@@ -1,4 +1,7 @@
-"""What a node keeps of jobs that have no worker there, so that a coordinator without its journal can learn of them (ADR 55)."""
+"""What a node keeps about jobs that have no worker on it (ADR 55).
+
+A coordinator that has lost its journal (its database) recovers these jobs from the nodes.
+"""
 
 from __future__ import annotations
 
@@ -18,32 +21,32 @@ from fog_common.wire.types import (
 )
 
 MAX_JOB_ENDS: Final = 64
-"""Ends of jobs that a node keeps, the newest ones."""
+"""How many of the newest `JobEnd` notices a node keeps."""
 
 
 class PauseRecord(Struct, frozen=True):
-    """What the table of a paused job says beside its rows. Only the coordinator reads it."""
+    """The state of a paused job, which nodes store with its placement table. Only the coordinator reads it."""
 
     round: NonNegativeInt = 0
     """The last round that was closed."""
     reason: Text = field(default="", name="why")
     sealed: bool = False
-    """The job is sealed. Its table has no key while it is paused."""
+    """The job is encrypted end to end. Its table carries no key while it is paused."""
     age_s: NonNegativeFloat = 0.0
-    """Job time at the pause."""
+    """The seconds for which the job had run when it was paused."""
     stale_incarnations: Annotated[dict[Id, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="stale"
     )
-    """Node -> incarnation of its last worker before the pause. Only in a whole table, as is `checkpoints`."""
+    """The incarnation of each node's last worker before the pause. Only a full table has this and `checkpoints`."""
     checkpoints: Annotated[
         dict[Task, Annotated[dict[Id, CheckpointLabels], Meta(max_length=MAX_FLEET_ITEMS)]],
         Meta(max_length=MAX_FLEET_ITEMS),
     ] = field(default={}, name="saves")
-    """Task that can move -> node -> labels of its Saves there."""
+    """For each task that can move, the labels of its checkpoints on each node."""
 
 
 class RetainedJob(Struct, frozen=True):
-    """A table on a node's disk whose job has no worker there. The fields are those of the table."""
+    """A summary of a placement table that is on a node's disk, although its job has no worker there."""
 
     job: Id
     submitted_at: NonNegativeFloat = 0.0
@@ -53,9 +56,9 @@ class RetainedJob(Struct, frozen=True):
 
 
 class JobEnd(Struct, frozen=True):
-    """The coordinator's word that a job has ended. It outweighs any table of that job."""
+    """The coordinator's notice that a job has ended. It overrides any placement table of that job."""
 
     job: Id
     submitted_at: NonNegativeFloat
     mac: HashOrNone = field(default="", name="seal")
-    """By which the coordinator knows that the word is its own."""
+    """Lets the coordinator verify that it issued this notice."""

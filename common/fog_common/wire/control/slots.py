@@ -1,4 +1,4 @@
-"""A set of the slots of a job's roster."""
+"""A set of slots. A slot is a numbered share of a job's training data, held by one node."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fog_common.wire.types import SlotNumber
 
 
 class Slots(Struct, frozen=True, array_like=True):
-    """A set of roster slots (data owners) as a sorted tuple. Updates carry it so that no data is counted twice."""
+    """A set of slots, stored as a sorted tuple. Updates carry one so that no data is counted twice."""
 
     members: Annotated[tuple[SlotNumber, ...], Meta(max_length=10_000)] = ()
 
@@ -39,16 +39,16 @@ class Slots(Struct, frozen=True, array_like=True):
         return slot in self.members
 
     def bits(self) -> bytes:
-        """The set as one bit a slot, the lowest first."""
+        """Return the set as a bitmap, with the lowest slot first."""
         mask = sum(1 << slot for slot in self.members)
         return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
 
     @staticmethod
     def in_bits(slot: int, bits: bytes) -> bool:
-        """Whether `bits` names the slot; their length costs nothing, as they may come from another node."""
+        """Whether the bitmap contains the slot. This takes constant time, since another node may send a long bitmap."""
         return slot // 8 < len(bits) and bool(bits[slot // 8] >> slot % 8 & 1)
 
     @classmethod
     def from_bits(cls, bits: bytes) -> Slots:
-        """The reverse of `bits`."""
+        """Decode a bitmap that `bits` has made."""
         return cls(tuple(slot for slot in range(8 * len(bits)) if cls.in_bits(slot, bits)))

@@ -1,4 +1,7 @@
-"""A long placement table on the wire: its difference from one that the receiver has, by columns and compressed (ADR 23). Pure."""
+"""Encodes a long placement table as its difference from a table that the receiver already has (ADR 23).
+
+New and changed rows are stored by column, and the result is compressed.
+"""
 
 from __future__ import annotations
 
@@ -15,28 +18,28 @@ from fog_common.wire.control.peers import Peer
 
 MAX_UNPACKED_BYTES: Final = 32 << 20
 _MAP_FIELDS: Final = ("buddies", "fetch", "places", "terms", "views")
-"""Fields of a table that may grow with its rows."""
+"""The dictionary fields of a table, which may grow with its rows."""
 _EMPTY_TABLE: Final = Placement("", 0, "", ())
 
 
 class _Delta(Struct, frozen=True, array_like=True):
-    """Values are checked against the types of Placement when the delta is applied."""
+    """The difference between two tables. Its values are validated against `Placement` when it is applied."""
 
     order: list[tuple[int, int]]
-    """The new table's rows, as runs (first, end) of the old rows followed by those of `columns`."""
+    """The rows of the new table, as (start, end) ranges in the old rows followed by the rows in `columns`."""
     columns: dict[str, list[Any]]
-    """Field of Peer -> its values in the rows that are new or have changed; None: unset."""
+    """For each field of `Peer`, its values in the new and changed rows. None stands for UNSET."""
     maps: dict[str, dict[str, Any]]
-    """Field of _MAP_FIELDS -> entries that differ; None removes one."""
+    """For each of `_MAP_FIELDS`, the entries that differ. None removes an entry."""
 
 
 def delta_header(table: Placement, local_rows: tuple[Peer, ...]) -> Placement:
-    """What travels beside a delta: the table with the receiver's own rows only."""
+    """Return the table that accompanies a delta. It has only the receiver's own rows, and empty dictionaries."""
     return replace(table, tasks=local_rows, **{name: {} for name in _MAP_FIELDS})
 
 
 def encode_delta(old: Placement | None, new: Placement) -> bytes:
-    """The rows and entries by which `new` differs from `old`; all of them if that is None."""
+    """Encode the rows and entries in which `new` differs from `old`, or all of them if `old` is None."""
     old = old or _EMPTY_TABLE
     old_indices = {peer: index for index, peer in enumerate(old.tasks)}
     new_rows: list[Peer] = []
@@ -58,9 +61,14 @@ def encode_delta(old: Placement | None, new: Placement) -> bytes:
 
 
 def expand_table(job: DesiredJob, previous: DesiredJob | None) -> DesiredJob:
-    """The job with all of its table in `placement`. known: the job as this node had it before.
+    """Return the job with its delta expanded into a full `placement`.
 
-    WireError if the delta is malformed, or made for another table than the known one.
+    Args:
+        job: The job as it has arrived.
+        previous: The job as this node had it before, if it did.
+
+    Raises:
+        WireError: The delta is malformed, or was made for another table than that of `previous`.
     """
     if not job.delta:
         return job

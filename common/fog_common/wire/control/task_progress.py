@@ -22,8 +22,11 @@ from fog_common.wire.types import (
 
 
 class Waiting(Struct, frozen=True):
-    """Reason for which a task waits, printed by `fogctl job status`. since, until: seconds of job time; until is None without a deadline.
-    then: what the task does at `until`, before 'in 12 s'."""
+    """What a task is waiting for, as `fogctl job status` prints it.
+
+    The task has `have` of the `need` things that `what` names. `since` and `until` are in seconds of job time, and
+    `until` is None without a deadline. `then` says what happens at the deadline, as in 'closes in 12 s'.
+    """
 
     what: Text
     have: NonNegativeInt = 0
@@ -35,18 +38,22 @@ class Waiting(Struct, frozen=True):
 
 
 class RoundRecord(Struct, frozen=True, omit_defaults=True):
-    """One closed round in the job's history. closed_at: seconds of job time."""
+    """One closed round in the job's history. `closed_at` is in seconds of job time."""
 
     round: NonNegativeInt
     closed_at: NonNegativeFloat
     updates: NonNegativeInt = 0
     examples: NonNegativeInt = 0
     numbers: Annotated[dict[ShortStr, AnyFloat], Meta(max_length=MAX_ITEMS)] = {}
-    """Measurements of the round: loss, accuracy and others of the method."""
+    """The round's metrics, such as loss and accuracy."""
     slots: Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)] = b""
-    """Slots.bits of the slots whose data is in the round's model; b"" if the method waits for all of them, or does not tell."""
+    """A bitmap (`Slots.bits`) of the slots whose data is in the round's model. It is empty if the method waits for all
+    slots, or does not report them.
+    """
     unchosen: Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)] = b""
-    """Slots.bits of the live slots that client sampling left out of the round, or whose updates an asynchronous round leaves for later ones."""
+    """A bitmap of the live slots that client sampling left out, or whose updates an asynchronous round defers to a
+    later one.
+    """
     order: ArrivalOrder = ()
     pairs: PackedPairs = b""
-    """A number for each pair of slots, in a few rounds of a method that says what it means (`Method.pairs`)."""
+    """A value for each pair of slots. Some methods report it in a few rounds, and `Method.pairs` says what it means."""

@@ -1,6 +1,7 @@
-"""Bytes and joules of a worker by round, as reports carry them (ADR 19).
+"""A worker's report of the bytes and energy that it has used in each round (ADR 19).
 
-Marks are sums since the worker began, and each is sent once. A lost report therefore loses the borders between some rounds, and no byte.
+A snapshot holds running totals since the worker started, and is sent once. A lost report therefore loses only the
+boundaries between some rounds, and never any bytes.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from fog_common.wire.types import MAX_ITEMS, NonNegativeFloat, NonNegativeInt
 
 
 class UsageSnapshot(Struct, frozen=True, array_like=True, gc=False):
-    """Sums of a worker up to the end of its stay in a round."""
+    """A worker's running totals at the moment when it left a round."""
 
     round: NonNegativeInt
     sent_bytes: NonNegativeInt
@@ -23,19 +24,19 @@ class UsageSnapshot(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Usage(Struct, frozen=True, array_like=True):
-    """Marks since the last report; the last mark is that of the present round, so far."""
+    """The snapshots since the last report. The last one is provisional, and covers the current round so far."""
 
     snapshots: Annotated[tuple[UsageSnapshot, ...], Meta(max_length=MAX_ITEMS)] = ()
-    """(): no task has run yet."""
+    """The snapshots in order. There are none until a task has run."""
     first_index: NonNegativeInt = 0
-    """Number of this worker's marks before these."""
+    """The number of snapshots that this worker has taken before these."""
     preparing_j: NonNegativeFloat = 0.0
     """Modelled joules of the worker before its first task ran."""
     training_j: NonNegativeFloat = 0.0
     """Modelled joules since then, including those of received bytes that belong to no round yet."""
 
     def merge_earlier(self, earlier: Usage) -> Usage:
-        """This report with the marks of the one before it, which was not passed on."""
+        """Return this report with the snapshots of the previous one, which was never forwarded."""
         return replace(
             self,
             snapshots=(*earlier.snapshots[:-1], *self.snapshots),
@@ -43,7 +44,7 @@ class Usage(Struct, frozen=True, array_like=True):
         ).keep_newest(MAX_ITEMS)
 
     def keep_newest(self, count: int) -> Usage:
-        """This report with at most `count` marks."""
+        """Return this report with only the newest `count` snapshots."""
         dropped_count = len(self.snapshots) - count
         return (
             replace(self, snapshots=self.snapshots[dropped_count:], first_index=self.first_index + dropped_count)

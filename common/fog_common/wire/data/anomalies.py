@@ -1,4 +1,4 @@
-"""What a model that finds anomalies stores and answers."""
+"""The outputs and the threshold of an anomaly-detection model."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fog_common.wire.types import NonNegativeFloat, Ratio, Round
 
 SCORE_OUTPUT: Final = "score"
 ANOMALY_OUTPUT: Final = "anomaly"
-"""Names of the two outputs of its export, each with one value for an example."""
+"""This name and the one above are the two outputs of the exported model. Each has one value per example."""
 
 
 class Threshold(Struct, frozen=True):
@@ -20,4 +20,6 @@ class Threshold(Struct, frozen=True):
     false_alarms: Ratio
     """The share of normal examples that may exceed it: the job's `evaluation.false_alarms`."""
     round: Round
-    """Whose evaluation gave it: that of the model, unless the job was stopped before that round was evaluated."""
+    """The round whose evaluation set the threshold. It is the model's round, unless the job was stopped before that
+    round was evaluated.
+    """

@@ -1,7 +1,8 @@
-"""May rows of a node's data move to another node? One answer for agents, coordinator and workers. Pure.
+"""Decides whether rows of one node's data may move to another node.
 
-Four must agree: the job (`privacy.share_samples`), the sender's policy, the receiver's policy, and the receiver's record at the coordinator
-(the right `see_samples`). Policies are those for the job's data set.
+Agents, the coordinator and workers all use this rule. Four parties must agree: the job (`privacy.share_samples`), the
+sender's policy, the receiver's policy, and the coordinator's record of the receiver (the right `see_samples`). The
+policies that apply are those for the job's data set.
 """
 
 from __future__ import annotations
@@ -15,14 +16,15 @@ from fog_common.wire.types import MAX_ITEMS
 
 Ids = Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)]
 SharingScope = bool | Literal["site", "fleet", "none"] | Ids
-"""Nodes that may get rows by the job's word: those of the owner's site, all (true), none (false), or those that are named."""
+"""The nodes to which a job lets rows move: those at the owner's site, all (true), none (false), or the named ones."""
 Statistic = Literal["class_counts", "rating", "own_model", "data_stats", "drift"]
-"""A figure about its rows that a node may withhold. rating: of a model, on the rows that the node holds out. own_model: the model
-that it has for itself at the end of a job. data_stats: all that `fogctl data stats` asks for."""
+"""Information about its rows that a node may withhold. `rating` is a model's evaluation on the node's held-out rows,
+`own_model` is its personalised model, and `data_stats` is everything that `fogctl data stats` asks for.
+"""
 
 
 class NodeAllowList(Struct, frozen=True, forbid_unknown_fields=True):
-    """Nodes that share rows with this one; a node counts if one of the lists names it. Both empty: nobody."""
+    """A set of nodes, given by site or by name. If both lists are empty, it allows nobody."""
 
     sites: Ids = ()
     """Allow all nodes at these sites."""
@@ -34,29 +36,34 @@ class NodeAllowList(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RowPolicy(Struct, frozen=True, forbid_unknown_fields=True):
-    """With whom a node shares the rows of a data set. None: with all that the others allow."""
+    """The nodes with which a node shares the rows of a data set. A list that is not set adds no restriction."""
 
     rows_to: NodeAllowList | None = None
-    """The nodes that may receive this node's samples in a job that shares samples, and the inputs of its requests to a split model. `{}` allows
-    nobody, and `null` adds no restriction. A sample moves only if the job's `privacy.share_samples`, the receiver's `rows_from` and the
-    receiver's right `see_samples` allow it too."""
+    """The nodes that may receive this node's samples in a job that shares samples, and the inputs of its requests to a
+    split model. `{}` allows nobody, and `null` adds no restriction. A sample moves only if the job's
+    `privacy.share_samples`, the receiver's `rows_from` and the receiver's right `see_samples` allow it too.
+    """
     rows_from: NodeAllowList | None = None
-    """The nodes whose samples, or whose inputs and activations of a split model, this node accepts. `{}` allows nobody, and `null` adds no
-    restriction."""
+    """The nodes whose samples, or whose inputs and activations of a split model, this node accepts. `{}` allows nobody,
+    and `null` adds no restriction.
+    """
 
     def to_terms(self, may_see_samples: bool) -> RowTerms:
-        """sees: whether the operators' record lets the node see samples of others."""
+        """Combine this policy with the node's right to see the samples of other nodes."""
         return RowTerms(self.rows_to, self.rows_from, may_see_samples)
 
 
 class RowPolicies(RowPolicy, frozen=True, forbid_unknown_fields=True):
-    """The same for all data sets of a node."""
+    """A node's general policy for sharing rows, with overrides for single data sets."""
 
     datasets: Annotated[dict[Id, RowPolicy], Meta(max_length=MAX_ITEMS)] = {}
-    """`rows_to` and `rows_from` for single data sets, by name. A key that is set here replaces the general one for that data set. These entries
-    do not apply to inference requests."""
+    """`rows_to` and `rows_from` for single data sets, by name. A key that is set here replaces the general one for that
+    data set. These entries do not apply to inference requests.
+    """
     activations_to: NodeAllowList | None = None
-    """The nodes that may receive the activations of this node's requests to a split model. `{}` allows nobody. With `null`, `rows_to` applies."""
+    """The nodes that may receive the activations of this node's requests to a split model. `{}` allows nobody. With
+    `null`, `rows_to` applies.
+    """
 
     def for_dataset(self, dataset: str) -> RowPolicy:
         override = self.datasets.get(dataset, RowPolicy())
@@ -67,10 +74,10 @@ class RowPolicies(RowPolicy, frozen=True, forbid_unknown_fields=True):
 
 
 class RowTerms(RowPolicy, frozen=True, forbid_unknown_fields=True):
-    """The policy of a node for the job's data set, and its right."""
+    """A node's policy for the job's data set, together with its right `see_samples`."""
 
     sees: bool = True
-    """The operators' record lets the node see samples of others."""
+    """The node has the right to see the samples of other nodes."""
 
 
 class SharingNode(Struct, frozen=True):
@@ -82,7 +89,7 @@ class SharingNode(Struct, frozen=True):
 
 
 def row_refusal(sharing: SharingScope, sender: SharingNode, receiver: SharingNode) -> str | None:
-    """Why rows of the sender may not move to the receiver, without their names; None if they may."""
+    """Return why the sender's rows may not move to the receiver, or None if they may. The text names neither node."""
     if sender.node == receiver.node:
         return None
     if reason := _job_refusal(sharing, sender, receiver):
@@ -109,9 +116,13 @@ def _job_refusal(sharing: SharingScope, sender: SharingNode, receiver: SharingNo
 def request_refusal(
     entry: SharingNode, policy: RowPolicies, receiver: SharingNode, sends_raw_inputs: bool
 ) -> str | None:
-    """Why a node may not compute on the requests of an entry, without their names; None if it may.
+    """Return why a node may not compute part of a split model for an entry's requests, or None if it may.
 
-    policy: of the entry. inputs: the receiver gets them as they came, and not activations.
+    Args:
+        entry: The node that takes the requests.
+        policy: The entry's policy.
+        receiver: The node that would compute.
+        sends_raw_inputs: Whether the receiver would get the original inputs rather than activations.
     """
     key, allow_list = (
         ("rows_to", policy.rows_to)

@@ -14,24 +14,24 @@ class DatasetContents(Struct, frozen=True):
 
     name: Text
     rows: NonNegativeInt = 0
-    """For training; `test_rows` are held out."""
+    """The number of training rows. `test_rows` counts the held-out ones."""
     test_rows: NonNegativeInt = 0
     shape: Dims = ()
-    """Of one example."""
+    """The shape of one example."""
     classes: NonNegativeInt = 0
     counts: Annotated[dict[Text, NonNegativeInt], Meta(max_length=MAX_ITEMS)] = {}
-    """Class -> its rows, of the first few."""
+    """The number of rows in each of the first few classes."""
     columns: Names = ()
-    """The first few, of a table."""
+    """The first few column names, if the data set is a table."""
     notes: Texts = ()
     problem: Text = ""
-    """The first error."""
+    """The first error in reading the data set."""
     open: bool = False
-    """The problem is none for a job that says how the files are to be read."""
+    """The problem does not affect a job that specifies how to read the files."""
 
     @property
     def text(self) -> str:
-        """All of it, for a person."""
+        """The description as one line for the user."""
         if self.problem:
             return "; ".join((f"{self.name}: {self.problem}", *self.notes))
         counts = ", ".join(f"{name}: {count}" for name, count in self.counts.items()) + (

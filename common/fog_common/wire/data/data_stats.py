@@ -1,7 +1,8 @@
-"""How an operator asks a node for statistics of a data set, and what the node tells. The coordinator only passes both on.
+"""The messages with which an operator gets statistics of a data set from a node. The coordinator only relays them.
 
-The first query gets counts and moments, and the second gets histograms over bins that follow from the moments of all nodes. Where operator
-and node have certificates, the figures and the bins travel in parcels that only these two open.
+The first query returns counts and moments. The second returns histograms, whose bins follow from the moments of all
+nodes. If the operator and the node have certificates, the statistics and the bins are encrypted so that only these two
+can read them.
 """
 
 from __future__ import annotations
@@ -28,43 +29,43 @@ from fog_common.wire.types import (
 )
 
 MIN_REPORTED_COUNT: Final = 10
-"""A node tells no count of rows below this."""
+"""A node never reports a count of rows below this."""
 MIN_ROWS: Final = 20
 """The default of `data.min_rows` in a job file."""
 HISTOGRAM_BINS: Final = 32
-"""Equal bins between two limits. One more lies below them, and one above."""
+"""The number of equal bins between two limits. One more bin lies below them, and one above."""
 MAX_CATEGORIES: Final = 50
-"""Of a column that is not the label."""
+"""The most categories that are reported for a column other than the label."""
 MAX_STATS_BYTES: Final = 2_000_000
-"""Of one node's figures."""
+"""The size limit of one node's statistics."""
 
 ReportedCount = Annotated[int, Meta(ge=MIN_REPORTED_COUNT, le=1 << 53)]
 BinEdge = Annotated[int, Meta(ge=0, le=HISTOGRAM_BINS + 2)]
 BinRun = tuple[BinEdge, BinEdge, ReportedCount]
-"""(first bin, the bin behind the last, values in them)."""
+"""Adjacent bins that were merged, as (first bin, the bin after the last, number of values)."""
 BinLimits = Annotated[dict[ShortStr, tuple[Moment, Moment]], Meta(max_length=MAX_ITEMS)]
-"""Column -> where its equal bins begin and end."""
+"""The range that each column's equal bins cover."""
 StatsBytes = Annotated[bytes, Meta(max_length=MAX_STATS_BYTES)]
 
 
 class StatsRequest(Struct, frozen=True):
-    """What is to be measured. The broker can read it, as it can read a job file."""
+    """What a node is asked to measure. The broker can read it, as it can read a job file."""
 
     ticket: Id
-    """Chosen at random by the operator, for one query to one node."""
+    """The id of one query to one node, which the operator chooses at random."""
     data: Text
     label: ShortStr = ""
-    """'': a column with one of the usual names."""
+    """The label column. If it is empty, the node looks for a column with one of the usual names."""
     min_rows: ReportedCount = MIN_ROWS
     format: Builtins = {}
     """As `data.format` in a job file."""
     certificate: CertificateBytes = b""
-    """The operator's, for whom the answer is sealed."""
+    """The certificate of the operator, for whom the answer is encrypted."""
     limits: StatsBytes | SealedEnvelope | None = None
     """`BinLimits` as msgpack; None in the first query."""
 
     def associated_data(self, content: str) -> tuple[str, ...]:
-        """What a parcel is bound to, so that it opens only if the query has arrived as it was sent."""
+        """Return the associated data of an encrypted envelope, which then opens only if the query arrived unaltered."""
         return (
             "data stats",
             content,
@@ -77,14 +78,14 @@ class StatsRequest(Struct, frozen=True):
 
 
 class StatsQuery(Struct, frozen=True, tag="StatsQuery"):
-    """Coordinator -> agent. It is repeated until the answer is there."""
+    """The coordinator's message that relays a request to an agent. It is repeated until the answer arrives."""
 
     user: ShortStr
     request: StatsRequest = field(name="ask")
 
 
 class StatsWorkItem(Struct, frozen=True):
-    """Agent -> the child process that measures the data set."""
+    """What the agent passes to the child process that measures the data set."""
 
     node: Id
     query: StatsQuery
@@ -95,14 +96,14 @@ class StatsWorkItem(Struct, frozen=True):
 
 
 class StatsAnswer(Struct, frozen=True, tag="StatsAnswer"):
-    """Agent -> coordinator. With neither figures nor a refusal, it says that the node is at work."""
+    """An agent's answer to a `StatsQuery`. Without `figures` and `refusal`, it means that the node is still working."""
 
     node: Id
     ticket: Id
     figures: StatsBytes | SealedEnvelope | None = None
-    """`DatasetSummary` as msgpack."""
+    """The statistics, which are a `DatasetSummary` in msgpack."""
     refusal: Annotated[str, Meta(max_length=1000)] = ""
-    """Why there are none. It holds nothing of the data."""
+    """Why there are no statistics. The text reveals nothing about the data."""
 
     def __post_init__(self) -> None:
         if isinstance(self.figures, SealedEnvelope) and len(self.figures.wrapped) > MAX_STATS_BYTES + 100:
@@ -114,11 +115,11 @@ class StatsAnswer(Struct, frozen=True, tag="StatsAnswer"):
 
 
 class ColumnSummary(Struct, frozen=True, omit_defaults=True):
-    """One column or channel on one node."""
+    """The statistics of one column or channel on one node."""
 
     kind: ColumnKind
     missing: NonNegativeInt | None = 0
-    """Rows without a value; None: some, but fewer than MIN_REPORTED_COUNT."""
+    """The number of rows without a value. None means some, but fewer than `MIN_REPORTED_COUNT`."""
     moments: tuple[Moment, Annotated[float, Meta(ge=0, le=1e100)]] | None = None
     """(mean, standard deviation) of numbers and times."""
     category_counts: Annotated[dict[ShortStr, ReportedCount], Meta(max_length=MAX_ITEMS)] = field(
@@ -128,16 +129,16 @@ class ColumnSummary(Struct, frozen=True, omit_defaults=True):
     bin_runs: Annotated[tuple[BinRun, ...], Meta(max_length=HISTOGRAM_BINS + 2)] = field(default=(), name="runs")
     """The histogram, in order. Bins with few values are joined, or left out."""
     withheld: bool = False
-    """Only `kind` and `missing` are told."""
+    """Only `kind` and `missing` are reported."""
 
 
 class DatasetSummary(Struct, frozen=True, omit_defaults=True):
-    """A data set on one node."""
+    """The statistics of a data set on one node."""
 
     rows: ReportedCount | None = None
-    """None: fewer than MIN_REPORTED_COUNT, or unknown."""
+    """The number of rows, or None if it is unknown or below `MIN_REPORTED_COUNT`."""
     shape: Dims = ()
-    """Of one example of arrays or images; () for a table."""
+    """The shape of one example of arrays or images. It is empty for a table."""
     label: ShortStr = ""
     """The column that holds the label; '' without one."""
     columns: Annotated[dict[ShortStr, ColumnSummary], Meta(max_length=MAX_ITEMS)] = {}
@@ -166,11 +167,11 @@ class DatasetSummary(Struct, frozen=True, omit_defaults=True):
 
     @property
     def values_per_channel(self) -> int:
-        """Values of a channel in one row."""
+        """The number of values that one channel has in one row."""
         return prod(self.shape[1:])
 
     def value_count(self, name: str) -> int:
-        """The number of values in a column. Missing ones count if there are too few to tell."""
+        """Return the number of values in a column. It includes the missing ones if they are too few to report."""
         return ((self.rows or 0) - (self.columns[name].missing or 0)) * (
             1 if name == self.label else self.values_per_channel
         )

@@ -1,4 +1,8 @@
-"""Meaning and scale of a model's inputs and outputs, as nodes tell it and a job fixes it."""
+"""Describes the meaning and the scale of a model's inputs and outputs.
+
+Each worker reports an `ExampleSummary` of its data. From these, the job's `Inputs` are fixed for all nodes. A "Learner"
+is training code that the user supplies.
+"""
 
 from __future__ import annotations
 
@@ -30,22 +34,22 @@ from fog_common.wire.types import (
 )
 
 Vector = Annotated[tuple[Finite, ...], Meta(max_length=MAX_FLEET_ITEMS)]
-"""One for each channel, feature or output."""
+"""One value for each channel, feature or output."""
 Means = Annotated[tuple[Moment, ...], Meta(max_length=MAX_FLEET_ITEMS)]
 MAX_COUNTED_CLASSES: Final = 128
-"""Classes up to which a job keeps the class counts of its slots."""
+"""A job keeps class counts for its slots only if it has at most this many classes."""
 ClassCounts = Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_COUNTED_CLASSES)]
-"""Rows by label."""
+"""The number of rows with each label."""
 ColumnKind = Literal["number", "boolean", "time", "word"]
 MAX_LIBRARIES: Final = 100
 _LIBRARY_PATTERN: Final = r"^[A-Za-z0-9][A-Za-z0-9_.+!-]{0,59}\Z"
 _LibraryText = Annotated[str, Meta(pattern=_LIBRARY_PATTERN)]
 Libraries = Annotated[dict[_LibraryText, _LibraryText], Meta(max_length=MAX_LIBRARIES)]
-"""Name -> version."""
+"""The version of each library, by name."""
 
 
 def valid_libraries(versions: Mapping[str, str]) -> dict[str, str]:
-    """Return the first of these versions that `Libraries` can hold."""
+    """Return the entries that are valid in `Libraries`, up to its size limit."""
     valid = [
         (name, version)
         for name, version in versions.items()
@@ -55,17 +59,20 @@ def valid_libraries(versions: Mapping[str, str]) -> dict[str, str]:
 
 
 class Moments(Struct, frozen=True):
-    """Count, means and sums of squared deviations of a node's training rows, per channel or feature, in float64. Two merge into one
-    (Chan, Golub and LeVeque 1983)."""
+    """The count, means and sums of squared deviations (`m2`) of a node's training rows.
+
+    They are computed per channel or feature, in float64. The moments of two nodes can be merged (Chan, Golub and
+    LeVeque 1983).
+    """
 
     rows: NonNegativeInt
     value_count: NonNegativeInt = field(name="values")
-    """Values behind each mean: rows times the places of a channel."""
+    """The number of values in each mean, which is the rows times the positions in a channel."""
     mean: Means = ()
-    """() where the scale of the inputs needs no measure."""
+    """The means of the inputs. It is empty if their scale need not be measured."""
     m2: Vector = ()
     target_mean: Means = ()
-    """As `mean`, of the targets of a regression, over `rows`; () for classes."""
+    """The means of a regression's targets, over `rows`. It is empty for classification."""
     target_m2: Vector = ()
 
     def __post_init__(self) -> None:
@@ -94,13 +101,15 @@ class SharedWeights(Struct, frozen=True):
         dict[Text, Annotated[str, Meta(pattern=r"^(F16|F64|[IU](8|16|32|64)|BOOL)\Z")]],
         Meta(max_length=MAX_FLEET_ITEMS),
     ] = {}
-    """Of those that are not float32."""
+    """The dtype of each array that is not float32."""
     buffers: Names = ()
-    """Those that no optimiser trains."""
+    """The names of the arrays that no optimiser trains."""
 
 
 class FlowerStrategy(Struct, frozen=True):
-    """One of Flower's built-in strategies, as a node has found it in the job's ServerApp. `fog_learning.job.flower` checks it."""
+    """One of Flower's built-in strategies, as a node has found it in the job's ServerApp. `fog_learning.job.flower`
+    checks it.
+    """
 
     name: Annotated[str, Meta(pattern=r"^[A-Za-z]{1,40}\Z")]
     arguments: Annotated[dict[Annotated[str, Meta(pattern=r"^[a-z_0-9]{1,40}\Z")], Finite], Meta(max_length=16)] = {}
@@ -110,9 +119,9 @@ class LearnerCosts(Struct, frozen=True):
     """What the preflight of a Learner has measured on one node."""
 
     round_s: NonNegativeFloat
-    """Estimated from a trial."""
+    """The duration of a round, estimated from a dry run."""
     memory_bytes: NonNegativeInt
-    """Peak of the Learner's process, and the copies of its state that the worker holds."""
+    """The peak memory of the Learner's process, plus the copies of its state that the worker holds."""
 
 
 class NodeColumn(Struct, frozen=True, omit_defaults=True):
@@ -120,57 +129,64 @@ class NodeColumn(Struct, frozen=True, omit_defaults=True):
 
     kind: ColumnKind = "number"
     rows: NonNegativeInt = 0
-    """Those behind its mean in `ExampleSummary.moments`, which leaves out missing values; 0: it has no mean."""
+    """The number of rows in the column's mean in `ExampleSummary.moments`, which omits missing values. It is 0 if the
+    column has no mean.
+    """
     words: ShortStrs = ()
-    """Those that may join the vocabulary. The worker of a sealed job moves them into `ExampleSummary.vocabulary`."""
+    """The categories that may join the vocabulary. The worker of a sealed job moves them into
+    `ExampleSummary.vocabulary`.
+    """
 
 
 class ExampleSummary(Struct, frozen=True):
-    """Form and numbers of a worker's examples, from which the job's `Inputs` are made. Told until the worker's tasks are live."""
+    """The shape and statistics of a worker's examples, from which the job's `Inputs` are derived.
+
+    The worker reports it until its tasks are live.
+    """
 
     shape: Dims
-    """Of one example."""
+    """The shape of one example."""
     features: Names = ()
     """As Inputs.features."""
     classes: Names = ()
     """As Inputs.classes."""
     shift: Vector = ()
-    """With divide: the constant scale of a known data set in its usual form; () = measured."""
+    """Together with `divide`, the fixed scale of a well-known data set. It is empty if the scale is measured."""
     divide: Vector = ()
     moments: Moments | None = None
-    """None: nothing needs to be measured, or the rows are too few to tell."""
+    """It is None if nothing needs to be measured, or if the rows are too few to report."""
     rows: Annotated[dict[SlotNumber, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = {}
-    """slot -> its training rows, for the slots of this worker: no update of them may claim more examples."""
+    """The training rows of each of this worker's slots. No update of a slot may claim more examples."""
     data: IdOrNone = ""
-    """Name of the data set, if the sources here see another one than the job's `data.name`."""
+    """The name of the data set, if this worker's sources use another one than the job's `data.name`."""
     other_datasets: Annotated[tuple[ExampleSummary, ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="others")
-    """Of further data sets, if the sources here see several."""
+    """The summaries of further data sets, if this worker's sources use several."""
     class_counts: Annotated[dict[SlotNumber, ClassCounts], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="counts"
     )
-    """slot -> its training rows by label, as far as the node tells them."""
+    """The training rows of each slot by label, as far as the node discloses them."""
     shared: SharedWeights | UnsetType = UNSET
-    """Of a job with a Learner, whose `shape` is ()."""
+    """The shared arrays of a job with a Learner. `shape` is then empty."""
     costs: LearnerCosts | UnsetType = UNSET
     libraries: Libraries | UnsetType = UNSET
-    """The Python of the Learner's process, and the libraries that it has imported."""
+    """The versions of Python and of the libraries that the Learner's process has imported."""
     columns: Annotated[tuple[NodeColumn, ...], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = UNSET
     """One for each of `features`, unless all are plain numbers. `shape` and `moments` are those of the raw columns."""
     vocabulary: SealedEnvelope | UnsetType = UNSET
-    """The words of `columns`, for the coordinator alone (fog_common.sealing.vocabulary)."""
+    """The words of `columns`, encrypted for the coordinator (see `fog_common.sealing.vocabulary`)."""
     windows: Windowing | UnsetType = UNSET
     """As Inputs.windows."""
     image: ImageInput | UnsetType = UNSET
     text: TextInput | UnsetType = UNSET
     """Both as in Inputs."""
     flower: FlowerStrategy | UnsetType = UNSET
-    """Of a job with a Flower app."""
+    """The strategy of a job with a Flower app."""
     declarations: Annotated[dict[NonNegativeInt, ShortStr], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = UNSET
-    """Slot -> digest of its Learner's `classes`, `features`, `image` and `sound`."""
+    """For each slot, the digest of its Learner's `classes`, `features`, `image` and `sound`."""
 
 
 class Scale(Struct, frozen=True):
-    """Scale from stored values to a model's inputs: (value - shift) / divide, per channel or feature; a single entry serves all."""
+    """The normalisation `(value - shift) / divide`, per channel or feature. A single entry applies to all of them."""
 
     shift: Vector
     divide: Vector
@@ -183,8 +199,9 @@ TIME_PERIODS_S: Final = (86_400.0, 604_800.0)
 class InputColumn(Struct, frozen=True, omit_defaults=True):
     """A column of the raw rows that a model takes, and how it becomes numbers.
 
-    A number stays as it is, and a boolean is 0 or 1. A time, in seconds since 1970 in UTC, gives the sine and the cosine of its phase in each of
-    TIME_PERIODS_S. A word gives one number for each of `words`: 1 at its own place and 0 elsewhere, so an unknown word gives only zeros.
+    A number stays as it is, and a boolean is 0 or 1. A time, in seconds since 1970 in UTC, gives the sine and the
+    cosine of its phase in each of TIME_PERIODS_S. A word gives one number for each of `words`: 1 at its own place and 0
+    elsewhere, so an unknown word gives only zeros.
     """
 
     name: Text
@@ -192,21 +209,26 @@ class InputColumn(Struct, frozen=True, omit_defaults=True):
     words: Names = ()
     """The vocabulary, which travels only sealed."""
     fill: Finite | None = None
-    """Stands for a missing value other than a word; None: a row must have the value."""
+    """The value that replaces a missing one, unless the column holds words. With None, every row must have a value."""
 
     @property
     def width(self) -> int:
-        """How many numbers it gives."""
+        """The number of model inputs that the column becomes."""
         return len(self.words) if self.kind == "word" else 2 * len(TIME_PERIODS_S) if self.kind == "time" else 1
 
 
 class Inputs(Struct, frozen=True):
-    """Meaning of a model's inputs and outputs: fixed when the job begins, the same for all its nodes, and a part of its result."""
+    """The meaning of a model's inputs and outputs.
+
+    It is fixed when the job begins, is the same on all nodes, and becomes part of the job's result.
+    """
 
     shape: Dims
-    """Of one example."""
+    """The shape of one example."""
     shift: Vector = ()
-    """An input is (stored value - shift) / divide, per channel or feature; one entry serves all. (): each node has its own scale."""
+    """An input is `(stored value - shift) / divide`, per channel or feature. A single entry applies to all of them. It
+    is empty if each node has its own scale.
+    """
     divide: Vector = ()
     target_shift: Vector = ()
     """A target of a regression is (stored value - target_shift) / target_divide, per output; () for classes."""
@@ -214,15 +236,19 @@ class Inputs(Struct, frozen=True):
     features: Names = ()
     """Names of the columns, in the model's order; () for arrays and images."""
     classes: Names = ()
-    """Names of the outputs, in order; () = their numbers."""
+    """The names of the outputs, in order. It is empty if the classes are only numbered."""
     others: Annotated[dict[Id, Inputs], Meta(max_length=MAX_FLEET_ITEMS)] = {}
-    """Name of a data set -> its examples, for sources that see another one than the job's `data.name`."""
+    """The inputs of each further data set, for sources that use another one than the job's `data.name`."""
     shared: SharedWeights | UnsetType = UNSET
-    """Of a job with a Learner, whose `shape` is ()."""
+    """The shared arrays of a job with a Learner. `shape` is then empty."""
     frozen: ShortStr | UnsetType = UNSET
-    """Digest of the frozen base of the job's module, which all nodes have, and which stays out of messages and checkpoints."""
+    """Digest of the frozen base of the job's module, which all nodes have, and which stays out of messages and
+    checkpoints.
+    """
     columns: Annotated[tuple[InputColumn, ...], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = UNSET
-    """One for each of `features`, unless all are plain numbers. The first axis of `shape` and the scale are those of the numbers that they give."""
+    """One for each of `features`, unless all are plain numbers. The scale and the first axis of `shape` refer to the
+    encoded columns.
+    """
     vocabulary: Annotated[bytes, Meta(max_length=1_000_000)] | UnsetType = UNSET
     """Only in the table of a sealed job: the words of `columns`, encrypted (fog_common.sealing.vocabulary)."""
     windows: Windowing | UnsetType = UNSET
@@ -234,9 +260,9 @@ class Inputs(Struct, frozen=True):
 
     @property
     def raw_shape(self) -> tuple[int, ...]:
-        """Of one example as it is stored."""
+        """The shape of one example as it is stored, before its columns are encoded."""
         return self.shape if self.columns is UNSET else (len(self.columns), *self.shape[1:])
 
     def for_dataset(self, data: str) -> Inputs | None:
-        """Of a data set as ExampleSummary.data names it; None if no source sees it."""
+        """Return the inputs of the data set that an `ExampleSummary.data` names, or None if no source uses it."""
         return self.others.get(data) if data else self

@@ -1,4 +1,7 @@
-"""How an image, a recording or a text becomes the numbers that a model takes. Training and serving read the same description."""
+"""Describes how an image, a recording or a text is converted into a model's input.
+
+Training and serving read the same description.
+"""
 
 from __future__ import annotations
 
@@ -11,18 +14,21 @@ from fog_common.wire.types import Finite, Text
 ImageSide = Annotated[int, Meta(ge=1, le=65_535)]
 FitMode = Literal["crop", "pad", "stretch"]
 Resample = Literal["nearest", "lanczos", "bilinear", "bicubic", "box", "hamming"]
-"""In the order of Pillow's numbers."""
+"""The resampling filters, in the order in which Pillow numbers them."""
 ChannelValues = Annotated[tuple[Finite, ...], Meta(max_length=3)]
 TokenCount = Annotated[int, Meta(ge=4, le=8192)]
 MAX_SAMPLE_RATE: Final = 768_000
 SampleRate = Annotated[int, Meta(ge=1, le=MAX_SAMPLE_RATE)]
 SampleCount = Annotated[int, Meta(ge=1, le=1 << 23)]
 PADDING_TOKEN: Final = -1
-"""Fills a row of token ids behind the end of its text."""
+"""Pads a row of token ids after the end of its text."""
 
 
 class ImageInput(Struct, frozen=True):
-    """An image of any size and mode becomes `shape` values from 0 to 255 (fog_learning.data.images.pixels)."""
+    """How an image of any size and mode becomes an array of `shape` with values from 0 to 255.
+
+    `fog_learning.data.images.pixels` does the conversion.
+    """
 
     size: tuple[ImageSide, ImageSide]
     """Height and width."""
@@ -31,7 +37,9 @@ class ImageInput(Struct, frozen=True):
     """For another aspect ratio: `crop` keeps the centre, `pad` adds black bars, `stretch` distorts."""
     resample: Resample = "bilinear"
     resize: tuple[ImageSide, ImageSide] | None = None
-    """A larger height and width to which the image is fitted, and of which the centre is kept. Not with `pad`."""
+    """A larger height and width to which the image is fitted before its centre is cropped. It cannot be used with
+    `pad`.
+    """
 
     def __post_init__(self) -> None:
         if self.resize is not None and (
@@ -45,13 +53,16 @@ class ImageInput(Struct, frozen=True):
 
 
 class DeclaredImage(ImageInput, frozen=True):
-    """The image of a model whose own graph does not scale pixels: they become (value in `scale` - mean) / std."""
+    """The image input of a model that does not scale pixels itself.
+
+    A pixel is mapped to the range `scale`, and then normalised as `(value - mean) / std`.
+    """
 
     scale: tuple[Finite, Finite] = (0.0, 255.0)
     """The values of black and of white."""
     mean: ChannelValues = ()
     std: ChannelValues = ()
-    """Each is empty, or has a value for each channel in the model's order."""
+    """`mean` and `std` are each empty, or have a value for each channel in the model's order."""
     channels_last: bool = False
     bgr: bool = False
 
@@ -73,7 +84,7 @@ class DeclaredImage(ImageInput, frozen=True):
 
     @property
     def units(self) -> str:
-        """What the values of a tensor mean. Tensors suit two models alike if this is the same for both."""
+        """A description of the tensor's values. Two models accept the same tensors if their descriptions are equal."""
         normalisation = [
             f"{key} {', '.join(f'{each:g}' for each in values)}"
             for key, values in (("mean", self.mean), ("std", self.std))
@@ -85,13 +96,13 @@ class DeclaredImage(ImageInput, frozen=True):
 
 
 class SoundInput(Struct, frozen=True):
-    """A WAV file becomes `length` samples of one channel (fog_learning.data.sound)."""
+    """How a WAV file becomes `length` samples of one channel (see `fog_learning.data.sound`)."""
 
     rate: SampleRate
-    """Samples a second."""
+    """The samples per second."""
     length: SampleCount
     scale: tuple[Finite, Finite] = (-1.0, 1.0)
-    """That, or the range of 16 bits."""
+    """The range of a sample, which is -1 to 1 or that of 16-bit integers."""
 
     @property
     def value_range(self) -> tuple[float, float]:
@@ -99,7 +110,7 @@ class SoundInput(Struct, frozen=True):
 
     @property
     def units(self) -> str:
-        """As of DeclaredImage."""
+        """A description of the tensor's values. Two models accept the same tensors if their descriptions are equal."""
         return f"samples from {self.scale[0]:g} to {self.scale[1]:g} at {self.rate} Hz"
 
 

@@ -1,4 +1,4 @@
-"""How the rows of a table become the windows that a model takes."""
+"""Describes how the rows of a time series are cut into the sliding windows that a model takes."""
 
 from __future__ import annotations
 
@@ -18,27 +18,30 @@ MAX_PERIOD_RATIO: Final = 1.25
 
 
 class Windowing(Struct, frozen=True, omit_defaults=True):
-    """The job's `data.windows`, completed by what its table shows. An example has the shape (columns, length), with the oldest row first."""
+    """The job's `data.windows`, completed with what was measured in the table.
+
+    An example has the shape (columns, length), with the oldest row first.
+    """
 
     length: RowCount
     step: RowCount
     time: Text = ""
-    """Name of the column; '': the rows follow each other as in the file."""
+    """The name of the time column. If it is empty, the rows are taken in the order of the file."""
     group: Text = ""
-    """Name of the column; '': all rows are one series."""
+    """The name of the column that separates the series. If it is empty, all rows are one series."""
     forecast: Annotated[int, Meta(ge=0, le=MAX_FLEET_ITEMS)] = 0
-    """The outputs are so many next values of `label`."""
+    """The number of future values of `label` that the model predicts."""
     gap: Duration = 0.0
-    """The longest time between two rows of a window; 0: it follows from `period`."""
+    """The longest time between two rows of a window. If it is 0, it follows from `period`."""
     label: Text = ""
     """Name of the column that is learned; '' without one."""
     period: Duration = 0.0
-    """The usual time between two rows; 0: not measured, as without `time` or with `gap`."""
+    """The usual time between two rows. It is 0 if it was not measured, as without `time` or with `gap`."""
     skips_missing: bool = False
-    """A row that lacks a value leaves a gap; False: it is refused."""
+    """If true, a row with a missing value leaves a gap. Otherwise it is refused."""
 
     def is_compatible_with(self, other: Windowing) -> bool:
-        """Whether the windows of both are cut alike, from rows at the same rate."""
+        """Whether both cut their windows in the same way, from rows that are sampled at the same rate."""
         return replace(self, period=0.0, label="") == replace(other, period=0.0, label="") and is_same_rate(
             self.period, other.period
         )

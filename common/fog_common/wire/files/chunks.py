@@ -1,4 +1,7 @@
-"""Messages by which the receiver of a stored file asks for it, piece by piece (ADR 30). They share a topic with the frames of the pieces."""
+"""The messages with which a receiver requests a stored file, chunk by chunk (ADR 30).
+
+They share a topic with the transfer frames that carry the chunks.
+"""
 
 from __future__ import annotations
 
@@ -18,19 +21,23 @@ ChunkRefusalReason = Literal["missing", "damaged", "too_often", "sealed_only"]
 
 
 class ChunkQuery(Struct, frozen=True, tag="PieceQuery"):
-    """Asks for a letter whose body names the ticket and whose blob is the piece, which may be shorter, and sealed. Repeated until that has come:
-    the same query again changes nothing, another one replaces it."""
+    """A request for one chunk of a file.
+
+    The answer is a message whose body has the request id and whose blob is the chunk, which may be shorter than
+    requested and may be encrypted. The query is repeated until the answer arrives. A duplicate changes nothing, and a
+    different query replaces the current one.
+    """
 
     request_id: NonNegativeInt = field(name="ticket")
     digest: Hash
     offset: NonNegativeInt
     length: Annotated[int, Meta(ge=MIN_CHUNK_BYTES, le=MAX_CHUNK_BYTES)]
     max_payload_bytes: NonNegativeInt = field(default=0, name="payload_bytes")
-    """Longest message that reaches the receiver; 0 = of any length, as far as is known."""
+    """The longest message that reaches the receiver, or 0 if no limit is known."""
 
 
 class ChunkRefusal(Struct, frozen=True, tag="NoPiece"):
-    """The answer in place of the letter; ignored unless the ticket is that of the present query."""
+    """The answer when a chunk cannot be sent. It is ignored unless its request id is that of the current query."""
 
     request_id: NonNegativeInt = field(name="ticket")
     reason: ChunkRefusalReason = field(name="lack")
@@ -46,7 +53,11 @@ def encode(message: ChunkMessage) -> bytes:
 
 
 def decode(payload: bytes) -> ChunkMessage | None:
-    """None for a payload that does not begin as a msgpack map, such as a frame. WireError for any other map."""
+    """Decode a query or a refusal. Return None for a payload that is not a small msgpack map, such as a frame.
+
+    Raises:
+        WireError: The payload is such a map, but is too long or is neither message.
+    """
     if not payload or payload[0] >> 4 != 0x8:
         return None
     if len(payload) > MAX_QUERY_BYTES:

@@ -1,4 +1,4 @@
-"""A user's own module that travels to the nodes as a file, with its signature (ADR 31)."""
+"""Describes a custom model's Python file that is shipped to the nodes, and its signature (ADR 31)."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ class ShippedModule(Struct, frozen=True, kw_only=True):
 
     name: Id
     version: NonNegativeInt = 0
-    """Given by the registry, and so not signed."""
+    """The registry assigns the version, so the signature does not cover it."""
     factory: Annotated[str, Meta(pattern=rf"^{FACTORY_PATTERN}\Z")]
     """The class or function in the file that makes the model."""
     file: StoredFile
     key: Annotated[str, Meta(pattern=rf"^({PUBLIC_KEY_PATTERN})?\Z")] = ""
-    """'': unsigned."""
+    """The signer's public key. It is empty if the module is unsigned."""
     signature: Annotated[str, Meta(pattern=r"^([0-9a-f]{128})?\Z")] = ""
-    """Ed25519 of `signed_bytes`."""
+    """The Ed25519 signature of `signed_bytes`."""
 
     def __post_init__(self) -> None:
         if self.file.size_bytes > MAX_MODULE_BYTES:
@@ -46,7 +46,7 @@ class ShippedModule(Struct, frozen=True, kw_only=True):
 
     @property
     def code_identity(self) -> tuple[str, str]:
-        """(digest, factory): equal for modules that make the same model."""
+        """The (digest, factory), which is equal for modules that build the same model."""
         return self.file.digest, self.factory
 
     @property
@@ -55,12 +55,16 @@ class ShippedModule(Struct, frozen=True, kw_only=True):
 
     @property
     def title(self) -> str:
-        """'gait:2 (Net, 3b1f09c2a7de)'"""
+        """A name for display, such as 'gait:2 (Net, 3b1f09c2a7de)'."""
         return f"{self.reference} ({self.factory}, {self.file.digest[:12]})"
 
 
 def pinned_module(model: Mapping[str, Any]) -> ShippedModule | None:
-    """The module of a `model:` section; None if it has none, or only a name. ConfigError if it is malformed."""
+    """Return the exact module that a `model` section was pinned to, or None if it has none or only a name.
+
+    Raises:
+        ConfigError: The value of `module` is malformed.
+    """
     value = model.get("module", "")
     if isinstance(value, str):
         return None
@@ -73,7 +77,10 @@ def pinned_module(model: Mapping[str, Any]) -> ShippedModule | None:
 
 
 def pinned_modules(spec: Mapping[str, Any]) -> dict[str, ShippedModule]:
-    """The shipped modules of a submitted job, by the group of its section `models`; '' for that of `model`. ConfigError as of pinned_module."""
+    """Return the shipped modules of a submitted job, by their group in the `models` section.
+
+    The module of the main `model` has the empty string as its key. Raise ConfigError if a module is malformed.
+    """
     groups = spec.get("models")
     parent_sections = {**(groups if isinstance(groups, dict) else {}), "": spec}
     sections = {

@@ -1,4 +1,7 @@
-"""The project folder of a Learner or a Strategy as it travels to the nodes: one archive, with a signature (ADR 31)."""
+"""Describes the project folder of a Learner or a Strategy, which is shipped to the nodes as one archive (ADR 31).
+
+A Learner is the user's training code, and a Strategy is the user's aggregation code.
+"""
 
 from __future__ import annotations
 
@@ -16,24 +19,24 @@ from fog_common.wire.serving.deployment import StoredFile
 MAX_PROJECT_BYTES: Final = 20_000_000
 MAX_PROJECT_FILES: Final = 2000
 MAX_NAME_BYTES: Final = 250
-"""Of a file's path inside the project."""
+"""The length limit of a file's path inside the project."""
 MAX_ARCHIVE_BYTES: Final = MAX_PROJECT_BYTES + MAX_PROJECT_FILES * (2 * MAX_NAME_BYTES + 100)
 """A zip file has two headers for each file, both with its name."""
 STRATEGY_NOT_ALLOWED: Final = "the job's strategy may not run on this node"
-"""Begins the refusal of a node that does not trust or does not have the code, so that the coordinator can ask another."""
+"""The start of the refusal of a node that lacks or distrusts the code. The coordinator then tries another node."""
 
 
 class ShippedProject(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The value of `learner.shipped` in a job that was submitted, and in the card of its result; also of `strategy.shipped`."""
+    """The value of `learner.shipped` or `strategy.shipped` in a submitted job, and in the model card of its result."""
 
     file: StoredFile
     """The archive."""
     entry: Annotated[str, Meta(pattern=r"^(import|flower|strategy) [\w.:]+\Z")]
     """The entry point, as `entry_point` gives it."""
     key: Annotated[str, Meta(pattern=rf"^({PUBLIC_KEY_PATTERN})?\Z")] = ""
-    """'': unsigned."""
+    """The signer's public key. It is empty if the project is unsigned."""
     signature: Annotated[str, Meta(pattern=r"^([0-9a-f]{128})?\Z")] = ""
-    """Ed25519 of `statement`."""
+    """The Ed25519 signature of `signed_bytes`."""
 
     def __post_init__(self) -> None:
         if self.file.size_bytes > MAX_ARCHIVE_BYTES:
@@ -48,12 +51,15 @@ class ShippedProject(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     @property
     def digest(self) -> str:
-        """The digest that a node can list. It covers the entry point too, which could otherwise name any installed function."""
+        """The digest by which a node can allow the project.
+
+        It covers the entry point too, which could otherwise name any installed function.
+        """
         return str(blake3(self.signed_bytes).hexdigest())
 
     @property
     def title(self) -> str:
-        """'train:Mine (3b1f09c2a7de)'"""
+        """A name for display, such as 'train:Mine (3b1f09c2a7de)'."""
         return f"{self.entry.partition(' ')[2]} ({self.digest[:12]})"
 
 
@@ -62,9 +68,9 @@ class LearnerFiles(Struct, frozen=True):
 
     shipped: ShippedProject | None = None
     weight_files: dict[str, StoredFile] = {}
-    """By `NAME:N`."""
+    """The files of the weights that the code loads, by `NAME:N`."""
     roles: tuple[str, ...] = ()
-    """Only nodes with one of these roles need the files; (): all nodes."""
+    """Only nodes with one of these roles need the files. If it is empty, all nodes do."""
 
     @property
     def files(self) -> tuple[StoredFile, ...]:
@@ -75,7 +81,10 @@ class LearnerFiles(Struct, frozen=True):
 
 
 def entry_point(section: Mapping[str, Any], name: str = "learner") -> str:
-    """Return what the job's section of that name runs, such as 'import train:Mine', 'flower app.client:app' or 'strategy mine:FedAdagrad'."""
+    """Return the entry point of a job's `learner` or `strategy` section, as `name` says.
+
+    Examples are 'import train:Mine', 'flower app.client:app' and 'strategy mine:FedAdagrad'.
+    """
     if name == "strategy":
         return f"strategy {section.get('import')}"
     return " ".join(f"{key} {section[key]}" for key in ("import", "flower") if section.get(key))
@@ -99,12 +108,18 @@ def learner_files(section: Mapping[str, Any], name: str = "learner") -> LearnerF
 
 
 def pinned_project(section: Mapping[str, Any]) -> ShippedProject | None:
-    """Return the project of a `learner` section; None if its code is installed on the nodes. Raises as `learner_files`."""
+    """Return the project of a `learner` section, or None if its code is installed on the nodes.
+
+    Raise ConfigError in the same cases as `learner_files`.
+    """
     return learner_files(section).shipped
 
 
 def job_learner_files(spec: Mapping[str, Any]) -> LearnerFiles:
-    """Read the stored files of the Learner that a submitted job runs: its own, or that of the result which it exports. Raises as `learner_files`."""
+    """Return the stored files of a job's Learner, or of the Learner whose result the job exports.
+
+    Raise ConfigError in the same cases as `learner_files`.
+    """
     if isinstance(learner_section := spec.get("learner"), dict):
         return learner_files(learner_section)
     card = model.get("card") if isinstance(model := spec.get("model"), dict) else None
@@ -113,10 +128,10 @@ def job_learner_files(spec: Mapping[str, Any]) -> LearnerFiles:
 
 
 def job_strategy_files(spec: Mapping[str, Any]) -> LearnerFiles:
-    """Read the stored files of the Strategy that a submitted job runs. Raises as `learner_files`."""
+    """Return the stored files of a job's Strategy. Raise ConfigError in the same cases as `learner_files`."""
     return learner_files(section, "strategy") if isinstance(section := spec.get("strategy"), dict) else LearnerFiles()
 
 
 def job_projects(spec: Mapping[str, Any]) -> dict[str, LearnerFiles]:
-    """Read the stored files of all the user's code that a submitted job runs, by section. Raises as `learner_files`."""
+    """Return the stored files of all user code in a job, by section. Raise ConfigError as `learner_files` does."""
     return {"learner": job_learner_files(spec), "strategy": job_strategy_files(spec)}

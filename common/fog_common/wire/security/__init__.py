@@ -1,1 +1,1 @@
-"""Enrolment, job keys, signatures and privacy reports as they travel. Read `enrolment.py` first."""
+"""The wire types for enrolment, job keys, signatures and privacy reports. Read `enrolment.py` first."""

@@ -1,4 +1,4 @@
-"""Messages by which a node gets its certificate, and later ones (ADR 36)."""
+"""The messages with which a node gets its first certificate in return for a one-time key, and renewals (ADR 36)."""
 
 from __future__ import annotations
 
@@ -14,20 +14,23 @@ EnrolRefusal = Literal["unknown", "altered", "expired", "used", "barred", "canno
 
 
 class EnrolRequest(Struct, frozen=True, tag="EnrolRequest"):
-    """`fog-agent join` -> coordinator, repeated until it is answered. The same public key is answered again, any other is refused."""
+    """The request of `fog-agent join` to the coordinator, which is repeated until it is answered.
+
+    A repeat with the same public key is answered again, and one with any other key is refused.
+    """
 
     node: Id
     user: Annotated[str, Meta(min_length=1, max_length=128)]
-    """Of the one-time key, whichever user of the broker sends the request."""
+    """The user to which the one-time key belongs, whichever broker user sends the request."""
     site: Id
-    """Of the inbox for the answer."""
+    """The site of the inbox to which the answer goes."""
     public_key: ShortBytes
     certificate_stored: bool = field(default=False, name="stored")
-    """The node has its certificate on disk: the one-time key is of no more use. Not answered."""
+    """The node has stored its certificate, so the one-time key is no longer needed. This gets no answer."""
     signature: ShortBytes = b""
-    """Of `signed_bytes`, by the private key."""
+    """The signature of `signed_bytes` with the node's private key."""
     mac: ShortBytes = field(default=b"", name="mark")
-    """Of `signed_bytes`, by the one-time key."""
+    """The MAC of `signed_bytes` with the one-time key."""
 
     @property
     def signed_bytes(self) -> bytes:
@@ -37,19 +40,19 @@ class EnrolRequest(Struct, frozen=True, tag="EnrolRequest"):
 
 
 class EnrolAnswer(Struct, frozen=True, tag="EnrolAnswer"):
-    """Coordinator -> `fog-agent join`, which ignores an answer for another public key."""
+    """The coordinator's answer to `fog-agent join`, which ignores an answer for another public key."""
 
     public_key: ShortBytes
     refusal: EnrolRefusal | None = None
-    """A refusal has no mark: whoever could forge it could also drop the answer."""
+    """A refusal has no MAC, because anyone who could forge it could also drop the answer."""
     certificate: CertificateBytes = b""
     ca: CertificateBytes = b""
     tier: IdOrNone = ""
     site: IdOrNone = ""
     insecure: bool = False
-    """The coordinator does not seal its jobs."""
+    """The coordinator does not encrypt its jobs end to end."""
     mac: ShortBytes = field(default=b"", name="mark")
-    """Of `signed_bytes`, by the one-time key."""
+    """The MAC of `signed_bytes` with the one-time key."""
 
     @property
     def signed_bytes(self) -> bytes:
@@ -59,7 +62,10 @@ class EnrolAnswer(Struct, frozen=True, tag="EnrolAnswer"):
 
 
 class Renewal(Struct, frozen=True, tag="Renewal"):
-    """Coordinator -> agent, repeated until the node announces a certificate that lasts. One that ends no later than the node's own is dropped."""
+    """A new certificate, which the coordinator repeats until the node announces one that is not about to expire.
+
+    The agent drops a certificate that expires no later than its current one.
+    """
 
     certificate: CertificateBytes
 

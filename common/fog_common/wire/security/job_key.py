@@ -1,4 +1,4 @@
-"""The key of a sealed job on its way to one node (ADR 37)."""
+"""The message that delivers the key of a sealed (end-to-end encrypted) job to one node (ADR 37)."""
 
 from __future__ import annotations
 
@@ -8,16 +8,22 @@ from fog_common.wire.types import CertificateBytes, CipherName, ShortBytes, Shor
 
 
 class KeyGrant(Struct, frozen=True):
-    """A worker ignores a table whose grant is missing, altered, made for another node, or of an older view than it has."""
+    """A job's key, encrypted for one node and signed by the coordinator.
+
+    A worker ignores a placement table whose grant is missing, altered, made for another node, or older than the view
+    that the worker has.
+    """
 
     cipher: CipherName
     wrapped: ShortBytes
-    """The job's key, for the key of the node's certificate."""
+    """The job's key, encrypted for the public key in the node's certificate."""
     certificate: CertificateBytes
-    """Of the coordinator."""
+    """The coordinator's certificate."""
     challenge: ShortStr = ""
-    """As the node's worker has reported it last."""
+    """The random value that the node's worker last reported, which proves that the grant is fresh."""
     signature: ShortBytes = b""
-    """Of fog_common.sealing.signed_tables.grant_bytes_to_sign."""
+    """The signature of `fog_common.sealing.signed_tables.grant_bytes_to_sign`."""
     vocabulary_key: ShortBytes | UnsetType = UNSET
-    """The key of `Inputs.vocabulary`, wrapped like the job's. No other key opens that, so it needs no signature."""
+    """The key of `Inputs.vocabulary`, wrapped like the job's key. It needs no signature, because no other key decrypts
+    the vocabulary.
+    """

@@ -1,4 +1,7 @@
-"""What nodes and jobs report of differential privacy."""
+"""What nodes and jobs report about differential privacy.
+
+A model's *lineage* is the model together with all models from which it was trained further.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +13,11 @@ from fog_common.wire.types import MAX_ITEMS, IdOrNone, NonNegativeFloat, NonNega
 
 Unit = Literal["row", "node"]
 EPSILON_SPENT: Final = "epsilon_spent"
-"""Among the numbers of a private training op: what its job has spent on this node so far."""
+"""The metric in which a private training op reports what its job has spent on this node so far."""
 
 
 class PrivacyLedgerState(Struct, frozen=True):
-    """What all private jobs together have spent of one data set on one node."""
+    """The privacy budget that all jobs together have spent on one data set of one node."""
 
     data: Text
     unit: Unit
@@ -24,7 +27,7 @@ class PrivacyLedgerState(Struct, frozen=True):
     budget: NonNegativeFloat | None = None
     """The limit on ε in the node's policy."""
     problem: Text = ""
-    """Not '': the ledger cannot be read, so the figures mean nothing."""
+    """If not empty, why the ledger cannot be read. The other values then mean nothing."""
 
     @property
     def text(self) -> str:
@@ -41,7 +44,7 @@ PrivacyLedgerStates = Annotated[tuple[PrivacyLedgerState, ...], Meta(max_length=
 NoiseSetting = tuple[Annotated[float, Meta(ge=1e-3, le=1e9)], Annotated[float, Meta(gt=0, le=1)]]
 """(σ, sampling rate) of a step with differential privacy."""
 LINEAGE_ORDERS: Final = (*range(2, 17), 20, 24, 28, 32, 40, 48, 64, 96, 128, 192, 256)
-"""Cards store their curves at these Rényi orders, so they must not change."""
+"""Model cards store their curves at these Rényi orders, so they must not change."""
 RdpCurve = Annotated[tuple[NonNegativeFloat, ...], Meta(min_length=len(LINEAGE_ORDERS), max_length=len(LINEAGE_ORDERS))]
 ZERO_RDP: Final = (0.0,) * len(LINEAGE_ORDERS)
 MAX_ANCESTORS: Final = 4
@@ -49,7 +52,10 @@ Ancestors = Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_ANCESTORS)]
 
 
 class LineageAccount(Struct, frozen=True, kw_only=True):
-    """The sums over a model's lineage, with which a job that starts from the model goes on. `Lineage` is what they mean."""
+    """The privacy totals of a model's lineage, to which a job that starts from the model adds.
+
+    `Lineage` is the guarantee that follows from them.
+    """
 
     jobs: NonNegativeInt = 0
     """The number of jobs with differential privacy."""
@@ -57,7 +63,7 @@ class LineageAccount(Struct, frozen=True, kw_only=True):
     rdp: RdpCurve = ZERO_RDP
     """The Rényi curve of the jobs whose noise is known."""
     other_epsilon: NonNegativeFloat = 0.0
-    """The sum of the limits of the other jobs, as is `other_delta`."""
+    """The sum of the ε limits of the jobs whose noise is unknown. `other_delta` is the sum of their δ."""
     other_delta: Ratio = 0.0
     unprotected: Ancestors = ()
     public: Ancestors = ()
@@ -67,17 +73,21 @@ class Lineage(Struct, frozen=True, kw_only=True):
     """The guarantee of a model together with all models from which it descends."""
 
     epsilon: NonNegativeFloat | None
-    """An upper bound, in which each job counts with its whole limit. It is null if the jobs protect different units, as is `delta`."""
+    """An upper bound, in which each job counts with its whole limit. It is null if the jobs protect different units, as
+    is `delta`.
+    """
     delta: Ratio | None
     jobs: NonNegativeInt
     """The number of jobs with differential privacy, including this one."""
     unprotected: Ancestors = ()
     """The first four ancestors for whose rows there is no guarantee, each with the reason."""
     public: Ancestors = ()
-    """The first four weights without a known history. The guarantee assumes that they have seen no protected rows."""
+    """The first four initial weights without a known history. The guarantee assumes that they have seen no protected
+    rows.
+    """
 
     def caveats(self, unit: Unit) -> list[str]:
-        """Return what a person must know before the last job's own ε."""
+        """Return the caveats that the user must read before the last job's own ε."""
         caveats = (
             [f"no guarantee for the rows seen by {_format_ancestors(self.unprotected)}"] if self.unprotected else []
         )
@@ -107,9 +117,11 @@ class JobPrivacy(Struct, frozen=True):
     data: IdOrNone = ""
     """The protected data set, if each node has its own."""
     simulated: bool = False
-    """The secrets followed from a seed, so they protect nothing."""
+    """The secrets were derived from a seed, so they protect nothing."""
     lineage: Lineage | UnsetType = UNSET
-    """Of a job with differential privacy that starts from given weights. The other fields describe this job alone."""
+    """The overall guarantee, for a job with differential privacy that starts from given weights. The other fields
+    describe this job alone.
+    """
 
     @property
     def text(self) -> str:

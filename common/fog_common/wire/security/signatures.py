@@ -1,4 +1,4 @@
-"""Signatures and seals on what operators and the coordinator say to each other, and on pieces of stored files (ADR 38)."""
+"""Signatures and encrypted envelopes for operators' requests, the replies, and chunks of stored files (ADR 38)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _Signature = Annotated[bytes, Meta(max_length=128)]
 
 
 class SealedEnvelope(Struct, frozen=True):
-    """Bytes that one holder of a certificate has wrapped for another, and signed (fog_common.identity.envelopes)."""
+    """Bytes that one certificate holder has encrypted for another and signed (see `fog_common.identity.envelopes`)."""
 
     certificate: CertificateBytes
     signature: _Signature

@@ -1,4 +1,12 @@
-"""Models as nodes serve them: their files, what a node is to load, and what it tells of that (ADR 29)."""
+"""Describes served models: their files, what a node must load, and what the node reports back (ADR 29).
+
+An `Export` is one version of a model as ONNX files. A `Release` is an export as one node runs it, and a `Deployment`
+names all the releases that a node must load. The node reports a `ServingState`.
+
+A model may consist of *blocks*, between which it can be split across nodes. An *entry* is then a node that takes
+requests, and a *helper* computes later blocks for it. An *exit head* is a small classifier after a block, which lets a
+row finish early.
+"""
 
 from __future__ import annotations
 
@@ -32,19 +40,19 @@ from fog_common.wire.types import (
 )
 
 Precision = Literal["float32", "float16", "int8"]
-"""Type of a file's weights. Inputs and outputs are the same for all."""
+"""The type of a file's weights. The inputs and outputs are the same for every precision."""
 Datatype = Literal[
     "BOOL", "UINT8", "UINT16", "UINT32", "UINT64", "INT8", "INT16", "INT32", "INT64", "FP16", "FP32", "FP64", "BYTES"
 ]
-"""As the Open Inference Protocol names them. BYTES are strings in UTF-8."""
+"""The tensor types, as the Open Inference Protocol names them. BYTES are strings in UTF-8."""
 Provider = Literal["tensorrt", "cuda", "openvino", "cpu"]
-"""The execution providers of ONNX Runtime that a node may use. All compute on the node itself, which that of Azure does not."""
+"""The execution providers of ONNX Runtime that a node may use. All of them compute locally, unlike Azure's."""
 DEFAULT_MAX_BATCH: Final = 32
-"""Rows of a batch, unless the job says otherwise."""
+"""The most rows in a batch, unless the job says otherwise."""
 LENGTH_SUFFIX: Final = ".length"
 """See `Signature.length_outputs`."""
 ACCELERATORS: Final = ("tensorrt", "cuda", "openvino")
-"""In the order in which a node tries them."""
+"""The accelerated providers, in the order in which a node tries them."""
 
 
 class StoredFile(Struct, frozen=True):
@@ -55,18 +63,20 @@ class StoredFile(Struct, frozen=True):
 
 
 class FileState(Struct, frozen=True):
-    """A file that has not arrived yet, as its receiver tells."""
+    """The progress of a file's download, as its receiver reports it."""
 
     file: StoredFile
     received_bytes: NonNegativeInt = field(default=0, name="have_bytes")
     reason: Text = field(default="", name="why")
-    """Not '': why the last try failed (a full disk, a missing or damaged file). A silent broker or coordinator is not a failure."""
+    """Why the last attempt failed, such as a full disk or a missing or damaged file, or else empty. An unresponsive
+    broker or coordinator is not a failure.
+    """
     failures: NonNegativeInt = 0
-    """Failed tries in a row; they go on after growing pauses."""
+    """The number of consecutive failed attempts. Retries continue with growing pauses."""
 
     @property
     def text(self) -> str:
-        """For a person, after the receiver's name."""
+        """The state in words, phrased to follow the receiver's name."""
         name = f"file {self.file.digest[:12]}"
         if self.reason:
             return f"cannot fetch {name}: {self.reason}"
@@ -79,10 +89,10 @@ class TensorSpec(Struct, frozen=True):
     name: ShortStr
     datatype: Datatype
     shape: Annotated[tuple[CheckpointLabel, ...], Meta(max_length=32)]
-    """With the axis of the batch; -1: of any length."""
+    """The shape, including the batch axis. -1 marks an axis of any length."""
 
     def concrete_shape(self, rows: int, length: int) -> list[int]:
-        """The shape with `rows` for a free first axis, and `length` for the other free axes."""
+        """Return the shape with `rows` for a dynamic first axis, and `length` for the other dynamic axes."""
         return [size if size >= 0 else length if axis else rows for axis, size in enumerate(self.shape)]
 
 
@@ -96,20 +106,22 @@ class ServedColumn(Struct, frozen=True):
 
 
 class ModelLabel(Struct, frozen=True):
-    """The output in which a classifier gives the class of each row, as a whole number or a word."""
+    """The output in which a classifier gives the class of each row, as an integer or a string."""
 
     output: ShortStr
     values: Names
-    """As text, one for each of `Signature.classes`. A model without a score for each has no classes, and the label as its first output."""
+    """The possible values as text, one for each of `Signature.classes`. A model that gives no score per class has no
+    `classes`, and the label is its first output.
+    """
 
     def class_names(self, values: Iterable[object], classes: Iterable[str]) -> list[str]:
-        """The class for each value; one that the model has not declared stays as it is."""
+        """Return the class name for each value. A value that the model has not declared stays as it is."""
         class_by_value = dict(zip(self.values, classes, strict=False))
         return [class_by_value.get(text, text) for text in map(str, values)]
 
 
 class Signature(Struct, frozen=True):
-    """What a model takes and gives."""
+    """The inputs and outputs of a model."""
 
     inputs: Annotated[tuple[TensorSpec, ...], Meta(min_length=1, max_length=MAX_ITEMS)]
     outputs: Annotated[tuple[TensorSpec, ...], Meta(min_length=1, max_length=MAX_ITEMS)]
@@ -118,22 +130,29 @@ class Signature(Struct, frozen=True):
     features: Names = ()
     """Names of the first input's columns, or of `columns`; () for arrays and images."""
     finite: bool = True
-    """Inputs with NaN or infinity are refused, but for NaN in a column that is optional."""
+    """Inputs with NaN or infinity are refused, except for NaN in an optional column."""
     batches: bool = True
-    """Rows along the first axis are independent, so that requests may be joined."""
+    """The rows along the first axis are independent, so requests may be batched together."""
     own_scale: bool = False
-    """The graph has the further inputs `shift` and `divide` (FP64, one axis), which the node fills with `Release.scale`."""
+    """Each node has its own normalisation. The graph then has the further inputs `shift` and `divide` (FP64, one axis),
+    which the node fills from `Release.scale`.
+    """
     trial_length: Annotated[int, Meta(ge=1, le=1024)] = 1
-    """A length at which the model runs, for all free axes of its inputs but the first."""
+    """A length that the model accepts for all dynamic input axes but the first, for use in a dry run."""
     columns: Annotated[tuple[ServedColumn, ...], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = UNSET
-    """One for each of `features`, unless all are plain numbers. In this order, the words lie along the second axis of one input of BYTES, and the
-    others along that of one of FP64: a boolean as 0 or 1, a time as seconds since 1970 in UTC. The model has no further inputs."""
+    """One for each of `features`, unless all are plain numbers. The model then has at most two inputs, with the columns
+    in this order along the second axis. Words go into one of BYTES, and all other columns into one of FP64, where a
+    boolean is 0 or 1 and a time is seconds since 1970 in UTC.
+    """
     probabilities: bool | UnsetType = UNSET
-    """The scores of `classes` are probabilities already, and get no softmax. UNSET: not known, as of a version that an earlier release took."""
+    """The scores of `classes` are already probabilities, and get no softmax. It is unset if that is unknown, as for a
+    version that an earlier release registered.
+    """
     label: ModelLabel | UnsetType = UNSET
-    """Of a model that tells each row's class itself. That need not be the one with the best score."""
+    """Set if the model outputs each row's class itself. That need not be the class with the best score."""
     one_by_one: bool | UnsetType = UNSET
-    """The model takes one row only, or its rows affect each other's answers. UNSET: see `takes_single_rows`."""
+    """The model takes only one row, or its rows affect each other's answers. If it is unset, see `takes_single_rows`.
+    """
     windows: Windowing | UnsetType = UNSET
     """How a client cuts a table into the examples (features, length) of the one input."""
     image: ImageInput | UnsetType = UNSET
@@ -141,13 +160,19 @@ class Signature(Struct, frozen=True):
     text: TextInput | UnsetType = UNSET
     """A request may give texts as BYTES in place of the rows of the one input; the node tokenises them."""
     declared_image: DeclaredImage | UnsetType = UNSET
-    """As `image`, with a scale. It is a field of its own, so that a node that does not know it refuses files and does not feed them unscaled."""
+    """Like `image`, but with a scale. It is a separate field so that an older node refuses image files instead of
+    passing them on unscaled.
+    """
     sound: SoundInput | UnsetType = UNSET
     """As `image`, for WAV files."""
 
     @property
     def takes_single_rows(self) -> bool:
-        """Whether a client sends a request for each row. Where no trial has told, only a fixed batch of 1 does: other rows may be a sequence."""
+        """Whether a client must send a separate request for each row.
+
+        If no dry run has settled this, it holds only for a fixed batch size of 1, because otherwise the rows may be a
+        sequence.
+        """
         if self.batches or self.one_by_one is not UNSET:
             return self.one_by_one is True
         batch_axes = {spec.shape[:1] for spec in self.inputs}
@@ -172,13 +197,16 @@ class Signature(Struct, frozen=True):
 
     @property
     def media_noun(self) -> str:
-        """What messages call one example of a model that takes media."""
+        """The word that error messages use for one example of a model that takes media."""
         return "recording" if self.sound else "text" if self.text else "image"
 
     @property
     def length_outputs(self) -> dict[str, str]:
-        """Output of shape [1, any, …] -> the output with that length. Unless it is empty, the graph takes one row and a request may have several:
-        the node runs each, and pads these outputs with zeros."""
+        """The name of the output that holds the length of each variable-length output of shape [1, any, …].
+
+        If this is not empty, the graph takes one row but a request may have several. The node runs each row, and pads
+        these outputs with zeros.
+        """
         if self.batches or any(
             spec.shape[:1] != (1,) or -1 in spec.shape[2:] for spec in (*self.inputs, *self.outputs)
         ):
@@ -195,60 +223,60 @@ class CutPoint(Struct, frozen=True):
     """The end of a block, where a model can be cut."""
 
     tensor: TensorSpec
-    """The block's one output, and the one input of the next block. Only its first axis is free."""
+    """The block's only output, which is the next block's only input. Only its first axis is dynamic."""
     flops: NonNegativeFloat = 0.0
-    """Of the block, for one row; 0: unknown."""
+    """The block's floating-point operations for one row, or 0 if unknown."""
 
 
 class ExitHead(Struct, frozen=True):
-    """A side head behind a block. Its file takes the block's border, and gives one FP32 tensor of the shape of the model's output."""
+    """A classifier after a block. It maps the block's output to one FP32 tensor shaped like the model's output."""
 
     file: StoredFile
     flops: NonNegativeFloat = 0.0
 
 
 class EarlyExit(Struct, frozen=True):
-    """A row ends behind this block if the largest probability of the side head (its softmax) is at least `threshold`."""
+    """A rule that ends a row after `block` if the exit head's highest softmax probability is at least `threshold`."""
 
     block: ShortStr
     threshold: Ratio
     share: Ratio = 0.0
-    """Of all held-out training rows, those that end here."""
+    """The fraction of all held-out training rows that end here."""
 
 
 MAX_EXITS: Final = 3
-"""Side heads of a model; a table has counts for each choice of them."""
+"""The most exit heads of a model. An `ExitTable` has counts for every subset of them."""
 CountsByThreshold = Annotated[tuple[NonNegativeInt, ...], Meta(max_length=64)]
 
 
 class ExitCounts(Struct, frozen=True):
-    """Held-out rows by threshold, if exactly these exits are open and all have that threshold."""
+    """Counts of held-out rows for each threshold, if exactly the exits after `blocks` are enabled and all use it."""
 
     blocks: Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_EXITS)]
     ended: Annotated[tuple[CountsByThreshold, ...], Meta(max_length=MAX_EXITS)]
-    """At each of the exits."""
+    """The rows that end at each of the exits."""
     spoiled: CountsByThreshold
-    """The whole model is right, and the side head at which they end is wrong."""
+    """The rows that the full model gets right, but their exit head gets wrong."""
     mended: CountsByThreshold
-    """The reverse."""
+    """The rows that the full model gets wrong, but their exit head gets right."""
 
 
 class ExitTable(Struct, frozen=True):
-    """The side heads on training rows of one node that the job has held out; `fog_learning.serving.exits.choice` reads it."""
+    """The evaluation of the exit heads on one node's held-out rows, for `fog_learning.serving.exits.choice`."""
 
     rows: NonNegativeInt
     thresholds: Annotated[tuple[Ratio, ...], Meta(min_length=1, max_length=64)]
-    """Falling."""
+    """The thresholds that were evaluated, in descending order."""
     counts: Annotated[tuple[ExitCounts, ...], Meta(max_length=2**MAX_EXITS - 1)]
 
 
 class SessionMemory(Struct, frozen=True):
-    """The parts of the estimate for a session."""
+    """The components of the memory estimate for an ONNX Runtime session."""
 
     load_bytes: NonNegativeInt
-    """The peak while it opens."""
+    """The peak while the session loads."""
     held_bytes: NonNegativeInt
-    """What stays after that."""
+    """The memory that stays in use after loading."""
     row_bytes: NonNegativeInt
     """The tensors that are alive at once, for each row of a batch."""
 
@@ -261,54 +289,57 @@ class Export(Struct, frozen=True):
 
     precision: Precision
     whole: StoredFile
+    """The file of the full, unsplit model."""
     signature: Signature
     memory_bytes: NonNegativeInt = 0
-    """Estimate for a session with batches of 32 rows, beyond the worker's own memory."""
+    """The estimated memory of a session with batches of 32 rows, on top of the worker's own memory."""
     flops: NonNegativeFloat = 0.0
-    """Of one row; 0: unknown."""
+    """The floating-point operations for one row, or 0 if unknown."""
     blocks: Annotated[dict[ShortStr, StoredFile], Meta(max_length=MAX_ITEMS)] = {}
-    """Name -> file of each block, in order; their chain equals `whole`."""
+    """The file of each block by name, in order. Running them in sequence equals running `whole`."""
     lost: Annotated[dict[ShortStr, Finite], Meta(max_length=MAX_ITEMS)] = {}
-    """Metric -> by how much it is worse than in float32, on held-out rows; {}: not measured."""
+    """How much worse each metric is than in float32, on held-out rows. It is empty if that was not measured."""
     held_out_rows: NonNegativeInt = 0
-    """On which `lost` was measured."""
+    """The number of rows on which `lost` was measured."""
     borders: Annotated[dict[ShortStr, CutPoint], Meta(max_length=MAX_ITEMS)] = {}
-    """Of each block, in order; {} unless the blocks are a plain chain from one input to one output, with independent rows."""
+    """The cut point after each block, in order. It is empty unless the blocks form a plain chain from one input to one
+    output, with independent rows.
+    """
     exits: Annotated[dict[ShortStr, ExitHead], Meta(max_length=MAX_ITEMS)] = {}
-    """Block -> its side head; only with `borders`, and never of the last block."""
+    """The exit head of each block that has one. It needs `borders`, and the last block never has one."""
     exit_table: ExitTable | None = None
-    """None until a node has measured it."""
+    """The evaluation of the exit heads, or None until a node has measured it."""
     notes: Texts | UnsetType = UNSET
-    """For the person who has pushed the file: what of it is not used, and what a client has to mind."""
+    """Notes for the user who pushed the file, on what is unused in it and what a client must take care of."""
     memory: SessionMemory | UnsetType = UNSET
     """UNSET in an export of an earlier release."""
 
     def session_bytes(self, rows: int) -> int:
-        """The estimate for batches of so many rows."""
+        """Return the estimated memory of a session with batches of `rows` rows."""
         return self.memory.for_batch(rows if self.signature.batches else 1) if self.memory else self.memory_bytes
 
 
 class Release(Struct, frozen=True):
-    """One version as one node is to run it."""
+    """One version of a model, as one node must run it."""
 
     version: NonNegativeInt
     export: Export
     scale: Scale | None = None
-    """This node's numbers, for `Signature.own_scale`."""
+    """This node's normalisation, for a model with `Signature.own_scale`."""
     is_stored: bool = field(default=False, name="present")
-    """Set by the agent: `export.whole` is in the node's store."""
+    """Whether `export.whole` is in the node's file store. The agent sets this."""
     split: NodeSplit | None = None
-    """Not None: the node runs blocks of the model, and needs no `export.whole`."""
+    """If set, the node runs single blocks of the model and does not need `export.whole`."""
     exits: Annotated[tuple[EarlyExit, ...], Meta(max_length=MAX_ITEMS)] = ()
-    """Only with `split`."""
+    """The early exits that are enabled. They need `split`."""
 
     @property
     def files(self) -> tuple[StoredFile, ...]:
-        """Those that the node needs."""
+        """The files that the node needs for this release."""
         return (self.export.whole,) if self.split is None else self.files_of(self.split.blocks)
 
     def files_of(self, blocks: Iterable[int]) -> tuple[StoredFile, ...]:
-        """Of these blocks, and of their side heads that are in use."""
+        """Return the files of these blocks, and of their exit heads that are enabled."""
         export, names = self.export, list(self.export.blocks)
         exit_files = {each.block: (export.exits[each.block].file,) for each in self.exits}
         return tuple(
@@ -316,7 +347,7 @@ class Release(Struct, frozen=True):
         )
 
     def mark_stored_files(self, is_stored: Callable[[StoredFile], bool]) -> Release:
-        """With the agent's marks of the files in the node's store."""
+        """Return a copy that records which of the release's files are in the node's store."""
         if self.split is None:
             return replace(self, is_stored=is_stored(self.export.whole))
         return replace(
@@ -331,40 +362,46 @@ class Release(Struct, frozen=True):
 
 
 class Deployment(Struct, frozen=True):
-    """What one node is to serve; level-triggered. The version that answers does so until `active` is loaded and has passed its self-test."""
+    """The desired state of a serving node.
+
+    The version that is answering requests continues to do so until `active` is loaded and has passed its self-test.
+    """
 
     model: Id
     active: Release
     standby: Release | None = None
-    """Loaded beside it: the candidate of a rollout, or the version to which that may go back. It answers if `active` cannot be loaded and
-    `falls_back`."""
+    """A second loaded version, which is the candidate of a rollout or its rollback target. With `falls_back`, it
+    answers if `active` cannot be loaded.
+    """
     falls_back: bool = False
     shadow: bool = False
     """`standby` gets copies of requests, and its answers are compared and dropped."""
     attempt: NonNegativeInt = 0
-    """Number of the rollout. With a new one, the counts of shadowing begin anew and failed versions are tried again."""
+    """The number of the rollout. A new number resets the shadow counts, and makes the node retry failed versions."""
     stable_release: Release | None = field(default=None, name="stable")
-    """The job's version, if this node has failed at it and keeps another. It is not loaded: a coordinator without its journal reads it."""
+    """The job's version, if this node has failed to run it and keeps another. It is not loaded, but is there for a
+    coordinator that has lost its journal.
+    """
     task: TaskOrNone = ""
-    """The node's own, among the rows of its table."""
+    """The id of this node's task in the placement table."""
     is_helper: bool = field(default=False, name="segment")
-    """The node takes no requests: it computes blocks for other nodes, of `active` and of `other_releases`."""
+    """The node takes no requests. It computes blocks of `active` and `other_releases` for other nodes."""
     other_releases: Annotated[tuple[Release, ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="others")
     links: Annotated[tuple[Task, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
-    """Segments to which the node may have to send activations. It measures the way there."""
+    """The helper tasks to which the node may have to send activations. It measures its link to each."""
     max_batch: NonNegativeInt | UnsetType = UNSET
-    """Fewer rows than `method.max_batch`, if the node has no memory for more."""
+    """A lower limit than `method.max_batch`, if the node lacks the memory for that many rows."""
     compare_on_labels: bool | UnsetType = field(default=UNSET, name="compares")
-    """`active` and `standby` answer the node's labelled, held-out rows."""
+    """The node evaluates `active` and `standby` on its labelled, held-out rows."""
 
     @property
     def releases(self) -> tuple[Release, ...]:
-        """Those that the node loads, the most urgent first."""
+        """The releases that the node loads, the most urgent first."""
         return (self.active, *(() if self.standby is None else (self.standby,)), *self.other_releases)
 
 
 class ShadowCounts(Struct, frozen=True):
-    """Requests that both versions have computed, since the worker or the attempt began."""
+    """Statistics of the requests that both versions have computed, since the worker or the rollout attempt began."""
 
     requests: NonNegativeInt = 0
     agreed: NonNegativeInt = 0
@@ -372,54 +409,57 @@ class ShadowCounts(Struct, frozen=True):
     standby_errors: NonNegativeInt = 0
     active_p95_s: NonNegativeFloat = 0.0
     standby_p95_s: NonNegativeFloat = 0.0
-    """Compute times of the same requests, measured in the same way."""
+    """Both percentiles are compute times of the same requests, measured in the same way."""
     skipped: NonNegativeInt = 0
-    """Further requests, for which the CPU budget had no room."""
+    """The requests that were not shadowed, because the CPU budget was used up."""
 
 
 class ProviderState(Struct, frozen=True):
-    """What computes a model on a node."""
+    """The execution providers that run a model on a node."""
 
     names: Annotated[tuple[ShortStr, ...], Meta(max_length=8)] = ()
-    """Execution providers; several if its blocks differ."""
+    """The providers' names. There are several if the blocks use different ones."""
     note: Annotated[str, Meta(max_length=1000)] = ""
-    """For a person: why a preferred one is not used."""
+    """Explains to the user why a preferred provider is not used."""
 
 
 class MeasuredMemory(Struct, frozen=True):
-    """The peak of a worker that has loaded one version only."""
+    """The peak memory of a worker that has loaded only one version."""
 
     version: NonNegativeInt
     peak_bytes: NonNegativeInt
     rows: NonNegativeInt
-    """Of its largest run so far."""
+    """The number of rows in its largest batch so far."""
 
 
 class ServingState(Struct, frozen=True):
-    """What a task that serves tells the coordinator."""
+    """What a serving task reports to the coordinator."""
 
     active_version: NonNegativeInt = field(default=0, name="answering")
-    """Version; 0: none yet."""
+    """The version that answers requests, or 0 if none does yet."""
     loaded_versions: Annotated[tuple[NonNegativeInt, ...], Meta(max_length=8)] = field(default=(), name="loaded")
     """Versions that have passed their self-test here."""
     failed_versions: Annotated[dict[NonNegativeInt, Text], Meta(max_length=8)] = field(default={}, name="failed")
-    """Version -> why it cannot run here."""
+    """Why each failed version cannot run on this node."""
     attempt: NonNegativeInt = 0
-    """Of the Deployment to which all this belongs."""
+    """The `Deployment.attempt` to which this report refers."""
     shadow: ShadowCounts = ShadowCounts()
     url: Annotated[str, Meta(pattern=r"^(https?://[A-Za-z0-9.:_\[\]-]{1,270})?\Z")] = ""
-    """Of the worker's HTTP server, without a path; '': it answers over the broker only."""
+    """The URL of the worker's HTTP server, without a path. It is empty if the worker answers only through the broker.
+    """
     no_url_reason: Annotated[str, Meta(max_length=1000)] = field(default="", name="why_no_url")
-    """For a person: 'port 8000 of 127.0.0.1 is in use; …'."""
+    """Why there is no URL, such as 'port 8000 of 127.0.0.1 is in use; …'."""
     loading_version: NonNegativeInt = field(default=0, name="loading")
-    """Version whose load has begun and not ended, even if it is no longer wanted; 0: none. It tells a load that hangs from a slow download."""
+    """The version that is being loaded, even if it is no longer wanted, or 0. It distinguishes a hung load from a slow
+    download.
+    """
     is_shadowing: bool = field(default=False, name="comparing")
-    """A shadowed request is being computed. It tells a computation that hangs from a lack of requests."""
+    """A shadowed request is being computed. This distinguishes a hung computation from a lack of requests."""
     split: SplitState | None = None
-    """Of a task that runs blocks."""
+    """The report of a task that runs blocks of a split model."""
     provider: ProviderState | UnsetType = UNSET
-    """Of the version that answers, or of a helper's blocks. A live worker adds it."""
+    """The providers of the active version, or of a helper's blocks. A real worker adds this to the task's report."""
     memory: MeasuredMemory | UnsetType = UNSET
-    """A live worker adds this, too."""
+    """The measured memory, which a real worker adds too."""
     monitor: MonitorState | UnsetType = UNSET
-    """And this."""
+    """The state of drift detection and capture, which a real worker adds too."""

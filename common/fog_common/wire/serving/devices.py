@@ -1,6 +1,7 @@
-"""The users with the right `infer` and their sites, as the nodes that serve know them (ADR 34).
+"""The table that tells serving nodes which users have the right `infer`, and at which sites they are (ADR 34).
 
-The table is text in pages, so that a node holds a few bytes for a user, and is sent only the pages that have changed.
+Users are hashed into pages of text. A node therefore holds only a few bytes per user, and is sent only the pages that
+have changed.
 """
 
 from __future__ import annotations
@@ -21,16 +22,18 @@ PAGE_COUNT: Final = 256
 
 
 class DeviceTable(Struct, frozen=True, omit_defaults=True):
+    """The users that may send inference requests, or a change to an earlier table of them."""
+
     digest: HashOrNone = ""
-    """Of the whole table; '' for the empty one."""
+    """The digest of the full table. It is empty for an empty table."""
     pages: Annotated[dict[NonNegativeInt, Annotated[str, Meta(max_length=1_000_000)]], Meta(max_length=PAGE_COUNT)] = {}
-    """Number -> `,USER:SITE` for each of its users."""
+    """The text of each page by its number, with `,USER:SITE` for each of its users."""
     base_digest: HashOrNone = field(default="", name="base")
-    """Not '': these pages replace those of the table with that digest."""
+    """If not empty, this is a delta, whose pages replace those of the table with this digest."""
 
     @classmethod
     def of(cls, sites: Mapping[str, str]) -> DeviceTable:
-        """sites: user -> site."""
+        """Build the table from the site of each user."""
         entries: dict[int, list[str]] = {}
         for user in sorted(sites):
             entries.setdefault(_page_number(user), []).append(f",{user}:{sites[user]}")
@@ -38,14 +41,14 @@ class DeviceTable(Struct, frozen=True, omit_defaults=True):
         return cls(str(blake3(msgspec.msgpack.encode(pages)).hexdigest()), pages) if pages else cls()
 
     def site_of(self, user: str) -> str:
-        """'' for a user without the right. user: any text."""
+        """Return a user's site, or the empty string if the user lacks the right. `user` may be untrusted text."""
         if not is_id(user):
             return ""
         site = self.pages.get(_page_number(user), "").partition(f",{user}:")[2].partition(",")[0]
         return site if is_id(site) else ""
 
     def delta_since(self, previous: DeviceTable | None) -> DeviceTable:
-        """The table for a node that has `previous`; None: it may have any."""
+        """Return what to send to a node that has the table `previous`. Pass None if its table is unknown."""
         if previous is None or not previous.digest:
             return self
         page_numbers = () if previous.digest == self.digest else sorted(self.pages.keys() | previous.pages.keys())
@@ -57,7 +60,11 @@ class DeviceTable(Struct, frozen=True, omit_defaults=True):
         return DeviceTable(self.digest, changed, previous.digest)
 
     def apply_update(self, update: DeviceTable | None) -> DeviceTable:
-        """The whole table after a Desired. WireError if that changes another table than this one."""
+        """Return the full table after an update from the coordinator.
+
+        Raises:
+            WireError: The update is a delta against another table than this one.
+        """
         if update is None or update.digest == self.digest:
             return self
         if not update.base_digest:

@@ -1,4 +1,7 @@
-"""What a serving node tells of drift, captured rows and labels: figures only, never a row or a histogram (ADR 70)."""
+"""What a serving node reports about drift, captured requests and labels (ADR 70).
+
+A report holds only summary statistics, never a row or a histogram.
+"""
 
 from __future__ import annotations
 
@@ -9,58 +12,58 @@ from msgspec import Meta, Struct, field
 from fog_common.wire.types import NonNegativeInt, Ratio, ShortStr
 
 MAX_COMPARED_ROWS: Final = 500
-"""Held-out rows that one node gives to the gate on labels, which bounds its say in the decision."""
+"""The most held-out rows that one node contributes to a rollout's label gate, which limits its influence."""
 MAX_ACCURACY_ROWS: Final = 200
-"""A node's accuracy is that of so many of its newest labelled rows."""
+"""A node measures its accuracy on this many of its newest labelled rows."""
 
 
 class DriftState(Struct, frozen=True):
-    """Of the version that answers."""
+    """The result of drift detection for the active version, which compares windows of requests with a reference."""
 
     state: Literal["learning", "steady", "drifting"] = "learning"
-    """learning: no window has been compared with the reference yet."""
+    """The state is `learning` until a window has been compared with the reference."""
     windows: NonNegativeInt = 0
-    """Closed so far, with those of the reference."""
+    """The number of windows completed so far, including those of the reference."""
     distance: Ratio = 0.0
     """Total variation between the last window and the reference, in `feature`."""
     feature: ShortStr = ""
-    """The one that differs most."""
+    """The feature that differs most."""
 
 
 class CaptureState(Struct, frozen=True):
-    """The node's store for the model."""
+    """The state of the node's store of captured requests for the model."""
 
     rows: NonNegativeInt = 0
     size_bytes: NonNegativeInt = 0
     labelled: NonNegativeInt = 0
     held_out: NonNegativeInt = 0
-    """Of the labelled rows, those that never train."""
+    """How many of the labelled rows are never used for training."""
     labels_total: NonNegativeInt = 0
-    """Since the store began, also of rows that have left it."""
+    """The number of labels since the store was created, including those of rows that have left it."""
     judged: Annotated[int, Meta(ge=0, le=MAX_ACCURACY_ROWS)] = 0
-    """Labelled rows that were drawn at random, and that the present version has answered."""
+    """The number of labelled rows that were sampled at random, and that the current version has answered."""
     accuracy: Ratio | None = None
-    """On these; null without any."""
+    """The accuracy on the `judged` rows, or null if there are none."""
     problem: Annotated[str, Meta(max_length=500)] = ""
     """Why nothing is captured now."""
 
 
 class LabelCounts(Struct, frozen=True):
-    """Labelled, held-out rows that both versions of a rollout have answered."""
+    """A comparison of the two versions of a rollout on labelled, held-out rows."""
 
     rows: NonNegativeInt = 0
     both: NonNegativeInt = 0
     only_old: NonNegativeInt = 0
     only_new: NonNegativeInt = 0
-    """Which of the versions were right."""
+    """`both`, `only_old` and `only_new` count the rows by which of the versions were right."""
     pending: NonNegativeInt = 0
-    """Further rows, which they have yet to answer."""
+    """The further rows that the versions have yet to answer."""
 
 
 class MonitorState(Struct, frozen=True):
     drift: DriftState | None = None
-    """None: it is not measured, or withheld."""
+    """It is None if drift is not measured, or is withheld."""
     capture: CaptureState | None = None
-    """None: the node's policy does not allow it."""
+    """It is None if the node's policy does not allow capture."""
     label_counts: LabelCounts | None = field(default=None, name="compared")
-    """In the attempt of its ServingState; None: the comparison has not begun."""
+    """The comparison for `ServingState.attempt`, or None if it has not begun."""

@@ -1,4 +1,8 @@
-"""A model that is split over nodes: the ways that requests take, and what nodes measure for the choice among them (ADR 33)."""
+"""Describes a served model that is split across nodes, and the measurements for choosing the split (ADR 33).
+
+The model is a sequence of blocks. An *entry* task takes a request and computes the first blocks, and *segment* tasks on
+other nodes compute the rest. The path of a request through these tasks is a *chain*.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from msgspec import Meta, Struct, field
 from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, NonNegativeFloat, NonNegativeInt, Task, Text
 
 MAX_HOPS: Final = 3
-"""Segments behind the entry."""
+"""The most segments that may follow the entry."""
 BlockNumber = Annotated[int, Meta(ge=0, le=MAX_ITEMS)]
 BlockNumbers = Annotated[tuple[BlockNumber, ...], Meta(max_length=MAX_ITEMS)]
 ChainKeys = Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_ITEMS)]
@@ -26,7 +30,10 @@ class Hop(Struct, frozen=True, array_like=True):
 
 
 class SegmentChain(Struct, frozen=True, dict=True):
-    """The way of an entry's requests through one version. The entry computes the blocks before the first hop: without hops, all."""
+    """The path of an entry's requests through one version of the model.
+
+    The entry computes the blocks before the first hop, or all blocks if there are no hops.
+    """
 
     entry: Task
     version: NonNegativeInt
@@ -34,7 +41,7 @@ class SegmentChain(Struct, frozen=True, dict=True):
 
     @cached_property
     def key(self) -> int:
-        """Its name in messages. It follows from the content, so that no coordinator has to remember a number."""
+        """The chain's id in messages. It is a hash of the content, so no coordinator has to remember it."""
         return int.from_bytes(blake3(msgspec.msgpack.encode(self)).digest(6))
 
     @property
@@ -42,7 +49,7 @@ class SegmentChain(Struct, frozen=True, dict=True):
         return (self.entry, *(hop.task for hop in self.hops))
 
     def blocks_of(self, task: str, block_count: int) -> range:
-        """The blocks that one of its tasks computes. blocks: of the model."""
+        """Return the blocks that one of the chain's tasks computes, in a model of `block_count` blocks."""
         bounds, index = (0, *(hop.first_block for hop in self.hops), block_count), self.tasks.index(task)
         return range(bounds[index], bounds[index + 1])
 
@@ -51,41 +58,43 @@ class NodeSplit(Struct, frozen=True):
     """The part of one node in the chains of one version."""
 
     chains: Annotated[tuple[SegmentChain, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
-    """Of a segment: all that pass it. Of an entry: its own, of which it takes the first that is ready."""
+    """A segment gets all chains that pass through it. An entry gets its own, and uses the first that is ready."""
     blocks: BlockNumbers = ()
-    """Blocks that the node fetches and times; at least those that it computes."""
+    """The blocks that the node fetches and times. They include all that it computes."""
     stored_blocks: BlockNumbers = field(default=(), name="present")
-    """Set by the agent: those whose files are in the node's store."""
+    """The blocks whose files are in the node's store. The agent sets this."""
     reason: Text = field(default="", name="why")
-    """Why the entry has no chain of the job's cut."""
+    """Why the entry has no chain with the cut that the job asks for."""
 
 
 class LinkMeasurement(Struct, frozen=True, array_like=True):
-    """The way from one task to another, as their own messages have found it."""
+    """The link from one task to another, as measured with their own messages."""
 
     rtt_s: NonNegativeFloat
     bytes_per_s: Annotated[float, Meta(ge=1, le=1e12)]
-    """Towards the other task, over all brokers on the way."""
+    """The bandwidth towards the other task, through all brokers on the path."""
 
 
 class SplitState(Struct, frozen=True, omit_defaults=True):
-    """The report of a task that runs blocks to the coordinator."""
+    """What a task that runs blocks reports to the coordinator."""
 
     block_s: Annotated[
         dict[NonNegativeInt, Annotated[dict[BlockNumber, NonNegativeFloat], Meta(max_length=MAX_ITEMS)]],
         Meta(max_length=8),
     ] = {}
-    """Version -> block -> seconds of one row."""
+    """The seconds that one row takes, by version and block."""
     links: Annotated[dict[Task, LinkMeasurement], Meta(max_length=MAX_ITEMS)] = {}
     active_chains: ChainKeys = field(default=(), name="taken")
-    """Of an entry: for each version the chain that requests take now."""
+    """For an entry, the chain that the requests for each version take now."""
     draining_chains: ChainKeys = field(default=(), name="draining")
-    """Further chains on which requests are under way."""
+    """The other chains that still have requests in flight."""
     byte_inputs: bool | None = None
-    """The last inputs that were looked at are whole numbers from 0 to 255, and would travel as one byte each; None: none has come."""
+    """Whether the last inputs that were inspected are integers from 0 to 255, which travel as one byte each. It is None
+    before the first request.
+    """
     rows: NonNegativeInt = 0
     """Rows that an entry has answered since its worker began."""
     early_exit_rows: NonNegativeInt = field(default=0, name="early_rows")
-    """Those of them that have ended at a side head."""
+    """How many of those rows have ended at an early exit."""
     error: Text = field(default="", name="trouble")
-    """Why the entry does not take its first chain."""
+    """Why the entry does not use its first chain."""
