@@ -99,7 +99,8 @@ def iter_chunks(content: bytes | bytearray | memoryview) -> Iterator[memoryview]
     """Yield the bytes chunk by chunk, so that only one chunk of a mapped file is resident at a time."""
     view = memoryview(content)
     for offset in range(0, len(view), CHUNK_BYTES):
-        yield (chunk := view[offset : offset + CHUNK_BYTES])
+        chunk = view[offset : offset + CHUNK_BYTES]
+        yield chunk
         record_bytes_read(len(chunk))
 
 

@@ -82,9 +82,9 @@ def problem_of(error: BaseException, *, reads_rows: bool = True) -> Problem:
         return as_problem(text)
     if isinstance(error, OSError) and (code := errorcode.get(error.errno or 0)):
         return Problem(text, f"{type_name} ({code})")
-    return Problem(
-        text, f"{type_name} (out of memory)" if "out of memory" in text or "allocate memory" in text else type_name
-    )
+    if "out of memory" in text or "allocate memory" in text:
+        return Problem(text, f"{type_name} (out of memory)")
+    return Problem(text, type_name)
 
 
 def problem_with_type_name(error: BaseException) -> Problem:

@@ -32,8 +32,5 @@ def without_password(url: str) -> str:
 
 def secret_spans(url: str) -> list[tuple[int, int]]:
     """Return the (start, end) offsets of each possible password, in order. The spans may overlap."""
-    return sorted(
-        match.span(1)
-        for match in (_PASSWORD_AFTER_USER.match(url), _TOKEN_AS_USER.match(url), *_SECRET_PARAMETER.finditer(url))
-        if match
-    )
+    matches = (_PASSWORD_AFTER_USER.match(url), _TOKEN_AS_USER.match(url), *_SECRET_PARAMETER.finditer(url))
+    return sorted(match.span(1) for match in matches if match)

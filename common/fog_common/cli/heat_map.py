@@ -45,7 +45,8 @@ def draw_pairs(axes: Axes, pairs: PairMatrixInfo) -> None:
     ordered = order_by_clustering(pairs)
     cells = [[float("nan") if a == b else value for b, value in enumerate(row)] for a, row in enumerate(ordered.values)]
     image = axes.imshow(cells, aspect="auto")
-    ticks, font_size = range(len(ordered.nodes)), min(9.0, 360 / len(ordered.nodes))
+    ticks = range(len(ordered.nodes))
+    font_size = min(9.0, 360 / len(ordered.nodes))
     axes.set_xticks(ticks, ordered.nodes, rotation=90, fontsize=font_size)
     axes.set_yticks(ticks, ordered.nodes, fontsize=font_size)
     axes.set_title(f"{pairs.title}, round {pairs.round}")

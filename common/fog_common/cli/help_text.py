@@ -19,8 +19,9 @@ class ProgramGroup(TyperGroup):
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         command = super().get_command(ctx, cmd_name)
-        for subcommand in () if command is None else _all_commands(command):
-            _hide_flag_types(subcommand, ctx)
+        if command is not None:
+            for subcommand in _all_commands(command):
+                _hide_flag_types(subcommand, ctx)
         return command
 
 

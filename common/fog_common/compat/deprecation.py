@@ -54,9 +54,8 @@ def keep_old_names(module: str) -> None:
 
     def find(name: str) -> Any:
         folders = vars(sys.modules[module]).get("__path__")
-        if folders and PathFinder.find_spec(
-            f"{module}.{name}", folders
-        ):  # `from package import module` asks for the attribute first
+        # `from package import module` asks for the attribute first, and imports the submodule only if that fails.
+        if folders and PathFinder.find_spec(f"{module}.{name}", folders):
             raise _attribute_error(module, name)
         return _resolve_old_name(module, name)
 

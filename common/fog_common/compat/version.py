@@ -49,7 +49,8 @@ def _checked_out_commit(checkout: Path) -> str | None:
         git = checkout / link.removeprefix("gitdir: ")
     head = _read_or_empty(git / "HEAD")
     if head.startswith("ref: "):
-        branch, common_dir = head.removeprefix("ref: "), git / _read_or_empty(git / "commondir")
+        branch = head.removeprefix("ref: ")
+        common_dir = git / _read_or_empty(git / "commondir")
         packed_commits = [
             line.split()[0]
             for line in _read_or_empty(common_dir / "packed-refs").splitlines()

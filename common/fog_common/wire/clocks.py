@@ -15,7 +15,10 @@ def format_utc(timestamp: float) -> str:
     cycles, days = divmod(days, 146_097)  # the calendar repeats every 400 years
     year, month = 1970 + 400 * cycles, 0
     while days >= (month_days := _days_in_month(year, month)):
-        days, year, month = days - month_days, year + (month == 11), (month + 1) % 12
+        days -= month_days
+        if month == 11:
+            year += 1
+        month = (month + 1) % 12
     return f"{year}-{month + 1:02}-{days + 1:02} {minutes // 60:02}:{minutes % 60:02} UTC"
 
 
@@ -27,11 +30,10 @@ def _days_in_month(year: int, month: int) -> int:
 def format_clock_skew(skew_s: float) -> str:
     """Describe a skew in words, such as '400 days ahead of' or '10 min behind'."""
     magnitude_s = abs(skew_s)
-    duration = (
-        f"{magnitude_s / DAY_S:.0f} days"
-        if magnitude_s >= 2 * DAY_S
-        else f"{magnitude_s / 3600:.0f} h"
-        if magnitude_s >= 7200
-        else f"{magnitude_s / 60:.0f} min"
-    )
+    if magnitude_s >= 2 * DAY_S:
+        duration = f"{magnitude_s / DAY_S:.0f} days"
+    elif magnitude_s >= 7200:
+        duration = f"{magnitude_s / 3600:.0f} h"
+    else:
+        duration = f"{magnitude_s / 60:.0f} min"
     return f"{duration} {'ahead of' if skew_s > 0 else 'behind'}"

@@ -131,15 +131,10 @@ class LinkMatrix:
     def of(cls, facts: Iterable[tuple[str, NodeFacts | None]], *, default: NodeLink) -> LinkMatrix:
         """Build the matrix from (node, facts) pairs. The facts are None for a node that was never seen."""
         known_facts = {name: node_facts for name, node_facts in facts if node_facts is not None}
-        return cls(
-            known_facts,
-            {
-                (name, other): link
-                for name, node_facts in known_facts.items()
-                for other, link in node_facts.links.items()
-            },
-            default=default,
-        )
+        entries = {
+            (name, other): link for name, node_facts in known_facts.items() for other, link in node_facts.links.items()
+        }
+        return cls(known_facts, entries, default=default)
 
     def between(self, sender: str, receiver: str) -> Link:
         """Return the link from `sender` to `receiver`. An unknown node is assumed to have the default link."""
@@ -147,15 +142,12 @@ class LinkMatrix:
             return LOOPBACK_LINK
         if (entry := self._entries.get((sender, receiver))) is not None:
             return entry
-        (sender_rtt_s, sender_rate), (receiver_rtt_s, receiver_rate) = (
-            self._hops.get(sender, self._default_hop),
-            self._hops.get(receiver, self._default_hop),
-        )
-        return (
-            Link((sender_rtt_s + receiver_rtt_s) / 2, sender_rate, receiver_rate)
-            if sender_rate <= receiver_rate
-            else Link((sender_rtt_s + receiver_rtt_s) / 2, receiver_rate, sender_rate)
-        )
+        sender_rtt_s, sender_rate = self._hops.get(sender, self._default_hop)
+        receiver_rtt_s, receiver_rate = self._hops.get(receiver, self._default_hop)
+        latency_s = (sender_rtt_s + receiver_rtt_s) / 2
+        if sender_rate <= receiver_rate:
+            return Link(latency_s, sender_rate, receiver_rate)
+        return Link(latency_s, receiver_rate, sender_rate)
 
     def direct_links(self, pairs: Iterable[tuple[str, str]]) -> list[Link]:
         """Return the direct links of the (sender, receiver) pairs that have one. Their traffic bypasses the broker."""

@@ -152,9 +152,9 @@ def unpack(buffer: Buffer) -> list[Tensor]:
     view = _byte_view(buffer)
     header_json = _read_header_json(view)
     data = view[_HEADER_LENGTH.size + len(header_json) :]
-    slices = (_tensor_slices if len(header_json) <= _MAX_CACHED_HEADER_BYTES else _tensor_slices.__wrapped__)(
-        header_json, len(data)
-    )
+    use_cache = len(header_json) <= _MAX_CACHED_HEADER_BYTES
+    parse = _tensor_slices if use_cache else _tensor_slices.__wrapped__
+    slices = parse(header_json, len(data))
     return [Tensor(name, dtype, shape, data[data_slice]) for name, dtype, shape, data_slice in slices]
 
 
@@ -199,9 +199,8 @@ def layout(tensors: Iterable[tuple[str, str, Iterable[int]]]) -> str:
 
     Two models have the same layout if the weights of one fit into the other.
     """
-    return str(
-        blake3(msgspec.json.encode(sorted((name, dtype, list(shape)) for name, dtype, shape in tensors))).hexdigest()
-    )
+    entries = sorted((name, dtype, list(shape)) for name, dtype, shape in tensors)
+    return str(blake3(msgspec.json.encode(entries)).hexdigest())
 
 
 def layout_of(buffer: Buffer) -> str:
@@ -273,6 +272,6 @@ def replace_metadata(buffer: Buffer, metadata: dict[str, str]) -> tuple[bytes, m
     """
     view = _byte_view(buffer)
     header_json = _read_header_json(view)
-    return _encode_header({**_decode_header(header_json), METADATA_KEY: metadata}), view[
-        _HEADER_LENGTH.size + len(header_json) :
-    ]
+    header = {**_decode_header(header_json), METADATA_KEY: metadata}
+    data_start = _HEADER_LENGTH.size + len(header_json)
+    return _encode_header(header), view[data_start:]

@@ -20,7 +20,9 @@ _VERSION_PATTERN: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})"
 def is_before(version: str, other: str) -> bool:
     """Whether `version` is older than `other`, by major, minor and patch number. False if either cannot be parsed."""
     first, second = _VERSION_PATTERN.match(version), _VERSION_PATTERN.match(other)
-    return first is not None and second is not None and [*map(int, first.groups())] < [*map(int, second.groups())]
+    if first is None or second is None:
+        return False
+    return [*map(int, first.groups())] < [*map(int, second.groups())]
 
 
 def version_mismatch(agent_version: str, min_coordinator_version: str) -> str | None:
@@ -36,20 +38,16 @@ def version_mismatch(agent_version: str, min_coordinator_version: str) -> str | 
 
 def sealing_refusal(agent_version: str) -> str | None:
     """Return why an agent of that version cannot join end-to-end encrypted jobs, or None if it is new enough."""
-    return (
-        f"{_describe_versions(agent_version)}; sealed jobs need {MIN_VERSION_FOR_SEALING} or later: upgrade the node, then `fogctl enroll` it"
-        if is_before(agent_version, MIN_VERSION_FOR_SEALING)
-        else None
-    )
+    if is_before(agent_version, MIN_VERSION_FOR_SEALING):
+        return f"{_describe_versions(agent_version)}; sealed jobs need {MIN_VERSION_FOR_SEALING} or later: upgrade the node, then `fogctl enroll` it"
+    return None
 
 
 def string_serving_refusal(agent_version: str) -> str | None:
     """Return why an agent of that version cannot serve a model that takes strings, or None if it can."""
-    return (
-        f"{_describe_versions(agent_version)}; models that take words need {MIN_VERSION_FOR_STRINGS} or later: upgrade the node"
-        if is_before(agent_version, MIN_VERSION_FOR_STRINGS)
-        else None
-    )
+    if is_before(agent_version, MIN_VERSION_FOR_STRINGS):
+        return f"{_describe_versions(agent_version)}; models that take words need {MIN_VERSION_FOR_STRINGS} or later: upgrade the node"
+    return None
 
 
 def _describe_versions(agent_version: str) -> str:

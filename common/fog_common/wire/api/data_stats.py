@@ -10,8 +10,8 @@ from fog_common.wire.data.data_stats import StatsAnswer
 from fog_common.wire.data.inputs import ColumnKind
 
 FindingKind = Literal[
-    "no_answer", "refused", "unreadable", "few_rows", "withheld", "shape", "missing_column", "kind", "missing_values", "constant", "missing_class",
-    "rare_words", "unit", "outlier"
+    "no_answer", "refused", "unreadable", "few_rows", "withheld", "shape", "missing_column", "kind",
+    "missing_values", "constant", "missing_class", "rare_words", "unit", "outlier"
 ]  # fmt: skip
 
 

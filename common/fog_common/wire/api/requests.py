@@ -188,7 +188,10 @@ class OpenFile(ApiRequest[StoredFile], frozen=True):
 
 
 class PutFile(ApiRequest[UploadState], frozen=True):
-    """Start an upload. The coordinator fetches the file from the user's session while that keeps polling `file.upload`."""
+    """Start an upload.
+
+    The coordinator fetches the file from the user's session, as long as that keeps polling `file.upload`.
+    """
 
     command, reply_type, required_role = "file.put", UploadState, "submit"
     digest: Hash

@@ -161,7 +161,8 @@ class ControlCodec:
             self._remove_message(sender, kind)
             raise TooLarge(size, MAX_MESSAGE_BYTES, "control message in parts")
         self._remove_message(sender, kind)
-        partial.parts[part.index], partial.size = part.data, size
+        partial.parts[part.index] = part.data
+        partial.size = size
         encoded = None
         if len(partial.parts) == partial.count:
             encoded = b"".join(partial.parts[index] for index in range(partial.count))
@@ -198,7 +199,8 @@ def _validate_part(part: MessagePart) -> None:
     max_parts = -(-MAX_MESSAGE_BYTES // MIN_PART_BYTES)
     if not 1 < part.count <= max_parts or not 0 <= part.index < part.count or not 0 < len(part.id) <= MAX_ID_LENGTH:
         raise WireError(f"part {part.index} of {part.count}, its id has {len(part.id)} characters", "bad_part")
-    if len(part.data) < (1 if part.index == part.count - 1 else MIN_PART_BYTES):
+    is_last = part.index == part.count - 1
+    if len(part.data) < (1 if is_last else MIN_PART_BYTES):
         raise WireError(f"part {part.index} of {part.count} holds {len(part.data)} B", "bad_part")
 
 

@@ -50,7 +50,9 @@ class DeltaWriter:
             self._growth_bytes += len(data) - self._shortest_bytes
             if self._growth_bytes < len(encoded) and 2 * len(self._keyframe) > len(encoded):
                 return HeartbeatDelta(data, heartbeat.site)
-        self._keyframe, self._shortest_bytes, self._growth_bytes = encoded, len(encoded), 0
+        self._keyframe = encoded
+        self._shortest_bytes = len(encoded)
+        self._growth_bytes = 0
         return heartbeat
 
 
@@ -67,6 +69,7 @@ def expand_heartbeat(delta: HeartbeatDelta, keyframe: bytes) -> Heartbeat | None
         return None
     if not decompressor.eof:
         raise WireError("a heartbeat's delta is cut off or too long")
-    if not isinstance(heartbeat := messages.decode(encoded), Heartbeat):
+    heartbeat = messages.decode(encoded)
+    if not isinstance(heartbeat, Heartbeat):
         raise WireError("a heartbeat's delta holds another message")
     return heartbeat

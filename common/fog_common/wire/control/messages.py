@@ -557,8 +557,6 @@ def _classify_validation_error(text: str) -> str:
     """
     if text.endswith("`$.type`") and "Invalid value" in text:
         return "unknown_tag"
-    return (
-        "bad_value"
-        if any(phrase in text for phrase in ("matching regex", "of length", "` >= ", "` <= ", "` > "))
-        else "malformed"
-    )
+    if any(phrase in text for phrase in ("matching regex", "of length", "` >= ", "` <= ", "` > ")):
+        return "bad_value"
+    return "malformed"

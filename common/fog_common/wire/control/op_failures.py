@@ -36,10 +36,11 @@ class OpFailureTracker:
 
     def record_failure(self, op: str, round_number: int, reason: str) -> None:
         previous = self._failures.get(op)
-        rounds = (previous.rounds if previous else 0) + (self._last_failed_round.get(op) != round_number)
-        self._failures[op] = OpFailure(
-            rounds, " ".join(reason.split())[:MAX_REASON_LENGTH], op not in self._succeeded_ops
-        )
+        rounds = previous.rounds if previous else 0
+        if self._last_failed_round.get(op) != round_number:
+            rounds += 1
+        short_reason = " ".join(reason.split())[:MAX_REASON_LENGTH]
+        self._failures[op] = OpFailure(rounds, short_reason, never_succeeded=op not in self._succeeded_ops)
         self._last_failed_round[op] = round_number
 
     def record_success(self, op: str, round_number: int) -> None:

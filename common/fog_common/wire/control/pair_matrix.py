@@ -33,11 +33,10 @@ def unpack_pair_matrix(pairs: bytes) -> tuple[tuple[float, ...], ...]:
         return ()
 
     def value(high_slot: int, low_slot: int) -> float:
-        return (
-            1.0
-            if high_slot == low_slot
-            else (pairs[high_slot * (high_slot - 1) // 2 + low_slot] - QUANTISATION_STEPS) / QUANTISATION_STEPS
-        )
+        if high_slot == low_slot:
+            return 1.0
+        index = high_slot * (high_slot - 1) // 2 + low_slot
+        return (pairs[index] - QUANTISATION_STEPS) / QUANTISATION_STEPS
 
     return tuple(
         tuple(value(max(row, column), min(row, column)) for column in range(slot_count)) for row in range(slot_count)

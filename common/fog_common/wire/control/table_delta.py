@@ -48,7 +48,9 @@ def encode_delta(old: Placement | None, new: Placement) -> bytes:
         if (index := old_indices.get(peer)) is None:
             index = len(old.tasks) + len(new_rows)
             new_rows.append(peer)
-        order.append((order.pop()[0] if order and order[-1][1] == index else index, index + 1))
+        extends_last_range = order and order[-1][1] == index
+        start = order.pop()[0] if extends_last_range else index
+        order.append((start, index + 1))
     all_columns = {
         name: [None if (value := getattr(peer, name)) is UNSET else value for peer in new_rows]
         for name in Peer.__struct_fields__
@@ -100,18 +102,14 @@ def _apply_delta(job: DesiredJob, old: Placement) -> Placement:
                 for row in fields
             ),
         )
-        if not all(0 <= start < end <= len(rows) for start, end in change.order) or sum(
-            end - start for start, end in change.order
-        ) > len(rows):
+        ranges_are_valid = all(0 <= start < end <= len(rows) for start, end in change.order)
+        if not ranges_are_valid or sum(end - start for start, end in change.order) > len(rows):
             raise ValueError("it names rows that it does not have")
         table = {name: value for name, value in msgspec.structs.asdict(job.placement).items() if value is not UNSET}
         table["tasks"] = [peer for start, end in change.order for peer in rows[start:end]]
         for name in _MAP_FIELDS:
-            table[name] = {
-                key: value
-                for key, value in (getattr(old, name) | change.maps.get(name, {})).items()
-                if value is not None
-            }
+            merged = getattr(old, name) | change.maps.get(name, {})
+            table[name] = {key: value for key, value in merged.items() if value is not None}
         return msgspec.convert(table, Placement)
     except (zlib.error, msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise WireError(f"it is malformed: {error}") from None

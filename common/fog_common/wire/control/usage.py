@@ -46,8 +46,6 @@ class Usage(Struct, frozen=True, array_like=True):
     def keep_newest(self, count: int) -> Usage:
         """Return this report with only the newest `count` snapshots."""
         dropped_count = len(self.snapshots) - count
-        return (
-            replace(self, snapshots=self.snapshots[dropped_count:], first_index=self.first_index + dropped_count)
-            if dropped_count > 0
-            else self
-        )
+        if dropped_count <= 0:
+            return self
+        return replace(self, snapshots=self.snapshots[dropped_count:], first_index=self.first_index + dropped_count)

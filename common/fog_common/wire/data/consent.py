@@ -124,11 +124,10 @@ def request_refusal(
         receiver: The node that would compute.
         sends_raw_inputs: Whether the receiver would get the original inputs rather than activations.
     """
-    key, allow_list = (
-        ("rows_to", policy.rows_to)
-        if sends_raw_inputs or policy.activations_to is None
-        else ("activations_to", policy.activations_to)
-    )
+    if sends_raw_inputs or policy.activations_to is None:
+        key, allow_list = "rows_to", policy.rows_to
+    else:
+        key, allow_list = "activations_to", policy.activations_to
     if allow_list is not None and not allow_list.allows(receiver.node, receiver.site):
         return f"the sender's agent does not allow it (policy.{key} in its configuration)"
     return row_refusal(True, SharingNode(entry.node, entry.site), receiver)

@@ -34,16 +34,13 @@ class DatasetContents(Struct, frozen=True):
         """The description as one line for the user."""
         if self.problem:
             return "; ".join((f"{self.name}: {self.problem}", *self.notes))
-        counts = ", ".join(f"{name}: {count}" for name, count in self.counts.items()) + (
-            " …" if self.classes > len(self.counts) else ""
-        )
+        counts = ", ".join(f"{name}: {count}" for name, count in self.counts.items())
+        if self.classes > len(self.counts):
+            counts += " …"
         more = " …" if len(self.shape) == 1 and self.shape[0] > len(self.columns) else ""
         columns = f", columns {', '.join(self.columns)}{more}" if self.columns else ""
         rows = f"{self.rows} training and {self.test_rows} test samples"
-        return "; ".join(
-            (
-                f"{self.name}: {rows}, shape {list(self.shape)}{columns}, {self.classes} classes"
-                + (f" ({counts})" if self.counts else ""),
-                *self.notes,
-            )
-        )
+        summary = f"{self.name}: {rows}, shape {list(self.shape)}{columns}, {self.classes} classes"
+        if self.counts:
+            summary += f" ({counts})"
+        return "; ".join((summary, *self.notes))

@@ -153,16 +153,12 @@ class DatasetSummary(Struct, frozen=True, omit_defaults=True):
         for name, column in self.columns.items():
             edges = [edge for first, end, _ in column.bin_runs for edge in (first, end)]
             total_count = max(sum(column.category_counts.values()), sum(run[2] for run in column.bin_runs))
-            if (
-                total_count > self.value_count(name)
-                or edges != sorted(edges)
-                or any(first == end for first, end, _ in column.bin_runs)
-            ):
+            has_bad_bins = edges != sorted(edges) or any(first == end for first, end, _ in column.bin_runs)
+            if total_count > self.value_count(name) or has_bad_bins:
                 raise ValueError("the counts of a column do not fit its rows")
             is_numeric = column.kind in ("number", "time")
-            if (column.category_counts and is_numeric) or (
-                column.moments is not None and not (is_numeric and self.value_count(name))
-            ):
+            has_stray_moments = column.moments is not None and not (is_numeric and self.value_count(name))
+            if (column.category_counts and is_numeric) or has_stray_moments:
                 raise ValueError("the figures of a column do not fit its kind")
 
     @property
@@ -172,6 +168,6 @@ class DatasetSummary(Struct, frozen=True, omit_defaults=True):
 
     def value_count(self, name: str) -> int:
         """Return the number of values in a column. It includes the missing ones if they are too few to report."""
-        return ((self.rows or 0) - (self.columns[name].missing or 0)) * (
-            1 if name == self.label else self.values_per_channel
-        )
+        rows_with_value = (self.rows or 0) - (self.columns[name].missing or 0)
+        values_per_row = 1 if name == self.label else self.values_per_channel
+        return rows_with_value * values_per_row

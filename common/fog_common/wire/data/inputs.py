@@ -77,16 +77,11 @@ class Moments(Struct, frozen=True):
 
     def __post_init__(self) -> None:
         squared_deviations = (*self.m2, *self.target_m2)
-        if (
-            self.rows < 1
-            or self.value_count < 1
-            or (len(self.mean), len(self.target_mean)) != (len(self.m2), len(self.target_m2))
-        ):
+        lengths_match = len(self.mean) == len(self.m2) and len(self.target_mean) == len(self.target_m2)
+        if self.rows < 1 or self.value_count < 1 or not lengths_match:
             raise ValueError("moments need at least one row, and a sum of squares for each mean")
-        if (
-            not all(map(isfinite, (*self.mean, *self.target_mean, *squared_deviations)))
-            or min(squared_deviations, default=0.0) < 0
-        ):
+        all_finite = all(map(isfinite, (*self.mean, *self.target_mean, *squared_deviations)))
+        if not all_finite or min(squared_deviations, default=0.0) < 0:
             raise ValueError("moments are finite, and sums of squares not negative")
 
 
@@ -214,7 +209,11 @@ class InputColumn(Struct, frozen=True, omit_defaults=True):
     @property
     def width(self) -> int:
         """The number of model inputs that the column becomes."""
-        return len(self.words) if self.kind == "word" else 2 * len(TIME_PERIODS_S) if self.kind == "time" else 1
+        if self.kind == "word":
+            return len(self.words)
+        if self.kind == "time":
+            return 2 * len(TIME_PERIODS_S)
+        return 1
 
 
 class Inputs(Struct, frozen=True):

@@ -42,19 +42,21 @@ class Windowing(Struct, frozen=True, omit_defaults=True):
 
     def is_compatible_with(self, other: Windowing) -> bool:
         """Whether both cut their windows in the same way, from rows that are sampled at the same rate."""
-        return replace(self, period=0.0, label="") == replace(other, period=0.0, label="") and is_same_rate(
-            self.period, other.period
-        )
+        is_cut_alike = replace(self, period=0.0, label="") == replace(other, period=0.0, label="")
+        return is_cut_alike and is_same_rate(self.period, other.period)
 
     def __str__(self) -> str:
-        parts = (
-            f"{self.length} rows, step {self.step}",
-            self.time and f"time {self.time}" + (f" (period {self.period:.4g})" if self.period else ""),
-            self.gap and f"gap {self.gap:g}",
-            self.group and f"group {self.group}",
-            self.forecast and f"forecast {self.forecast} of {self.label}",
-        )
-        return printable(", ".join(part[:100] for part in parts if isinstance(part, str) and part))
+        parts = [f"{self.length} rows, step {self.step}"]
+        if self.time:
+            period = f" (period {self.period:.4g})" if self.period else ""
+            parts.append(f"time {self.time}{period}")
+        if self.gap:
+            parts.append(f"gap {self.gap:g}")
+        if self.group:
+            parts.append(f"group {self.group}")
+        if self.forecast:
+            parts.append(f"forecast {self.forecast} of {self.label}")
+        return printable(", ".join(part[:100] for part in parts))
 
 
 def is_same_rate(period: float, other: float) -> bool:

@@ -122,14 +122,16 @@ def job_learner_files(spec: Mapping[str, Any]) -> LearnerFiles:
     """
     if isinstance(learner_section := spec.get("learner"), dict):
         return learner_files(learner_section)
-    card = model.get("card") if isinstance(model := spec.get("model"), dict) else None
+    model = spec.get("model")
+    card = model.get("card") if isinstance(model, dict) else None
     section = card.get("learner") if isinstance(card, dict) else None
     return learner_files({**section, "roles": ()}) if isinstance(section, dict) else LearnerFiles()
 
 
 def job_strategy_files(spec: Mapping[str, Any]) -> LearnerFiles:
     """Return the stored files of a job's Strategy. Raise ConfigError in the same cases as `learner_files`."""
-    return learner_files(section, "strategy") if isinstance(section := spec.get("strategy"), dict) else LearnerFiles()
+    section = spec.get("strategy")
+    return learner_files(section, "strategy") if isinstance(section, dict) else LearnerFiles()
 
 
 def job_projects(spec: Mapping[str, Any]) -> dict[str, LearnerFiles]:

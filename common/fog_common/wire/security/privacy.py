@@ -88,9 +88,9 @@ class Lineage(Struct, frozen=True, kw_only=True):
 
     def caveats(self, unit: Unit) -> list[str]:
         """Return the caveats that the user must read before the last job's own ε."""
-        caveats = (
-            [f"no guarantee for the rows seen by {_format_ancestors(self.unprotected)}"] if self.unprotected else []
-        )
+        caveats: list[str] = []
+        if self.unprotected:
+            caveats.append(f"no guarantee for the rows seen by {_format_ancestors(self.unprotected)}")
         if self.epsilon is None:
             caveats.append(f"no ε for the {self.jobs} jobs of its lineage, since some protect rows and others nodes")
         elif self.jobs > 1:
@@ -125,22 +125,20 @@ class JobPrivacy(Struct, frozen=True):
 
     @property
     def text(self) -> str:
-        dp = (
-            [f"ε {self.epsilon_spent or 0:.3g} of {self.epsilon or 0:g} spent per {self.unit} (δ {self.delta or 0:g})"]
-            if self.unit
-            else []
-        )
-        job_text = "; ".join(
-            [
-                *["secure aggregation"] * self.secure_aggregation,
-                *dp,
-                *["simulated from the seed, which protects nothing"] * self.simulated,
-            ]
-        )
+        parts: list[str] = []
+        if self.secure_aggregation:
+            parts.append("secure aggregation")
+        if self.unit:
+            parts.append(
+                f"ε {self.epsilon_spent or 0:.3g} of {self.epsilon or 0:g} spent per {self.unit} (δ {self.delta or 0:g})"
+            )
+        if self.simulated:
+            parts.append("simulated from the seed, which protects nothing")
+        job_text = "; ".join(parts)
         if not (self.lineage and self.unit):
             return job_text
         caveats = self.lineage.caveats(self.unit)
-        public = (
-            [f"the weights {_format_ancestors(self.lineage.public)} count as public"] if self.lineage.public else []
-        )
-        return "; ".join([*caveats, f"this job: {job_text}" if caveats else job_text, *public])
+        clauses = [*caveats, f"this job: {job_text}" if caveats else job_text]
+        if self.lineage.public:
+            clauses.append(f"the weights {_format_ancestors(self.lineage.public)} count as public")
+        return "; ".join(clauses)

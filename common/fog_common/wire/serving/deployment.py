@@ -93,11 +93,14 @@ class TensorSpec(Struct, frozen=True):
 
     def concrete_shape(self, rows: int, length: int) -> list[int]:
         """Return the shape with `rows` for a dynamic first axis, and `length` for the other dynamic axes."""
-        return [size if size >= 0 else length if axis else rows for axis, size in enumerate(self.shape)]
+        return [size if size >= 0 else (rows if axis == 0 else length) for axis, size in enumerate(self.shape)]
 
 
 class ServedColumn(Struct, frozen=True):
-    """A column of the raw rows that a model takes. The broker can read it, so it has neither vocabulary nor statistics."""
+    """A column of the raw rows that a model takes.
+
+    The broker can read this description, so it has neither vocabulary nor statistics.
+    """
 
     name: Text
     kind: ColumnKind = "number"
@@ -198,7 +201,9 @@ class Signature(Struct, frozen=True):
     @property
     def media_noun(self) -> str:
         """The word that error messages use for one example of a model that takes media."""
-        return "recording" if self.sound else "text" if self.text else "image"
+        if self.sound:
+            return "recording"
+        return "text" if self.text else "image"
 
     @property
     def length_outputs(self) -> dict[str, str]:
@@ -207,9 +212,9 @@ class Signature(Struct, frozen=True):
         If this is not empty, the graph takes one row but a request may have several. The node runs each row, and pads
         these outputs with zeros.
         """
-        if self.batches or any(
-            spec.shape[:1] != (1,) or -1 in spec.shape[2:] for spec in (*self.inputs, *self.outputs)
-        ):
+        if self.batches:
+            return {}
+        if any(spec.shape[:1] != (1,) or -1 in spec.shape[2:] for spec in (*self.inputs, *self.outputs)):
             return {}
         lengths = {spec.name: spec.name + LENGTH_SUFFIX for spec in self.outputs if -1 in spec.shape}
         return lengths if all(TensorSpec(name, "INT64", (1,)) in self.outputs for name in lengths.values()) else {}
@@ -350,15 +355,8 @@ class Release(Struct, frozen=True):
         """Return a copy that records which of the release's files are in the node's store."""
         if self.split is None:
             return replace(self, is_stored=is_stored(self.export.whole))
-        return replace(
-            self,
-            split=replace(
-                self.split,
-                stored_blocks=tuple(
-                    index for index in self.split.blocks if all(map(is_stored, self.files_of([index])))
-                ),
-            ),
-        )
+        stored_blocks = tuple(index for index in self.split.blocks if all(map(is_stored, self.files_of([index]))))
+        return replace(self, split=replace(self.split, stored_blocks=stored_blocks))
 
 
 class Deployment(Struct, frozen=True):

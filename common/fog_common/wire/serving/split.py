@@ -50,7 +50,8 @@ class SegmentChain(Struct, frozen=True, dict=True):
 
     def blocks_of(self, task: str, block_count: int) -> range:
         """Return the blocks that one of the chain's tasks computes, in a model of `block_count` blocks."""
-        bounds, index = (0, *(hop.first_block for hop in self.hops), block_count), self.tasks.index(task)
+        bounds = (0, *(hop.first_block for hop in self.hops), block_count)
+        index = self.tasks.index(task)
         return range(bounds[index], bounds[index + 1])
 
 
