@@ -39,8 +39,8 @@ class Problem(str):
     public: str
     """The form that reveals nothing about the rows, except their number and the names of their columns."""
     unsealed: str
-    """The form for a job without end-to-end encryption. It quotes no value, but may name a file and a line. It defaults
-    to `public`.
+    """The form that may travel unencrypted in a job that is not private. It quotes no value, but may name a file and a
+    line. It defaults to `public`.
     """
 
     def __new__(cls, text: str, public: str = WITHHELD_TEXT, unsealed: str | None = None) -> Problem:
