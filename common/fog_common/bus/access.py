@@ -1,4 +1,4 @@
-"""Access to the broker from the `broker:` section: password and largest payload."""
+"""Derives the password and the payload limit for the broker from the `broker:` section of a configuration file."""
 
 from __future__ import annotations
 
@@ -8,12 +8,15 @@ from fog_common.bus.base import BrokerConfig
 from fog_common.system.credentials import read_credential
 
 HEADER_RESERVE_BYTES: Final = 1024
-"""Bytes of the broker's packet limit that are left for the topic and the MQTT header."""
+"""The part of the broker's packet limit that is reserved for the topic and the MQTT header."""
 MQTT_MAX_PAYLOAD: Final = 268_435_455 - HEADER_RESERVE_BYTES
 
 
 def payload_limit(config: BrokerConfig, packet_bytes: int | None = None) -> int:
-    """Largest payload in bytes: the broker's packet limit less the header, or the configured cap if that is smaller."""
+    """Return the largest payload in bytes, which is the smaller of the broker's limit and the configured one.
+
+    `packet_bytes` is the packet limit that the broker has announced, if any.
+    """
     broker_limit = (
         MQTT_MAX_PAYLOAD if packet_bytes is None else max(1, min(packet_bytes - HEADER_RESERVE_BYTES, MQTT_MAX_PAYLOAD))
     )
@@ -21,7 +24,7 @@ def payload_limit(config: BrokerConfig, packet_bytes: int | None = None) -> int:
 
 
 def read_password(config: BrokerConfig) -> str | None:
-    """The password from the configuration or its file; None without one. ConfigError if the file cannot be read."""
+    """Return the password from the configuration or its file, or None. Raises ConfigError if the file is unreadable."""
     return (
         read_credential(config.password_file, "broker.password_file")
         if config.password_file

@@ -1,4 +1,4 @@
-"""The broker's address, as people write it: on a command line, and as `broker.host` of every configuration file."""
+"""Parses the broker's address, as it is written on a command line or under `broker:` in a configuration file."""
 
 from __future__ import annotations
 
@@ -18,7 +18,15 @@ _ADDRESS: Final = re.compile(
 
 
 def parse_address(text: str, tls: bool = False) -> tuple[str, int]:
-    """'host', 'host:port', '[::1]:port', 'mqtt://host:port' -> (host, port). ConfigError for anything else. tls: the configuration has it."""
+    """Return the host and the port of a `--broker` argument.
+
+    Args:
+        text: `host`, `host:port`, `[::1]:port` or `mqtt://host:port`.
+        tls: Whether the configuration turns TLS on, which changes the default port.
+
+    Raises:
+        ConfigError: The text has any other form.
+    """
     parts = _split_address(text)
     if parts is not None and parts[0] in TLS_SCHEMES:
         raise ConfigError(
@@ -32,14 +40,17 @@ def parse_address(text: str, tls: bool = False) -> tuple[str, int]:
 
 
 def parse_endpoint(text: str, port: int) -> tuple[str, int]:
-    """'host' or 'host:port' -> (host, its port or else `port`). ValueError for anything else."""
+    """Return the host and the port of `host` or `host:port`.
+
+    `port` is the default. Raises ValueError for other forms.
+    """
     if (parts := _split_address(text)) is None or parts[0]:
         raise ValueError(f"hosts: expected HOST or HOST:PORT, such as 192.168.1.10, got {without_password(text)!r}")
     return parts[1], parts[2] or port
 
 
 def host_problem(host: str) -> str | None:
-    """Why `broker.host` is not a name or an address alone, with what to write instead; None if it is."""
+    """Return what is wrong with `broker.host` and what to write instead, or None if it is a bare name or address."""
     parts = _split_address(host)
     if parts is None or parts[0] not in (*PLAIN_SCHEMES, *TLS_SCHEMES):
         return f"expected a name or an address, such as 192.168.1.10, got {without_password(host)!r}"
@@ -51,7 +62,10 @@ def host_problem(host: str) -> str | None:
 
 
 def _split_address(text: str) -> tuple[str, str, int] | None:
-    """(scheme, host, port); '' and 0 for what is not there. None if the text is not an address."""
+    """Return (scheme, host, port), or None if the text is no address.
+
+    A missing scheme is empty, and a missing port is 0.
+    """
     match = _ADDRESS.fullmatch(text)
     if match is None or (match["port"] is not None and not 1 <= int(match["port"]) <= 65535):
         return None
@@ -63,7 +77,7 @@ def _split_address(text: str) -> tuple[str, str, int] | None:
 
 
 def _format_config_keys(scheme: str, host: str, port: int) -> str:
-    """The address as keys of the `broker:` section."""
+    """Format an address as keys of the `broker:` section."""
     quoted = f'"{host}"' if ":" in host else host
     port = port or (8883 if scheme in TLS_SCHEMES else 0)
     return ", ".join(

@@ -1,4 +1,4 @@
-"""Wait before the next connection attempt. Pure; full jitter, so that a fleet does not reconnect all at once."""
+"""Chooses the wait before the next connection attempt. Waits are random, so that a fleet does not reconnect at once."""
 
 from __future__ import annotations
 
@@ -8,36 +8,53 @@ from random import Random
 from typing import Literal
 
 EndKind = Literal["no_link", "unreachable", "refused", "lost", "taken_over"]
-"""no_link: nothing answered. unreachable: the broker's machine answered, but no broker listens there, or it is too busy for TLS.
-refused: no CONNACK, or one with an error. lost: broker or network failed, or somebody ended the connection.
-taken_over: a newer connection of the same user has the seat (fog_common.bus.shared_state), which nobody else can claim."""
+"""How a connection, or an attempt to connect, has ended.
+
+- "no_link" means that nothing answered.
+- "unreachable" means that the machine answered, but no broker listens there, or it is too busy for a TLS handshake.
+- "refused" means that the broker sent no CONNACK, or one with an error.
+- "lost" means that the broker or the network failed, or that somebody closed the connection.
+- "taken_over" means that the same user has connected again elsewhere (see `shared_state.ConnectionClaim`).
+"""
 
 
 @dataclass(slots=True)
 class Backoff:
+    """The reconnection policy of one bus, with a separate schedule for a dead link, a takeover, and all other ends."""
+
     initial_s: float = 1.0
-    """Upper bound of a wait during a shorter absence; later the absence so far is the bound, so that one second away never costs a wait of ten."""
+    """The longest wait at the start of an outage.
+
+    Later, the time waited so far is the bound, so that an outage of one second never costs a wait of ten.
+    """
     max_s: float = 30.0
-    """Upper bound of every wait for a broker that is away."""
+    """The longest wait for a broker that is down."""
     takeover_s: float = 10.0
-    """Of two machines with one name the newer stays: the older tries again after half to all of this, doubled at each attempt."""
+    """After a newer machine with the same name has taken over, wait half to all of this.
+
+    It doubles at each takeover.
+    """
     max_takeover_s: float = 600.0
-    """Upper bound of the doubling; a connection that lasted at least this long resets the doubling."""
+    """The limit of that doubling. A connection that has lasted at least this long resets it."""
     no_link_s: float = 2.0
-    """Upper bound of a wait while nothing answers. Such attempts load no broker, so they come often enough to notice the link's return at once."""
+    """The longest wait while nothing answers. These attempts load no broker, so they can be frequent."""
     uniform: Callable[[float, float], float] = field(default_factory=lambda: Random().uniform)
     _offline_s: float = 0.0
-    """Seconds waited so far, less the seconds for which connections stood."""
+    """The seconds waited so far, minus the seconds spent connected."""
     _takeover_count: int = 0
     _no_link_count: int = 0
 
     def wait_s(self, end_kind: EndKind, uptime_s: float) -> float:
-        """Seconds until the next attempt, after a connection that lasted `uptime_s` seconds; 0: it never stood."""
+        """Return the seconds until the next attempt.
+
+        `uptime_s` is how long the connection lasted, or 0 if it never opened.
+        """
         if uptime_s >= self.max_takeover_s:
             self._takeover_count = 0
         self._no_link_count = self._no_link_count + 1 if end_kind == "no_link" else 0
         if end_kind == "no_link":
-            # If it is the broker's machine that is down, the attempts are billed. So after some minutes they slowly become rarer.
+            # If the link is up and the broker's machine is down, each attempt costs metered traffic. So after some
+            # minutes the attempts slowly become rarer.
             max_wait_s = min(self.max_s, self.no_link_s * max(1.0, self._no_link_count / 100))
             return self.uniform(max_wait_s / 2, max_wait_s)
         if end_kind == "taken_over":

@@ -1,4 +1,7 @@
-"""The bus: publish, subscribe, and events into one inbox. `mqtt.py` implements it."""
+"""The interface of the message bus, its events, and the configuration of the broker.
+
+A bus publishes and subscribes, and passes all events to one handler. `mqtt.py` implements it.
+"""
 
 from __future__ import annotations
 
@@ -14,27 +17,35 @@ from fog_common.bus.address import host_problem, parse_endpoint
 
 @dataclass(frozen=True, slots=True)
 class Connected:
-    """The connection is open and all subscriptions are confirmed. max_payload: largest payload of this broker in bytes; 0 = unlimited or unknown."""
+    """The connection is open, and the broker has answered all subscriptions.
+
+    `max_payload` is the broker's largest payload in bytes, or 0 if it is unlimited or unknown.
+    """
 
     max_payload: int = 0
     refused: tuple[str, ...] = ()
-    """Filters that the broker's access list refuses: no message arrives on them."""
+    """The topic filters that the broker's access list refuses. No message arrives on them."""
     all_refused: bool = False
-    """The access list refuses every filter to a certificate, as it does for a revoked node. Only MQTT 5 tells this from a broker that is not ready."""
+    """Whether the access list refuses this certificate every filter, as it does for a revoked node.
+
+    Only MQTT 5 can tell this apart from a broker that is not ready.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Disconnected:
+    """The connection has ended, or an attempt to connect has failed."""
+
     reason: str
     refused: bool = False
-    """A password or a certificate was not accepted, so that the next attempt will fail, too."""
+    """Whether a password or a certificate was rejected, so that the next attempt will fail too."""
     revoked: bool = False
-    """The broker has proved who it is, and then said that this client's certificate is revoked."""
+    """Whether the broker proved its identity and then said that this client's certificate is revoked."""
 
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionDenied:
-    """The broker refused filters on an open connection: no message arrives on them."""
+    """The broker has refused topic filters on an open connection. No message arrives on them."""
 
     filters: tuple[str, ...]
 
@@ -50,10 +61,12 @@ BusEvent = Connected | SubscriptionDenied | Disconnected | Received
 
 
 class LinkStats(Struct, frozen=True):
-    """What a bus has measured of its link to the broker, over all its connections. None: not measured so far."""
+    """What a bus has measured of its link to the broker, over all its connections. None means not measured yet."""
 
     sent_bytes: int = 0
-    """IP bytes, with headers, TLS, acknowledgements and retransmissions. Failed handshakes are missing, and only Linux counts."""
+    """IP bytes, with headers, TLS, acknowledgements and retransmissions. Failed handshakes are missing, and only Linux
+    counts.
+    """
     received_bytes: int = 0
     up_bytes_per_s: float | None = None
     down_bytes_per_s: float | None = None
@@ -76,15 +89,21 @@ class Will:
 
 
 class Bus(Protocol):
-    """One connection, which reconnects by itself for ever, after a random wait. `on_event` runs on the bus's thread and must not wait long."""
+    """A connection to the broker that keeps reconnecting by itself, after a random wait.
+
+    The event handler runs on the bus's thread, and must not block for long.
+    """
 
     @property
     def stats(self) -> LinkStats:
-        """What is known of the link, at most about a second old."""
+        """The measurements of the link, which are at most about a second old."""
         ...
 
     def set_keepalive(self, seconds: int) -> None:
-        """Use this in place of `broker.keepalive_s`. For a longer one the bus may reconnect, which is no outage and publishes no will."""
+        """Override `broker.keepalive_s`.
+
+        For a longer interval the bus may reconnect. That does not count as an outage, and publishes no will.
+        """
         ...
 
     def start(self) -> None: ...
@@ -96,15 +115,22 @@ class Bus(Protocol):
     def unsubscribe(self, *filters: str) -> None: ...
 
     def publish(self, topic: str, payload: bytes | bytearray | memoryview, qos: int = 0, retain: bool = False) -> None:
-        """Queue a message; never blocks. TooLarge if it exceeds the broker's limit, ValueError for a topic with a wildcard.
+        """Queue a message without blocking. Delivery is not guaranteed.
 
-        While disconnected QoS 0 is dropped and QoS 1 is kept up to a bound (the oldest goes first); delivery is not promised.
-        QoS 1 goes before waiting QoS 0; order holds within a topic and a QoS.
+        While the bus is disconnected, QoS 0 messages are dropped. QoS 1 messages are kept up to a limit, beyond which
+        the oldest is dropped. QoS 1 overtakes queued QoS 0, and messages with the same topic and QoS keep their order.
+
+        Raises:
+            TooLarge: The payload exceeds the broker's limit.
+            ValueError: The topic contains a wildcard.
         """
         ...
 
     def close(self, final_message: Will | None = None) -> None:
-        """Publish `farewell` if connected, disconnect so that no will is published, end the thread. Idempotent."""
+        """Publish `final_message` if connected, disconnect without triggering the will, and end the thread.
+
+        Idempotent.
+        """
         ...
 
 
@@ -115,7 +141,9 @@ class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """The `broker:` section of every configuration file."""
 
     host: str = "127.0.0.1"
-    """The broker's host name or address. Without TLS only `localhost`, 127.0.0.0/8 and `::1` are accepted, unless `insecure` is set."""
+    """The broker's host name or address. Without TLS only `localhost`, 127.0.0.0/8 and `::1` are accepted, unless
+    `insecure` is set.
+    """
     port: Annotated[int, Meta(ge=1, le=65_535)] = 1883
     """The broker's port. A broker from `fogctl broker init` listens on 8883 by default."""
     username: str = ""
@@ -123,33 +151,42 @@ class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
     password: str = ""
     """The password for `username`. Prefer `password_file`, which keeps it out of this file."""
     password_file: str = ""
-    """A file that contains the password. It is read at start-up. Under systemd, a relative path names a credential in `$CREDENTIALS_DIRECTORY`.
-    Otherwise the coordinator and fogctl look next to their configuration file, and the agent looks in its working directory."""
+    """A file that contains the password. It is read at start-up. Under systemd, a relative path names a credential in
+    `$CREDENTIALS_DIRECTORY`. Otherwise the coordinator and fogctl look next to their configuration file, and the agent
+    looks in its working directory.
+    """
     tls_ca: str = ""
-    """A PEM file with the CA certificate by which the broker is verified. Setting it turns TLS on. Relative paths in `tls_ca`, `tls_cert` and
-    `tls_key` start at the folder of the configuration file."""
+    """A PEM file with the CA certificate by which the broker is verified. Setting it turns TLS on. Relative paths in
+    `tls_ca`, `tls_cert` and `tls_key` start at the folder of the configuration file.
+    """
     tls_cert: str = ""
-    """A PEM file with the client certificate, for a broker that identifies its users by certificate. It is read again for each connection."""
+    """A PEM file with the client certificate, for a broker that identifies its users by certificate. It is read again
+    for each connection.
+    """
     tls_key: str = ""
     """A PEM file with the private key for `tls_cert`."""
     insecure: bool = False
-    """Allow plain text: connections without TLS to hosts other than loopback, and jobs that are not sealed. A coordinator with this setting does
-    not seal new jobs."""
+    """Allow plain text: connections without TLS to hosts other than loopback, and jobs that are not sealed. A
+    coordinator with this setting does not seal new jobs.
+    """
     tls: bool = False
     """Turn TLS on without `tls_ca`, and trust the system's CAs. Use this for a hosted broker."""
     keepalive_s: int = 15
-    """The MQTT keep-alive interval in seconds. An MQTT 5 broker may announce another one, which is then used. A silent connection pings at least
-    every 50 s whatever this is, so that a NAT does not forget it."""
+    """The MQTT keep-alive interval in seconds. An MQTT 5 broker may announce another one, which is then used. A silent
+    connection pings at least every 50 s whatever this is, so that a NAT does not forget it.
+    """
     max_payload_bytes: int = 0
-    """The largest message to send, for brokers that do not announce their limit, such as AWS IoT Core with 128 KB. `0` uses the limit that the
-    broker announces."""
+    """The largest message to send, for brokers that do not announce their limit, such as AWS IoT Core with 128 KB. `0`
+    uses the limit that the broker announces.
+    """
     hosts: Annotated[tuple[str, ...], Meta(max_length=16)] = ()
-    """The nodes of a broker cluster, in place of `host`, each as `HOST` or `HOST:PORT`. A client connects to one at random, and moves to the next
-    when that one fails."""
+    """The nodes of a broker cluster, in place of `host`, each as `HOST` or `HOST:PORT`. A client connects to one at
+    random, and moves to the next when that one fails.
+    """
 
     @property
     def endpoints(self) -> list[BrokerConfig]:
-        """The access to each node of the cluster, or to the single broker."""
+        """A configuration for each node of the broker cluster, or just this one for a single broker."""
         return [
             replace(self, host=host, port=port, hosts=())
             for host, port in (parse_endpoint(each, self.port) for each in self.hosts)
@@ -165,13 +202,13 @@ class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def login_text(self) -> str:
-        """The credential by which the broker knows this client, for a person."""
+        """The credential by which the broker knows this client, worded for an error message."""
         if self.tls_cert and not self.username:
             return f"the certificate {self.tls_cert}"
         return f"user {self.username or '(none)'!r}"
 
     def __repr__(self) -> str:
-        """Without the password: what is printed may end in a log."""
+        """Leave out the password, because the result may end up in a log."""
         return f"{type(self).__name__}({self.username or self.tls_cert or 'nobody'} at {self.address_text})"
 
     def __post_init__(self) -> None:

@@ -1,7 +1,7 @@
-"""One MQTT connection. Only this module and `paho_client` know paho.
+"""A single MQTT connection to the broker. Only this module and `paho_client` use the paho library.
 
-Reading: a complete message is handed to the line, and nothing more is read before that returns. While a handler blocks, the broker holds or drops
-later messages, and this side keeps one read.
+Each complete message is passed to the bus's handler, and nothing more is read until the handler returns. While a
+handler blocks, this side holds only the data of one read, and the broker queues or drops later messages.
 """
 
 from __future__ import annotations
@@ -47,59 +47,67 @@ from fog_common.errors import ConfigError
 log = logging.getLogger(__name__)
 
 MAX_INCOMING_BYTES: Final = 8 * 1024 * 1024
-"""Largest packet that is accepted, in bytes; an MQTT 5 broker is told this limit and keeps larger packets."""
+"""The largest packet that is accepted. An MQTT 5 broker is told this limit, and does not send larger packets."""
 MAX_IN_FLIGHT: Final = 32
-"""QoS 1 messages that may be unacknowledged; fewer if the broker's limit is lower."""
+"""How many QoS 1 messages may be unacknowledged, unless the broker's limit is lower."""
 FILTERS_PER_PACKET: Final = 8
 SEND_AHEAD_S: Final = 0.5
-"""What the link sends in this time is given to paho at once, and half as much may wait in the kernel. The rest stays in our queue, where control
-messages overtake it."""
+"""paho is given as much at once as the link sends in this time, and half as much may wait in the kernel.
+
+The rest stays in our queue, where control messages can overtake it.
+"""
 MIN_SEND_AHEAD_BYTES: Final = 32 * 1024
 MAX_SEND_AHEAD_BYTES: Final = 512 * 1024
 READ_BATCH: Final = 8
-"""Reads between two looks at the messages that wait to be sent."""
+"""The maximum number of reads before the send queue gets its turn."""
 POLL_TIMEOUT_MS: Final = 1000
-"""Longest wait between two checks of the keepalive."""
+"""The longest time between two checks of the keepalive."""
 CHECK_INTERVAL_S: Final = 0.25
-"""Shortest time between them."""
+"""The shortest time between two checks of the keepalive."""
 CLOSE_TIMEOUT_S: Final = 2.0
-"""Time that close() gives the queue to drain."""
+"""How long `close` waits for the send queue to drain."""
 ALL_REFUSED_RETRY_S: Final = 30.0
-"""Time after which a connection whose subscriptions were all refused is made anew, because the access list may have been corrected."""
+"""If all subscriptions were refused, the bus reconnects after this time, in case the access list has been corrected."""
 
 V5, V311 = MQTTProtocolVersion.MQTTv5, MQTTProtocolVersion.MQTTv311
 
 
 class ConnectionEnd(NamedTuple):
-    """The end of a connection. version: the broker probably does not speak this version of MQTT. credentials: see Disconnected.refused."""
+    """Why a connection has ended.
+
+    `version_refused` means that the broker probably does not speak this version of MQTT. `credentials_refused` and
+    `revoked` become `refused` and `revoked` in the `Disconnected` event.
+    """
 
     kind: EndKind
     reason: str
     version_refused: bool = False
     credentials_refused: bool = False
     revoked: bool = False
-    """See Disconnected.revoked."""
     login_refused: bool = False
-    """The user was refused, as it will be by the other nodes of a cluster; RabbitMQ takes 3 s for each refusal."""
+    """Whether the login was refused. A cluster's other nodes would refuse it too, and RabbitMQ takes 3 s each time."""
     planned: bool = False
-    """This side has disconnected in order to connect anew at once."""
+    """Whether this side has disconnected in order to reconnect at once."""
 
 
 @dataclass(slots=True)
 class ConnectionOptions:
-    """Options of all connections of one bus. ConfigError if a file cannot be read, or plain text is not allowed."""
+    """The options that all connections of one bus share.
+
+    Raises ConfigError if a file cannot be read, or if the connection would be unencrypted and that is not allowed.
+    """
 
     config: BrokerConfig
     name: str
-    """Beginning of the client id."""
+    """The prefix of the MQTT client id."""
     will: Will | None
     claim: ConnectionClaim | None
     batch_delay_s: float = 0.0
-    """Pause after a read that needs no answer, so that a stream of small messages is read in batches. A message to send ends it."""
+    """The pause after a read that needs no answer, so that small messages are read in batches. Publishing ends it."""
     client_id: str = field(init=False)
     password: str | None = field(init=False)
     keepalive_s: int = field(init=False)
-    """At first that of `config`."""
+    """The keepalive interval, which starts as the one in `config`."""
     nat_timeout: NatTimeout = field(default_factory=NatTimeout)
 
     def __post_init__(self) -> None:
@@ -110,21 +118,27 @@ class ConnectionOptions:
         tls_context(self.config)
 
     def renew_client_id(self) -> None:
-        """Connect under another id from now on."""
+        """Use a new random client id for future connections."""
         self.client_id = f"{self.name}-{secrets.token_hex(8)}"
 
 
 @dataclass(slots=True)
 class CloseRequest:
-    """The wish to close the connection for good."""
+    """Asks the bus's thread to close the connection and not to reconnect."""
 
     requested: threading.Event = field(default_factory=threading.Event)
     final_message: Will | None = None
-    """The last message."""
+    """A message to publish before disconnecting."""
 
 
 class MqttConnection:
-    """One connection, from the attempt to its end. Runs on the bus's thread only, except for `try_send_inline`."""
+    """One connection to the broker, from the attempt to its end. It is never reused.
+
+    `run` opens the socket, waits for the broker's CONNACK, and sends the subscriptions. Once they are all answered, it
+    emits `Connected` and starts to publish. The first reason for ending that is recorded is the one it returns.
+
+    It runs only on the bus's thread, except for `try_send_inline`.
+    """
 
     def __init__(
         self,
@@ -136,7 +150,11 @@ class MqttConnection:
         tcp_timeout_s: float | None,
         idle_before_s: float,
     ) -> None:
-        """endpoint: the broker, or one node of its cluster. reach_s: a shorter timeout of TCP. idle_before_s: that of the connection that has just failed."""
+        """Prepare a connection to `endpoint`, which is the broker or one node of its cluster.
+
+        `tcp_timeout_s`, if given, shortens the timeout of the TCP handshake. `idle_before_s` is how long the previous
+        connection had been silent before it failed.
+        """
         self._idle_before_s = idle_before_s
         self._config, self._tcp_timeout_s = endpoint, tcp_timeout_s
         self._options, self._state, self._close_request, self.version = options, state, close_request, version
@@ -152,16 +170,19 @@ class MqttConnection:
         self._address = self._config.address_text
         self._requested_keepalive_s = options.keepalive_s
         self._broker_keepalive_s: int | None = None
-        """Set if the broker has announced one."""
+        """The keepalive interval that the broker has announced, if any."""
         self.keepalive = Keepalive(time.monotonic(), MAX_IDLE_S, CONNECT_TIMEOUT_S)
         self._send_ahead_bytes = MAX_SEND_AHEAD_BYTES
         self._client = self._create_client()
         self._io_lock = threading.Lock()
-        """The bus's thread holds it except while it polls."""
+        """Guards the paho client. The bus's thread holds it except while it polls."""
         self._io_lock.acquire()
 
     def try_send_inline(self) -> bool:
-        """Write the waiting messages on the calling thread, if the bus's thread polls. False: that thread has work left, and must be woken."""
+        """Write the queued messages on the calling thread, which is possible while the bus's thread polls.
+
+        Return False if work is left, in which case the caller must wake the bus's thread.
+        """
         if not self._io_lock.acquire(blocking=False):
             return False
         try:
@@ -194,7 +215,7 @@ class MqttConnection:
             protocol=self.version,
             reconnect_on_failure=False,
         )
-        client.max_inflight_messages_set(0)  # the window is ours
+        client.max_inflight_messages_set(0)  # no limit in paho, because this class enforces the window
         if config.username:
             client.username_pw_set(config.username, options.password)
         if (will := options.will) is not None:
@@ -211,7 +232,7 @@ class MqttConnection:
         return client
 
     def run(self) -> ConnectionEnd | None:
-        """Run until the connection ends; None if this side closed it."""
+        """Connect, and run until the connection ends. Return why it ended, or None if it was closed on request."""
         config, client = self._config, self._client
         properties = None
         if self.version == V5:
@@ -300,9 +321,8 @@ class MqttConnection:
                 continue
             if waker.fileno() in ready:
                 waker.clear()
-            if (
-                buffered or awaits_full_packet or ready.get(polled_fd, 0) & ~select.POLLOUT
-            ):  # on a slow link, a part of a packet shows that it lives
+            # Read even if the packet is incomplete, because on a slow link a part of it shows that the link is alive.
+            if buffered or awaits_full_packet or ready.get(polled_fd, 0) & ~select.POLLOUT:
                 self._read()
                 if (
                     self._options.batch_delay_s
@@ -332,7 +352,7 @@ class MqttConnection:
             and self._broker_keepalive_s is None
             and self._is_drained()
         ):
-            # The broker would end a connection that is silent for longer than it was told.
+            # The broker learns the interval only at CONNECT, and would drop a connection that is silent for longer.
             self._record_end(
                 ConnectionEnd("lost", f"connecting anew with a keepalive of {options.keepalive_s} s", planned=True)
             )
@@ -387,9 +407,9 @@ class MqttConnection:
             self._state.on_acknowledged(queued)
 
     def _explain_loss(self) -> ConnectionEnd:
-        """The end of a connection that the broker closed without a reason (mosquitto 2.0 gives none even under MQTT 5)."""
+        """Explain a connection that ended without a stated reason. Mosquitto 2.0 gives none, even under MQTT 5."""
         if refusal_text := certificate_refusal(self._client.last_error, self._config):
-            # only here, after the handshake: anybody on the way could forge an alert during it
+            # A revocation is believed only here, after the handshake. During it, anybody could forge an alert.
             return ConnectionEnd(
                 "refused",
                 f"{self._address} {refusal_text}",
@@ -405,18 +425,18 @@ class MqttConnection:
         return ConnectionEnd("lost", f"{self._address} closed the connection")
 
     def _explain_missing_connack(self, symptom: str) -> ConnectionEnd:
-        """The end of a connection without a CONNACK."""
+        """Explain a connection that ended before the broker's CONNACK."""
         if not self._config.has_tls and speaks_tls(self._config, CONNECT_TIMEOUT_S / 4):
             hint = "speaks TLS: name its CA file (broker.tls_ca), or the port of its listener without TLS"
             return ConnectionEnd("refused", f"{self._address} {hint}")
         return ConnectionEnd("refused", f"{self._address} {symptom}", True)
 
     def _record_end(self, end: ConnectionEnd) -> None:
-        """Keep the first reason."""
+        """Record why the connection ends, unless a reason is already recorded."""
         self._end = self._end or end
 
     def _sync_subscriptions(self) -> None:
-        """Send the changes of subscriptions; emit Connected when all are confirmed."""
+        """Send the changes of subscriptions, and emit `Connected` once the broker has answered all of them."""
         state, client, subscriptions = self._state, self._client, self._subscriptions
         state.retry_subscriptions(subscriptions.take_due_retries(time.monotonic()))
         while batch := state.take_subscription_changes(FILTERS_PER_PACKET):
@@ -435,13 +455,16 @@ class MqttConnection:
                 state.publish(claim.topic, claim.token, 1, False)
             refused = tuple(name for name in subscriptions.refused if claim is None or name != claim.topic)
             self._all_refused = subscriptions.all_refused
-            all_refused = self._all_refused and bool(self._config.tls_cert)  # a barred password is refused at the login
+            all_refused = self._all_refused and bool(self._config.tls_cert)  # a revoked password fails at the login
             state.emit(
                 Connected(0 if state.max_payload == MQTT_MAX_PAYLOAD else state.max_payload, refused, all_refused)
             )
 
     def _send_queued(self) -> bool:
-        """Hand messages to paho, as many as SEND_AHEAD_S and the cap allow, and write them. True if more could be sent at once."""
+        """Write as many queued messages as SEND_AHEAD_S and the rate limit allow.
+
+        Return whether more could be sent now.
+        """
         state, client, batch_bytes = self._state, self._client, 0
         throttle, now = state.up_throttle, time.monotonic()
         while (
@@ -469,7 +492,10 @@ class MqttConnection:
         )
 
     def _try_close(self, now: float) -> bool:
-        """Drain the queue, publish the farewell, disconnect. True when that is done, or its time is up."""
+        """Publish the final message, and disconnect once the queue has drained.
+
+        Return whether that is done or has timed out.
+        """
         state, final_message = self._state, self._close_request.final_message
         if not self._close_deadline:
             self._close_deadline = now + CLOSE_TIMEOUT_S
@@ -478,13 +504,13 @@ class MqttConnection:
         if not self.connected_at or self._is_drained():
             self._disconnect()
             return True
-        return now >= self._close_deadline  # if the farewell does not arrive, the broker publishes the will
+        return now >= self._close_deadline  # without the final message, the broker publishes the will
 
     def _is_drained(self) -> bool:
         return not self._state.has_sendable(1) and not self._unacknowledged and not self._client.want_write()
 
     def _disconnect(self) -> None:
-        """Say DISCONNECT, so that the broker publishes no will."""
+        """Send DISCONNECT, so that the broker does not publish the will."""
         client = self._client
         client.on_socket_close = drain_before_close
         if self.connack_received and (sock := client.socket()) is not None:

@@ -1,8 +1,9 @@
-"""Decides when a connection pings, and when it is dead. Pure.
+"""Decides when a connection sends a ping, and when it counts as dead. This module does no I/O.
 
-MQTT's own rule, that a ping must be answered in time, fails on a thin link, where the ping waits behind data. Here a backlog that the other end keeps
-acknowledging also counts as life. Conversely, packets that nobody acknowledges end the connection early, because TCP would go on retrying at ever
-longer intervals, and miss the return of the link.
+MQTT's rule that a ping must be answered in time fails on a slow link, where the ping is queued behind data. So a
+backlog that the other end keeps acknowledging also counts as a sign of life. Conversely, TCP packets that stay
+unacknowledged end the connection early, because TCP would retry at ever longer intervals and be slow to notice that the
+link is back.
 """
 
 from __future__ import annotations
@@ -12,32 +13,38 @@ from typing import Final, Literal
 from fog_common.bus.tcp_info import TcpInfo
 
 MAX_IDLE_S: Final = 50.0
-"""Longest silence, whatever the keepalive is: some NATs forget a connection after 60 s, and the broker's messages then no longer arrive."""
+"""The longest silence, whatever the keepalive interval is.
+
+Some NATs forget a connection after 60 s, and the broker's messages then no longer arrive.
+"""
 STALLED_READ_S: Final = 4.0
-"""Silence in the middle of a message after which a ping tests the link."""
+"""The silence in the middle of a message after which a ping tests the link."""
 MIN_ACK_TIMEOUT_S: Final = 8.0
 MAX_ACK_TIMEOUT_S: Final = 60.0
 ACK_TIMEOUT_ROUND_TRIPS: Final = 16
-"""Round trips without any acknowledgement after which the link counts as down, within the two bounds above. TCP retries about three times by then."""
+"""The link counts as down after this many round trips without a TCP acknowledgement, within the two bounds above.
+
+TCP has retried about three times by then.
+"""
 SUSPECT_IDLE_S: Final = 20.0
-"""A connection that fails at its first packet after so long a silence may have been forgotten by a NAT."""
+"""A connection that fails at its first packet after a silence this long may have been forgotten by a NAT."""
 NAT_MEMORY_S: Final = 86_400.0
 
 KeepaliveAction = Literal["alive", "ping", "dead"]
 
 
 class Keepalive:
-    """The timers of one connection.
+    """The keepalive timers of one connection.
 
-    interval_s: silence after which it pings. patience_s: least time that the broker gets to answer.
+    It pings after `interval_s` of silence, and gives the broker at least `timeout_s` to answer.
     """
 
     def __init__(self, now: float, interval_s: float, timeout_s: float) -> None:
         self.interval_s, self._timeout_s = interval_s, timeout_s
         self.alive_at = now
-        """Time of the last sign of life."""
+        """The time of the last sign of life."""
         self.idle_before_s = 0.0
-        """The silence before the packets that now wait for an answer; 0 if none does."""
+        """How long the connection was silent before the packets that now await an answer, or 0 if there are none."""
         self._received_at = self._sent_at = now
         self._pinged_at: float | None = None
         self._unacked_since: float | None = None
@@ -52,7 +59,10 @@ class Keepalive:
         self._sent_at = now
 
     def check(self, now: float, info: TcpInfo | None, receiving: bool) -> KeepaliveAction:
-        """Return what to do now; after "ping" the caller must send one. receiving: a message has partly arrived."""
+        """Return what to do now.
+
+        After "ping", the caller must send one. `receiving` means that a message has partly arrived.
+        """
         ack_timeout_s = MIN_ACK_TIMEOUT_S
         if info is not None:
             ack_timeout_s = min(MAX_ACK_TIMEOUT_S, max(MIN_ACK_TIMEOUT_S, ACK_TIMEOUT_ROUND_TRIPS * info.rtt_s))
@@ -83,7 +93,7 @@ class Keepalive:
 
 
 class NatTimeout:
-    """Learns that a NAT on the way forgets silent connections sooner than MAX_IDLE_S, and keeps that for a day."""
+    """Learns that a NAT on the path forgets silent connections sooner than MAX_IDLE_S, and remembers that for a day."""
 
     def __init__(self) -> None:
         self._idle_s, self._expires_at = MAX_IDLE_S, 0.0
@@ -92,6 +102,9 @@ class NatTimeout:
         return self._idle_s if now < self._expires_at else MAX_IDLE_S
 
     def record_quick_reconnect(self, now: float, idle_before_s: float) -> None:
-        """A connection failed after this silence, but the next one stood at the first attempt, so the link itself was up."""
+        """Record that a connection failed after `idle_before_s` of silence, although the link itself was up.
+
+        The link counts as up if the very next attempt to connect succeeded.
+        """
         if idle_before_s >= SUSPECT_IDLE_S:
             self._idle_s, self._expires_at = min(self.max_idle_s(now), idle_before_s / 2), now + NAT_MEMORY_S

@@ -1,7 +1,8 @@
-"""Measures a link from the traffic that flows over it anyway. Pure.
+"""Measures the link to the broker from the traffic that flows over it anyway. This module does no I/O.
 
-A rate can only be measured while the link is the bottleneck: upwards while bytes wait in the kernel, and downwards while a message is arriving.
-At other times the throughput is only a lower bound, which can raise an estimate but not lower it.
+A rate can be measured only while the link is the bottleneck. For the uplink that is while bytes wait in the kernel, and
+for the downlink while a message is arriving. At other times the throughput is only a lower bound, which can raise an
+estimate but not lower it.
 """
 
 from __future__ import annotations
@@ -12,16 +13,16 @@ from fog_common.bus.base import LinkStats
 from fog_common.bus.tcp_info import TcpInfo
 
 AVERAGING_WINDOW_S: Final = 2.0
-"""Busy time over which one rate is averaged."""
+"""The busy time over which one measurement is averaged."""
 MIN_WINDOW_S: Final = 0.02
 MIN_SAMPLE_BYTES: Final = 24 * 1024
-"""Fewer bytes leave within TCP's first round trips, and say nothing about the rate."""
+"""A smaller sample is sent within TCP's first round trips, and says nothing about the rate."""
 BURST_BYTES: Final = 128 * 1024
-"""So many bytes between two samples have kept the link busy, even if none waits now."""
+"""If this many bytes were sent between two samples, the link counts as busy even if none are waiting now."""
 
 
 class RateEstimate:
-    """The rate of one direction in bytes per second; None until it is measured."""
+    """A moving average of the rate in one direction. `bytes_per_s` is None until the first measurement."""
 
     def __init__(self) -> None:
         self.bytes_per_s: float | None = None
@@ -59,22 +60,28 @@ class RateEstimate:
 
 
 class LinkMeter:
-    """Follows all connections of one bus. The bus's thread calls the methods, and any thread may read `stats`."""
+    """Collects `LinkStats` over all connections of one bus.
+
+    Only its thread calls the methods, but any may read `stats`.
+    """
 
     def __init__(self) -> None:
         self.stats = LinkStats()
         self._up_rate, self._down_rate = RateEstimate(), RateEstimate()
         self._earlier_sent_bytes = self._earlier_received_bytes = 0
-        """IP bytes of earlier connections."""
+        """The IP bytes of the connections that have ended."""
         self._last_sample, self._last_sample_at, self._was_receiving = TcpInfo(), 0.0, False
         self._rtt_s: float | None = None
         self._reconnections = 0
         self._current_outage: tuple[float, str] | None = None
-        """(since when, reason) of the present outage."""
+        """The start time and the reason of the current outage."""
         self._last_outage = (0.0, "")
 
     def sample(self, now: float, info: TcpInfo, receiving: bool) -> None:
-        """Record the counters of the open connection. receiving: a message has partly arrived, and is read as fast as it comes."""
+        """Record the kernel's counters for the open connection.
+
+        `receiving` means that a message has partly arrived, and is being read as fast as it comes.
+        """
         previous, seconds = self._last_sample, now - self._last_sample_at
         acked, received = info.acked_bytes - previous.acked_bytes, info.received_bytes - previous.received_bytes
         if previous.unsent_bytes or info.unsent_bytes or acked >= BURST_BYTES:
@@ -97,7 +104,7 @@ class LinkMeter:
             self._update_stats()
 
     def on_closed(self) -> None:
-        """The connection has ended, for whatever reason."""
+        """Add the bytes of a connection that has ended, for whatever reason, to the totals."""
         self._earlier_sent_bytes += self._last_sample.ip_sent_bytes
         self._earlier_received_bytes += self._last_sample.ip_received_bytes
         self._last_sample, self._was_receiving = TcpInfo(), False
@@ -105,7 +112,7 @@ class LinkMeter:
         self._down_rate.reset_window()
 
     def on_connection_lost(self, since: float, reason: str) -> None:
-        """A connection that stood has failed. since: its last sign of life."""
+        """Start an outage, because an established connection has failed. `since` is its last sign of life."""
         self._current_outage = (since, reason)
 
     def _update_stats(self) -> None:

@@ -1,10 +1,14 @@
-"""MqttBus: one MQTT connection on a thread of its own.
+"""The MQTT implementation of the bus, which runs its connection on a background thread.
 
-The thread owns the connection; other threads put messages into a bounded queue and ring. Every attempt makes a new paho
-client, so that no state carries over: sessions are clean, subscriptions are renewed, waiting messages lie in our queue.
-Client ids are random, and new ones after the broker closed a connection: nobody can keep a client away by presenting its id.
-All nodes of a cluster are tried before the bus waits, or reports that it cannot connect.
-MQTT 5 is tried first, 3.1.1 when the broker does not speak it. A handler's exception never ends the thread.
+That thread owns the connection. Other threads put messages into a bounded queue and wake it. An exception in the event
+handler never ends the thread.
+
+Each attempt to connect uses a new paho client and a clean session, so no state carries over. Subscriptions are renewed,
+and unsent messages stay in our own queue. Client ids are random, and change after the broker has closed a connection,
+so that nobody can lock a client out by presenting its id.
+
+MQTT 5 is tried first, and 3.1.1 if the broker does not speak it. All nodes of a broker cluster are tried before the bus
+waits or reports that it cannot connect.
 """
 
 from __future__ import annotations
@@ -35,19 +39,36 @@ from fog_common.bus.shared_state import BusState, ConnectionClaim
 log = logging.getLogger(__name__)
 
 FAILOVER_TIMEOUT_S: Final = 2.0
-"""Time that a node of a cluster gets to accept TCP before the next is tried. If none does, each gets the full time: the link may be slow."""
+"""How long a node of a cluster gets to accept the TCP connection before the next one is tried.
+
+If none accepts in time, the link may just be slow, so later attempts get longer.
+"""
 RETRY_TIMEOUT_S: Final = 3.5
-"""Time that TCP gets while the link is down. The kernel repeats a SYN after 1, 3 and 7 s, so a longer attempt would be slow to notice the link's
-return. Every fourth attempt still gets the full time."""
+"""The timeout of the TCP handshake while the link is down.
+
+The kernel repeats a SYN after 1, 3 and 7 s, so a longer attempt would be slow to notice that the link is back. Every
+fourth attempt still gets the full time.
+"""
 LOG_EVERY_S: Final = 60.0
-"""Time between two lines about a link that stays down."""
+"""The time between two log lines about a link that stays down."""
 
 
 class MqttBus:
-    """See fog_common.bus.base.Bus. ConfigError from the constructor, as of ConnectionOptions.
+    """A `fog_common.bus.base.Bus` over MQTT.
 
-    name: begins the client id, for people who read the broker's log. seat: topic of a ConnectionClaim, for a program of which one may be connected.
-    gather_s: see ConnectionOptions.
+    Args:
+        config: How to reach the broker.
+        name: The prefix of the client id, for people who read the broker's log.
+        on_event: Handles each event, on the bus's thread.
+        will: The message that the broker publishes if the connection breaks.
+        claim_topic: The topic of a `ConnectionClaim`, for a program of which only one instance may be connected.
+        batch_delay_s: See `ConnectionOptions.batch_delay_s`.
+        backoff: Chooses the waits between attempts to connect.
+        max_control_messages: How many QoS 1 messages may be queued.
+        max_bytes: How many payload bytes may be queued.
+
+    Raises:
+        ConfigError: A file cannot be read, or the connection would be unencrypted and that is not allowed.
     """
 
     def __init__(
@@ -86,12 +107,12 @@ class MqttBus:
 
     @property
     def queued_bytes(self) -> int:
-        """Payload bytes that wait to be sent, or to be acknowledged (QoS 1)."""
+        """The payload bytes that wait to be sent or, with QoS 1, to be acknowledged."""
         return self.state.queued_bytes
 
     @property
     def dropped(self) -> int:
-        """Messages dropped instead of sent."""
+        """The number of messages that were dropped instead of sent."""
         return self.state.dropped
 
     @property
@@ -103,7 +124,7 @@ class MqttBus:
         self.state.waker.wake()
 
     def set_rate_limit(self, bytes_per_s: float | None) -> None:
-        """Send and receive at most so many IP bytes a second each; None lifts the cap. Messages with QoS 1 are sent regardless."""
+        """Limit the IP bytes per second in each direction. None lifts the limit. QoS 1 messages are sent regardless."""
         self.state.up_throttle.bytes_per_s = self.state.down_throttle.bytes_per_s = bytes_per_s
         self.state.waker.wake()
 
@@ -119,16 +140,20 @@ class MqttBus:
         self.state.unsubscribe(filters)
 
     def publish(self, topic: str, payload: bytes | bytearray | memoryview, qos: int = 0, retain: bool = False) -> None:
-        """See Bus.publish. ValueError also for a topic over 512 characters."""
+        """Queue a message as `Bus.publish` describes. A topic of more than 512 characters also raises ValueError."""
         self.state.publish(topic, payload, qos, retain)
         self.flush()
 
     def enqueue(self, topic: str, payload: bytes | bytearray, copy: bool = True) -> None:
-        """As `publish` with QoS 0, but the message may wait for `flush`: several of them wake the bus's thread once."""
+        """Queue a QoS 0 message without waking the bus's thread. Call `flush` after the last one of a batch."""
         self.state.publish(topic, payload, 0, False, copy)
 
     def flush(self, inline: bool = False) -> None:
-        """here: write on this thread as far as that needs no waiting; waking the bus's thread takes longer than a small message."""
+        """Have the queued messages sent.
+
+        With `inline`, the calling thread writes what it can without blocking, because waking the bus's thread takes
+        longer than writing a small message.
+        """
         if threading.get_ident() == self._thread.ident:  # that thread looks at the queue after each handler
             return
         if not (inline and self._connection is not None and self._connection.try_send_inline()):
@@ -149,11 +174,13 @@ class MqttBus:
         version, was_connected = V5, False
         endpoints = deque(self._options.config.endpoints)
         endpoints.rotate(secrets.randbelow(len(endpoints)))
-        failures: list[ConnectionEnd] = []  # of the endpoints that were tried since the last wait
+        failures: list[ConnectionEnd] = []  # one for each endpoint tried since the last wait
         fast_failover = len(endpoints) > 1
-        no_link_count, next_log_at = 0, 0.0  # rounds of attempts in a row that found no link
+        no_link_count, next_log_at = 0, 0.0  # consecutive rounds of attempts that found no link
         uptime_s = 0.0
         idle_before_s = 0.0  # the silence after which the last connection failed
+        # Each iteration runs one connection. The next follows at once after a planned reconnection, to fall back to
+        # MQTT 3.1.1, or to try another node of the cluster. Otherwise the failure is reported, and the thread waits.
         while not self.close_request.requested.is_set():
             tcp_timeout_s = (
                 FAILOVER_TIMEOUT_S

@@ -1,7 +1,8 @@
-"""MQTT packets in a stream of bytes. Pure.
+"""Splits a byte stream into MQTT packets, with a fast path for bulk data. This module does no I/O.
 
-Only the packet that carries bulk is read and written here: a PUBLISH with QoS 0 and without properties. It has no state in a session, and paho
-copies its payload several times in each direction. All other packets are cut out whole, for paho.
+Bulk data travels in PUBLISH packets with QoS 0 and no properties. Only these are parsed and built here, because they
+involve no session state and paho would copy their payload several times in each direction. All other packets are passed
+to paho unparsed.
 """
 
 from __future__ import annotations
@@ -12,11 +13,11 @@ from fog_common.bus.base import Received
 from fog_common.errors import WireError
 
 PUBLISH: Final = 0x30
-"""First byte of a PUBLISH with QoS 0; its lowest bit is the retain flag."""
+"""The first byte of a PUBLISH with QoS 0. Its lowest bit is the retain flag."""
 
 
 def publish_header(topic: str, size_bytes: int, retain: bool, v5: bool) -> bytes:
-    """The bytes in front of a payload of this size. v5: MQTT 5 instead of 3.1.1."""
+    """Return the bytes that precede a payload of this size. `v5` selects MQTT 5 instead of 3.1.1."""
     topic_bytes = topic.encode()
     header, remaining_length = [PUBLISH | retain], 2 + len(topic_bytes) + v5 + size_bytes
     while remaining_length > 127:
@@ -26,20 +27,27 @@ def publish_header(topic: str, size_bytes: int, retain: bool, v5: bool) -> bytes
 
 
 class PacketReader:
-    """Holds as many bytes as have arrived of one packet, whatever length it announces."""
+    """An incremental parser of MQTT packets.
+
+    It holds only the bytes that have arrived, whatever length is announced.
+    """
 
     def __init__(self, v5: bool) -> None:
         self._v5 = v5
         self._partial_header = b""
-        """Beginning of a packet that is too short to tell its kind."""
+        """The start of a packet whose header is not complete yet."""
         self._topic_and_retain: tuple[str, bool] | None = None
-        """(topic, retain) if the pieces are a payload; None if they are a whole packet."""
+        """The topic and the retain flag if `_chunks` holds a bulk payload, or None if it holds a raw packet for paho.
+        """
         self._chunks: list[memoryview] = []
         self.missing_bytes = 0
-        """Bytes that the begun packet lacks; 0 if its length is not known yet."""
+        """The bytes that the current packet still lacks, or 0 if its length is not known yet."""
 
     def feed(self, data: bytes) -> list[Received | bytes]:
-        """The messages and other packets that these bytes complete, in order. WireError for a length of more than four bytes."""
+        """Return the bulk messages and raw packets that these bytes complete, in order.
+
+        Raises WireError if a packet's length field has more than four bytes.
+        """
         view, self._partial_header = memoryview(self._partial_header + data), b""
         packets: list[Received | bytes] = []
         while view:
@@ -62,7 +70,10 @@ class PacketReader:
         return packets
 
     def _parse_header(self, view: memoryview) -> int:
-        """Read the head of a packet; returns where its pieces begin. IndexError if the head is not complete."""
+        """Parse a packet's header, and return the offset of the bytes to keep.
+
+        Raises IndexError if it is incomplete.
+        """
         length = 0
         for offset in range(1, 5):
             length |= (view[offset] & 127) << 7 * (offset - 1)
@@ -74,7 +85,7 @@ class PacketReader:
         if view[0] & ~1 == PUBLISH and length > 2:
             topic_end = offset + 3 + (view[offset + 1] << 8 | view[offset + 2])
             if offset + 3 < topic_end <= end - self._v5:
-                properties_length = view[topic_end + self._v5 - 1]  # under MQTT 5 the length of the properties
+                properties_length = view[topic_end + self._v5 - 1]  # only meaningful under MQTT 5
                 topic = bytes(view[offset + 3 : topic_end])
                 if topic.isascii() and not (self._v5 and properties_length):
                     start, self._topic_and_retain = topic_end + self._v5, (topic.decode(), bool(view[0] & 1))

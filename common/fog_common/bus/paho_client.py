@@ -1,6 +1,7 @@
-"""paho's client with what it does not tell or do by itself: who ended the connection, bulk without copies, and the options of its socket.
+"""Extends paho's MQTT client to report who ended a connection, send bulk data without copies, and tune its socket.
 
-`PahoClient` overrides private methods of paho. If they are missing, `client_class` gives `PlainClient`, which works without them.
+`PahoClient` overrides private methods of paho. If the installed version lacks them, `client_class` falls back to
+`PlainClient`.
 """
 
 from __future__ import annotations
@@ -26,28 +27,31 @@ from fog_common.errors import WireError
 log = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT_S: Final = 10.0
-"""Timeout of TCP, TLS and CONNACK, each."""
+"""The timeout for each of the TCP handshake, the TLS handshake and the broker's CONNACK."""
 READ_AHEAD_BYTES: Final = 64 * 1024
-"""Bytes that one read takes beyond the end of the begun packet."""
+"""How far one read may go beyond the end of the current packet."""
 MAX_READ_BYTES: Final = 1 << 20
 TLS_RECORD_BYTES: Final = 16 * 1024
-"""Most that one TLS record holds."""
+"""The maximum content of one TLS record."""
 MAX_WRITE_BUFFERS: Final = 512
-"""Buffers in one write; Linux takes 1 024."""
+"""The maximum number of buffers in one write. Linux allows 1 024."""
 _TCP_NOTSENT_LOWAT: Final[int | None] = getattr(socket, "TCP_NOTSENT_LOWAT", None)
 _TCP_CORK: Final[int | None] = getattr(socket, "TCP_CORK", None)
 
 
 class PlainClient(paho.Client):
-    """paho reads and writes every packet. It copies payloads several times, and does not report the error that ended a connection."""
+    """The fallback client, in which paho reads and writes every packet.
+
+    It copies payloads several times, and does not report the error that ended a connection.
+    """
 
     closed_by_broker = False
-    """The broker closed the connection; paho reports only that it is lost."""
+    """Whether the broker closed the connection. paho itself reports only that it is lost."""
     last_error: OSError | WireError | None = None
     tcp_connected = False
-    """TCP has connected, and the TLS handshake has begun."""
+    """Whether TCP has connected and the TLS handshake has begun."""
     read_bytes = 0
-    """Bytes read so far; 0 if paho reads."""
+    """The bytes read so far. It stays 0 if paho does the reading."""
 
     @property
     def has_partial_packet(self) -> bool:
@@ -59,7 +63,10 @@ class PlainClient(paho.Client):
         return (isinstance(sock, ssl.SSLSocket) and sock.pending() > 0) or bool(poll.poll(0))
 
     def read(self, on_received: Callable[[Received], None], max_bytes: int = MAX_READ_BYTES) -> bool:
-        """Read from the socket; all messages go to `on_message`. True if more bytes may wait."""
+        """Read from the socket, and return whether more bytes may be waiting.
+
+        All messages go to paho's `on_message`.
+        """
         if self.loop_read() == MQTTErrorCode.MQTT_ERR_CONN_LOST:
             self.closed_by_broker = True
         return self.has_partial_packet
@@ -69,22 +76,33 @@ class PlainClient(paho.Client):
         self.publish(topic, payload, 0, retain)
 
     def _ssl_wrap_socket(self, tcp_sock: socket.socket) -> ssl.SSLSocket:
-        """TCP may have a short timeout, but a broker that is busy with a whole fleet's handshakes gets the full time."""
+        """Give the TLS handshake the full timeout, even if TCP had a short one.
+
+        The broker may be busy with the handshakes of an entire fleet.
+        """
         self.tcp_connected, self._connect_timeout = True, CONNECT_TIMEOUT_S
         return super()._ssl_wrap_socket(tcp_sock)
 
     def set_read_low_water(self) -> bool:
-        """Before a poll: let the socket count as readable only when most of the begun packet is there. True if it does so now."""
+        """Make the socket poll as readable only once most of the current packet is there.
+
+        Return whether that is in effect.
+        """
         return False
 
     def adopt_keepalive(self, seconds: int) -> None:
-        """Use the broker's Server Keep Alive, as MQTT 5 demands (3.2.2.3.14). paho does so from 2.2 on; 2.1 has no public way while connected."""
+        """Use the broker's Server Keep Alive, as MQTT 5 demands (3.2.2.3.14).
+
+        paho does this itself from 2.2 on. Version 2.1 has no public way to do it while connected.
+        """
         self._keepalive = seconds
 
 
 class PahoClient(PlainClient):
-    """paho keeps the session; messages with QoS 0 pass it by (fog_common.bus.packets). Call `read` instead of `loop_read`, and `ping` instead of
-    `loop_misc`."""
+    """The fast client, in which paho keeps the session but QoS 0 messages bypass it (see `fog_common.bus.packets`).
+
+    Call `read` instead of `loop_read`, and `ping` instead of `loop_misc`.
+    """
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -93,7 +111,7 @@ class PahoClient(PlainClient):
         self._paho_input = io.BytesIO()
         self._low_water = 1
         self._unsent: list[bytes | bytearray | memoryview] = []
-        """Heads and payloads; they are older than all packets that wait in paho."""
+        """The headers and payloads that are still to be written. They are older than any packet queued in paho."""
 
     @property
     def has_partial_packet(self) -> bool:
@@ -103,7 +121,7 @@ class PahoClient(PlainClient):
         self._send_pingreq()
 
     def read(self, on_received: Callable[[Received], None], max_bytes: int = MAX_READ_BYTES) -> bool:
-        """Read from the socket once, and handle the complete packets. True if more bytes may wait."""
+        """Read from the socket once and handle the complete packets. Return whether more bytes may be waiting."""
         read_size = min(self._reader.missing_bytes + READ_AHEAD_BYTES, max_bytes)
         try:
             data = (
@@ -135,9 +153,8 @@ class PahoClient(PlainClient):
         """Queue a message with QoS 0, behind all packets that wait."""
         if super().want_write():
             self.publish(topic, payload, 0, retain)
-        elif isinstance(
-            self.socket(), ssl.SSLSocket
-        ):  # it writes one buffer at a time, so the head is joined with the first record's worth
+        elif isinstance(self.socket(), ssl.SSLSocket):
+            # TLS writes one buffer at a time, so the header and the start of the payload are joined into one record.
             header, view = publish_header(topic, len(payload), retain, self._v5), memoryview(payload)
             self._unsent += filter(
                 None, (header + view[: TLS_RECORD_BYTES - len(header)], view[TLS_RECORD_BYTES - len(header) :])
@@ -146,7 +163,10 @@ class PahoClient(PlainClient):
             self._unsent += publish_header(topic, len(payload), retain, self._v5), payload
 
     def set_read_low_water(self) -> bool:
-        """Waking for each segment costs more than reading it. TLS may have taken a record from the socket already, so that is not waited for."""
+        """Avoid waking for each TCP segment, which costs more than reading it.
+
+        TLS may already have taken one record from the socket, so the threshold is lower by that much.
+        """
         low_water = max(1, min(self._reader.missing_bytes, MAX_READ_BYTES) - TLS_RECORD_BYTES)
         if low_water != self._low_water and isinstance(sock := self.socket(), socket.socket):
             with contextlib.suppress(OSError):
@@ -158,7 +178,7 @@ class PahoClient(PlainClient):
         return bool(self._unsent) or super().want_write()
 
     def loop_write(self) -> MQTTErrorCode:
-        """TLS writes each record by itself; corked, they leave in whole segments, which costs both ends less."""
+        """Write what is queued. TLS writes each record separately, so the socket is corked to send full segments."""
         sock = self.socket()
         if (
             _TCP_CORK is None
@@ -193,7 +213,11 @@ class PahoClient(PlainClient):
         raise BlockingIOError
 
     def _sock_send(self, buf: bytes | bytearray) -> int:
-        """Under TLS 1.3 a broker refuses a certificate after the handshake: its alert waits to be read when the CONNECT cannot be written."""
+        """Write to the socket, and look for a TLS alert if that fails.
+
+        Under TLS 1.3 a broker refuses a certificate after the handshake, so its alert is still unread when writing the
+        CONNECT fails.
+        """
         try:
             return super()._sock_send(buf)
         except BlockingIOError:
@@ -212,7 +236,7 @@ class PahoClient(PlainClient):
 
 @cache
 def client_class() -> type[PlainClient]:
-    """Return `PahoClient`, or `PlainClient` with a warning if the installed paho lacks a private name that the former needs."""
+    """Return `PahoClient`, or warn and return `PlainClient` if paho lacks a private method that the former needs."""
     probe = paho.Client(CallbackAPIVersion.VERSION2)
     if missing := [
         name for name in ("_sock_recv", "_sock_send", "_loop_rc_handle", "_send_pingreq") if not hasattr(probe, name)
@@ -231,7 +255,7 @@ def _set_cork(sock: socket.socket, option: int, enabled: bool) -> None:
 
 
 def _read_tls_records(sock: ssl.SSLSocket, remaining_bytes: int) -> bytes:
-    """As `recv`, but of all TLS records that have arrived: one `recv` gives one record. BlockingIOError if there is none."""
+    """Read all TLS records that have arrived. `recv` would return only one. Raises BlockingIOError if there is none."""
     records: list[bytes] = []
     try:
         while remaining_bytes and (record := sock.read(min(remaining_bytes, TLS_RECORD_BYTES))):
@@ -241,13 +265,13 @@ def _read_tls_records(sock: ssl.SSLSocket, remaining_bytes: int) -> bytes:
         if not records:
             raise BlockingIOError from None
     except OSError:
-        if not records:  # otherwise the next read meets the end
+        if not records:  # otherwise the next read finds that the connection has ended
             raise
     return b"".join(records)
 
 
 def set_no_delay(client: paho.Client, userdata: Any, sock: Any) -> None:
-    """on_socket_open: small messages leave at once."""
+    """Turn off Nagle's algorithm, so that small messages leave at once. This is paho's `on_socket_open` callback."""
     try:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     except OSError as error:
@@ -255,14 +279,17 @@ def set_no_delay(client: paho.Client, userdata: Any, sock: Any) -> None:
 
 
 def limit_unsent(sock: Any, size_bytes: int) -> None:
-    """Let the kernel hold at most so many bytes that it cannot send yet."""
+    """Limit the unsent bytes that the kernel holds for a socket."""
     if _TCP_NOTSENT_LOWAT is not None:
         with contextlib.suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size_bytes)
 
 
 def drain_before_close(client: paho.Client, userdata: Any, sock: Any) -> None:
-    """on_socket_close: read the remaining bytes, because unread ones would turn the close into a reset, and the broker might miss the DISCONNECT."""
+    """Read the remaining bytes before the socket closes. This is paho's `on_socket_close` callback.
+
+    Unread bytes would turn the close into a reset, and the broker might then miss the DISCONNECT.
+    """
     try:
         sock.setblocking(True)
         sock.settimeout(0.2)

@@ -1,6 +1,7 @@
-"""Messages that wait to be sent on one connection, bounded in number and bytes. Pure: no thread, socket or clock.
+"""The queue of outgoing MQTT messages, bounded in number and in bytes. It uses no thread, socket or clock.
 
-QoS 1 (control) goes before QoS 0 (bulk): a state report does not wait behind a model. Order holds within each QoS.
+Control messages (QoS 1) go before bulk data (QoS 0), so that a state report does not wait behind a model. Messages with
+the same QoS keep their order.
 """
 
 from __future__ import annotations
@@ -12,15 +13,15 @@ from typing import Final
 from msgspec import Struct
 
 MAX_CONTROL_MESSAGES: Final = 1000
-"""QoS 1 messages that are kept; the oldest is dropped first."""
+"""How many QoS 1 messages are kept. Beyond that, the oldest is dropped."""
 MAX_QUEUED_BYTES: Final = 256 * 1024 * 1024
-"""Payload bytes of both kinds that are kept. Only a sender that ignores `queued_bytes` reaches the bound."""
+"""How many payload bytes are kept in total. Only a sender that ignores `queued_bytes` reaches this limit."""
 MAX_ATTEMPTS: Final = 5
-"""Connections on which a QoS 1 message is tried: one that makes the broker hang up must not be sent for ever."""
+"""On how many connections a QoS 1 message is tried. One that makes the broker hang up must not be sent for ever."""
 
 
 class QueuedMessage(Struct, eq=False):
-    """One publish on its way."""
+    """A message that waits to be published or acknowledged."""
 
     topic: str
     payload: bytes | bytearray
@@ -30,22 +31,25 @@ class QueuedMessage(Struct, eq=False):
 
 
 class SendQueue:
-    """A queue for each QoS. Not thread-safe: the owner locks."""
+    """Holds a queue for each QoS. It is not thread-safe, so its owner must lock it."""
 
     def __init__(self, max_control_messages: int = MAX_CONTROL_MESSAGES, max_bytes: int = MAX_QUEUED_BYTES) -> None:
         self._max_control_messages, self._max_bytes = max_control_messages, max_bytes
         self._control: deque[QueuedMessage] = deque()
         self._bulk: deque[QueuedMessage] = deque()
         self.queued_bytes = 0
-        """Waiting payload bytes."""
+        """The payload bytes in both queues."""
         self.dropped = 0
-        """Messages dropped so far: offline, over a bound, or tried too often."""
+        """How many messages were dropped while disconnected, over a limit, or after too many attempts."""
 
     def __len__(self) -> int:
         return len(self._control) + len(self._bulk)
 
     def put(self, message: QueuedMessage, connected: bool) -> None:
-        """Queue a message. Without a connection a QoS 0 message is dropped; over a bound the oldest is, bulk before control."""
+        """Queue a message, or drop it if it has QoS 0 and there is no connection.
+
+        Over a limit the oldest messages are dropped, and bulk data goes before control messages.
+        """
         if message.qos == 0 and not connected:
             self.dropped += 1
             return
@@ -54,7 +58,10 @@ class SendQueue:
         self._enforce_limits()
 
     def take(self, window: int, allow_bulk: bool = True) -> QueuedMessage | None:
-        """The next message to send, or None. window: QoS 1 messages that may still be sent before an acknowledgement. bulk: QoS 0 may go."""
+        """Remove and return the next message to send, or None.
+
+        `window` is how many more QoS 1 messages may be unacknowledged. `allow_bulk` says whether QoS 0 may be sent.
+        """
         if self._control and window > 0:
             queue = self._control
         elif self._bulk and allow_bulk:
@@ -70,7 +77,10 @@ class SendQueue:
         return (allow_bulk and bool(self._bulk)) or (bool(self._control) and window > 0)
 
     def requeue(self, unacknowledged: Iterable[QueuedMessage]) -> list[QueuedMessage]:
-        """After a lost connection: put unacknowledged QoS 1 messages to the front, in their order. Returns those that are given up."""
+        """Put the unacknowledged QoS 1 messages of a lost connection back at the front.
+
+        Return those that are given up.
+        """
         abandoned: list[QueuedMessage] = []
         requeued: list[QueuedMessage] = []
         for message in unacknowledged:

@@ -1,4 +1,4 @@
-"""State that the callers and the thread of one connection share under a lock: subscriptions, the send queue, the bell."""
+"""The state that a bus's callers share with its thread, and the helpers that wake it and detect a duplicate client."""
 
 from __future__ import annotations
 
@@ -20,12 +20,11 @@ from fog_common.errors import TooLarge
 
 
 class ConnectionClaim:
-    """A seat for one connection at a time: of two machines with one name the newer stays.
+    """Detects two machines that connect under the same name, so that the older connection can give way.
 
-    Client ids are random, so that nobody can end a connection by presenting its id; the broker therefore does not notice two machines with one
-    name. Instead each of them says a token on a topic on which only their own user may publish, and the older hears of the newer there.
-
-    topic: may be written and read by the connection's user alone. token: of this process, random.
+    Client ids are random, so that nobody can end a connection by presenting its id. As a result, the broker does not
+    notice the duplicate. Instead, each process publishes its random `token` on `topic`, which only its own user may
+    read and write. A foreign token that arrives after our own is from a newer connection.
     """
 
     def __init__(self, topic: str, token: str) -> None:
@@ -33,11 +32,11 @@ class ConnectionClaim:
         self._confirmed = False
 
     def on_connected(self) -> None:
-        """A new connection: what was claimed before its own claim comes back is older."""
+        """Start over for a new connection. Any token that arrives before our own is from an older connection."""
         self._confirmed = False
 
     def is_superseded_by(self, payload: bytes) -> bool:
-        """Take a claim in the broker's order; whether it is that of a newer connection."""
+        """Handle the next token from the topic, and return whether it is from a newer connection."""
         if payload == self.token:
             self._confirmed = True
             return False
@@ -45,7 +44,10 @@ class ConnectionClaim:
 
 
 class Waker:
-    """A bell wakes a thread that polls its file descriptor. Any thread may ring; one thread answers."""
+    """Wakes a thread that polls this object's file descriptor.
+
+    Any thread may call `wake`, and one thread calls `clear`.
+    """
 
     def __init__(self) -> None:
         self._reader, self._writer = socket.socketpair()
@@ -57,20 +59,23 @@ class Waker:
         return self._reader.fileno()
 
     def wake(self) -> None:
-        """Wake the polling thread. The caller writes its work before it rings; one byte is enough until the answer."""
+        """Wake the polling thread. Queue its work before calling this. Further calls do nothing until `clear`."""
         if not self._wake_pending:
             self._wake_pending = True
             with contextlib.suppress(OSError):  # closed meanwhile
                 self._writer.send(b"r")
 
     def wait(self, timeout_s: float) -> None:
-        """Until the bell rings; the ring stays unanswered."""
+        """Block until `wake` is called or the timeout passes, without clearing the wake-up."""
         poll = select.poll()
         poll.register(self._reader, select.POLLIN)
         poll.poll(1000 * timeout_s)
 
     def clear(self) -> None:
-        """Empty the socket, then allow the next ring. The thread looks for work only after this, so that no ring in between is lost."""
+        """Empty the socket and allow the next wake-up.
+
+        Look for work only after this call, so that no wake-up is lost.
+        """
         with contextlib.suppress(BlockingIOError):
             self._reader.recv(4096)
         self._wake_pending = False
@@ -85,6 +90,8 @@ MAX_TOPIC_LENGTH: Final = 512
 
 
 class BusState:
+    """The subscriptions and the send queue of a bus, guarded by a lock. They outlive each connection."""
+
     def __init__(self, on_event: OnEvent, queue: SendQueue, max_payload: int) -> None:
         self._on_event, self._queue = on_event, queue
         self._lock = threading.Lock()
@@ -117,9 +124,10 @@ class BusState:
     def publish(
         self, topic: str, payload: bytes | bytearray | memoryview, qos: int, retain: bool, copy: bool = True
     ) -> None:
-        """Queue a message; the caller rings. TooLarge, or ValueError if the topic cannot be published on; nothing is queued then.
+        """Queue a message. The caller must wake the bus's thread.
 
-        copy: False if the caller never changes the payload again.
+        `copy` may be False if the caller never changes the payload again. Raises TooLarge for a payload over the limit
+        and ValueError for an invalid topic, and then queues nothing.
         """
         if not topic or "+" in topic or "#" in topic or len(topic) > MAX_TOPIC_LENGTH:
             raise ValueError(f"not a topic to publish on: {topic[:80]!r}")
@@ -134,7 +142,7 @@ class BusState:
 
     @property
     def queued_bytes(self) -> int:
-        """Payload bytes that wait to be sent, or to be acknowledged (QoS 1)."""
+        """The payload bytes that wait to be sent or, with QoS 1, to be acknowledged."""
         return self._queue.queued_bytes + self._in_flight_bytes
 
     @property
@@ -150,12 +158,12 @@ class BusState:
             self._subscription_changes.extend(self._filters.items())
 
     def retry_subscriptions(self, changes: Iterable[SubscriptionChange]) -> None:
-        """Send subscriptions again that are still wanted."""
+        """Queue these subscriptions again, if they are still wanted."""
         with self._lock:
             self._subscription_changes.extend(change for change in changes if change[0] in self._filters)
 
     def take_subscription_changes(self, limit: int) -> list[SubscriptionChange]:
-        """The next changes of one kind (all to add, or all to leave), at most `limit`."""
+        """Remove and return up to `limit` changes, which are either all subscriptions or all unsubscriptions."""
         batch: list[SubscriptionChange] = []
         with self._lock:
             while (
@@ -167,7 +175,10 @@ class BusState:
         return batch
 
     def take_message(self, window: int, allow_bulk: bool = True) -> QueuedMessage | None:
-        """The next message to send. None while a change waits, so that a subscription precedes messages published after it."""
+        """Remove and return the next message to send, or None.
+
+        Nothing is returned while a change of subscriptions waits, so that it precedes the messages published after it.
+        """
         with self._lock:
             message = None if self._subscription_changes else self._queue.take(window, allow_bulk)
             if message is not None and message.qos:
@@ -206,7 +217,10 @@ class BusState:
         log.error("dropped a message: %s topic=%s size=%d", reason, message.topic, len(message.payload))
 
     def call_after_read(self, callback: Callable[[], None]) -> None:
-        """For the handler of a message: call this once the other messages of the read are handled, and before their answers are sent."""
+        """Let a handler defer work until all messages of the current read are handled.
+
+        The callback runs before any answers are sent.
+        """
         self._after_read_callbacks.append(callback)
 
     def run_after_read_callbacks(self) -> None:
@@ -217,7 +231,7 @@ class BusState:
                 log.exception("handler failed after a read")
 
     def emit(self, event: BusEvent) -> None:
-        """Hand an event to the handler; log its exceptions."""
+        """Pass an event to the handler, and log any exception that it raises."""
         try:
             self._on_event(event)
         except Exception:

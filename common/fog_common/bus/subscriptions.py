@@ -1,7 +1,7 @@
-"""Subscriptions of one connection on their way to the broker, and the broker's refusals. Pure.
+"""Tracks the broker's answers to the subscriptions of one connection. This module does no I/O.
 
-A refusal is final if it names the access list, which only MQTT 5 tells. Any other is tried again: brokers of a cluster refuse everything while
-they elect a leader.
+A refusal is final if its reason is the access list, which only MQTT 5 can say. Any other refusal is retried, because
+the brokers of a cluster refuse everything while they elect a leader.
 """
 
 from __future__ import annotations
@@ -11,19 +11,20 @@ from collections.abc import Sequence
 from typing import Final
 
 SubscriptionChange = tuple[str, int | None]
-"""(filter, QoS to subscribe with, or None to unsubscribe)."""
+"""A topic filter with the QoS to subscribe with, or with None to unsubscribe."""
 RETRY_DELAYS_S: Final = (0.25, 0.5, 1.0, 2.0)
-"""Seconds until each further try of a refused subscription."""
+"""The wait before each retry of a refused subscription."""
 
 
 class Subscriptions:
+    """The subscriptions of one connection that are unanswered, due for a retry, or refused."""
+
     def __init__(self) -> None:
         self.refused: list[str] = []
-        """Filters that the broker refuses for good."""
+        """The filters that the broker has refused for good."""
         self.next_retry_at = math.inf
-        """Time of the next try."""
         self._final_refusal_flags: set[bool] = set()
-        """For each answer, whether it was a final refusal."""
+        """Contains True if any answer was a final refusal, and False if any answer was not."""
         self._awaiting_suback: dict[int, list[SubscriptionChange]] = {}
         self._pending_retries: list[SubscriptionChange] = []
         self._attempts: dict[str, int] = {}
@@ -39,12 +40,15 @@ class Subscriptions:
         return self._final_refusal_flags == {True}
 
     def record_sent(self, packet_id: int, changes: list[SubscriptionChange]) -> None:
-        """A SUBSCRIBE left. packet: its number."""
+        """Record that a SUBSCRIBE packet was sent."""
         self._awaiting_suback[packet_id] = changes
 
     def record_suback(self, packet_id: int, refusals: Sequence[bool | None], now: float) -> list[str]:
-        """The broker answered. refusals: for each filter None if it is confirmed, else whether the refusal is final. Returns the filters that are
-        refused for good now."""
+        """Record the broker's answer, and return the filters that are now refused for good.
+
+        `refusals` has an entry for each filter. It is None if the filter is confirmed, and otherwise says whether the
+        refusal is final.
+        """
         newly_refused = []
         for change, is_final in zip(self._awaiting_suback.pop(packet_id, []), refusals, strict=False):
             self._final_refusal_flags.add(bool(is_final))
@@ -60,7 +64,7 @@ class Subscriptions:
         return newly_refused
 
     def take_due_retries(self, now: float) -> list[SubscriptionChange]:
-        """Subscriptions to try again now."""
+        """Remove and return the subscriptions to retry now."""
         if now < self.next_retry_at:
             return []
         retries, self._pending_retries, self.next_retry_at = self._pending_retries, [], math.inf

@@ -1,4 +1,4 @@
-"""The kernel's counters of one TCP connection (`struct tcp_info` in linux/tcp.h)."""
+"""Reads the kernel's counters for a TCP connection (`struct tcp_info` in linux/tcp.h)."""
 
 from __future__ import annotations
 
@@ -8,14 +8,18 @@ import sys
 from typing import Any, Final, NamedTuple
 
 _FIELDS: Final = struct.Struct("=5xB18xI40xI48xQQIIII16xQ24xQ")
-"""options, unacked, rtt, bytes_acked, bytes_received, segs_out, segs_in, notsent_bytes, min_rtt, busy_time and bytes_sent. Linux has all since 4.19."""
+"""The fields that are read.
+
+They are options, unacked, rtt, bytes_acked, bytes_received, segs_out, segs_in, notsent_bytes, min_rtt, busy_time and
+bytes_sent. Linux has all of these since 4.19.
+"""
 _HAS_TIMESTAMPS: Final = 1
 _TCP_HEADER_BYTES: Final = 20
 _TIMESTAMP_BYTES: Final = 12
 
 
 class TcpInfo(NamedTuple):
-    """Counts are since the connection was opened."""
+    """A snapshot of a connection's counters. Totals count from the time when it was opened."""
 
     acked_bytes: int = 0
     """Payload that the other end has acknowledged."""
@@ -24,12 +28,12 @@ class TcpInfo(NamedTuple):
     """Payload that waits in the kernel, because the link or the other end takes no more."""
     unacked_packets: int = 0
     busy_s: float = 0.0
-    """Time during which payload waited or was on its way."""
+    """The time during which payload was waiting or in flight."""
     rtt_s: float = 0.0
     """The smoothed round trip, which includes the time in queues."""
     min_rtt_s: float = 0.0
     ip_sent_bytes: int = 0
-    """With the headers of IP and TCP, acknowledgements and retransmissions."""
+    """The bytes sent, including IP and TCP headers, acknowledgements and retransmissions."""
     ip_received_bytes: int = 0
 
 

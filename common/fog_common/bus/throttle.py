@@ -1,19 +1,21 @@
-"""A cap on the rate of one direction of a connection. Pure."""
+"""Limits the rate of one direction of a connection. This module does no I/O."""
 
 from __future__ import annotations
 
 from typing import Final
 
 IP_OVERHEAD: Final = 1.04
-"""IP bytes for each byte of a large message: the cap holds for what the link carries."""
+"""The IP bytes sent for each byte of a large message. The limit applies to what the link actually carries."""
 MAX_CREDIT_S: Final = 0.25
-"""Unused time that may be made up for, so that late wake-ups do not lower the rate."""
+"""How much unused time may be made up for later, so that late wake-ups do not lower the rate."""
 
 
 class Throttle:
+    """A rate limiter. Report the bytes that pass with `consume`, and ask `wait_s` before letting more pass."""
+
     def __init__(self) -> None:
         self.bytes_per_s: float | None = None
-        """None: no cap."""
+        """The limit, or None if there is none."""
         self._next_allowed_at = 0.0
 
     def consume(self, now: float, size_bytes: int) -> None:
@@ -23,5 +25,5 @@ class Throttle:
             )
 
     def wait_s(self, now: float) -> float:
-        """Seconds until more bytes may pass."""
+        """Return the seconds until more bytes may pass."""
         return max(0.0, self._next_allowed_at - now) if self.bytes_per_s else 0.0

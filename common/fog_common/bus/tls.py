@@ -1,4 +1,4 @@
-"""TLS of a connection to the broker: when it is required, its context, and its errors in words."""
+"""Decides when a connection to the broker needs TLS, builds its context, and explains TLS errors to the user."""
 
 from __future__ import annotations
 
@@ -13,12 +13,15 @@ from fog_common.bus.base import BrokerConfig
 from fog_common.errors import ConfigError
 
 MIN_VALID_CLOCK: Final = 946_684_800.0
-"""Unix time of 2000-01-01, from which certificates are valid; an earlier clock has not been set."""
+"""The Unix time of 2000-01-01, from which certificates are valid.
+
+A clock that shows an earlier time has not been set.
+"""
 _NO_CHECK_TIME: Final = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which `ssl` has no name."""
 _NOT_YET_VALID, _EXPIRED, _HOSTNAME_MISMATCH, _IP_ADDRESS_MISMATCH = 9, 10, 62, 64
 _UNKNOWN_ISSUER: Final = (2, 7, 18, 19, 20, 21)
-"""OpenSSL's codes X509_V_ERR_…, as those above."""
+"""These, like the four above, are OpenSSL's X509_V_ERR_… codes."""
 _ALERT_TEXTS: Final = {
     "ALERT_CERTIFICATE_EXPIRED": "reports that the certificate {certificate} has expired; check the broker's clock, or get a new one (`fogctl enroll`)",
     "ALERT_CERTIFICATE_REVOKED": "reports that the certificate {certificate} is revoked; join again under a new name (`fogctl enroll`)",
@@ -30,7 +33,7 @@ _ALERT_TEXTS: Final = {
 
 
 def check_plain_text(config: BrokerConfig) -> None:
-    """ConfigError for a connection without TLS beyond loopback that the configuration does not allow."""
+    """Raise ConfigError if the connection would leave this machine without TLS, and `insecure` is not set."""
     if not (config.has_tls or config.insecure or all(is_loopback(each.host) for each in config.endpoints)):
         raise ConfigError(
             f"broker: {config.address_text} would be reached in plain text, which the network can read and change; use TLS (see `fogctl "
@@ -39,7 +42,7 @@ def check_plain_text(config: BrokerConfig) -> None:
 
 
 def is_loopback(host: str) -> bool:
-    """No name but `localhost` counts: a name server could lead any other one away."""
+    """Whether the host is this machine. The only name that counts is `localhost`, as DNS could redirect any other."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -47,7 +50,10 @@ def is_loopback(host: str) -> bool:
 
 
 def tls_context(config: BrokerConfig) -> ssl.SSLContext | None:
-    """The context for one connection, by the files and the clock as they are now; None without TLS. ConfigError if a file cannot be used."""
+    """Return the TLS context for one connection, or None if TLS is off.
+
+    It reflects the files and the clock as they are now. Raises ConfigError if a file cannot be used.
+    """
     if not config.has_tls:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -69,7 +75,11 @@ def tls_context(config: BrokerConfig) -> ssl.SSLContext | None:
 
 
 def _load_trusted_cas(context: ssl.SSLContext, ca: str) -> None:
-    """Of the system's folder OpenSSL reads only the CA that it needs, whereas the system's bundle stays in memory whole."""
+    """Trust the CA file if there is one, and otherwise the system's CAs.
+
+    The system's folder is preferred to its bundle. OpenSSL reads only the CA that it needs from the folder, whereas the
+    entire bundle would stay in memory.
+    """
     if ca:
         context.load_verify_locations(Path(ca).expanduser())
     elif (folder := ssl.get_default_verify_paths().capath) and any(Path(folder).glob("*.0")):
@@ -79,7 +89,10 @@ def _load_trusted_cas(context: ssl.SSLContext, ca: str) -> None:
 
 
 def certificate_refusal(error: BaseException | None, config: BrokerConfig) -> str | None:
-    """Why one side does not accept the other's certificate, as a sentence without its subject, the broker; None for all other errors."""
+    """Explain why one side rejects the other's certificate, or return None for any other error.
+
+    The text is a sentence without its subject. The caller puts the broker's address in front.
+    """
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"has a certificate that {_describe_verify_error(error, config)}"
     reason = getattr(error, "reason", None) or ""
@@ -108,7 +121,7 @@ def _describe_verify_error(error: ssl.SSLCertVerificationError, config: BrokerCo
 
 
 def speaks_tls(config: BrokerConfig, timeout_s: float) -> bool:
-    """Whether the broker's port answers a TLS handshake. patience_s: for each step of it."""
+    """Whether the broker's port answers a TLS handshake. `timeout_s` applies to each step of it."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # nothing is sent over this connection
     try:

@@ -1,6 +1,7 @@
-"""One piece of a file on its way: a letter between two endpoints that exist for this piece only. Pure.
+"""Transfers one chunk of a file, as a message between two `Endpoint`s that exist only for this chunk.
 
-Both ends give payloads without topics. Their owners know the peer, and hand in frames of that peer only.
+The endpoints split the chunk into frames and repeat the lost ones. Both ends return payloads without topics, and do no
+I/O. Their owners know who the peer is, and must pass in only that peer's frames.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ _LIMITS: Final = TransferLimits(
 
 
 def next_serial(now: float, last: int) -> int:
-    """A ticket or an incarnation that is higher than the last one, and than those of an earlier process with this clock."""
+    """Return a request id or an incarnation that is higher than `last`.
+
+    It is also higher than those of earlier processes that used this clock.
+    """
     return max(last + 1, int(now * 1e6))
 
 
@@ -41,14 +45,16 @@ class ReceivedChunk(NamedTuple):
 
 
 class OutgoingChunk:
+    """The sending end of one chunk's transfer."""
+
     def __init__(
         self, now: float, query: ChunkQuery, content: bytes, incarnation: int, max_payload_bytes: int, sealed: bool
     ) -> None:
-        """payload_bytes: longest message that the sender's broker passes on; 0 = of any length."""
+        """`max_payload_bytes` is the largest message that the sender's broker takes, or 0 if there is no limit."""
         self.query, self.size_bytes = query, len(content)
         self.last_received_at = now
         self.sent_bytes = 0
-        """Of all frames, repairs included."""
+        """The bytes of all frames sent, including retransmissions."""
         blobs, digest = MemoryBlobs(), stored_file(content).digest
         blobs.put(digest, content)
         limits = _LIMITS.for_max_payload(
@@ -72,7 +78,7 @@ class OutgoingChunk:
             self.last_received_at = now
 
     def on_repeated_query(self, now: float) -> None:
-        """The receiver asks again: find out which frames it lacks."""
+        """Probe which frames the receiver lacks, because it has asked for the same chunk again."""
         self.last_received_at = now
         self._endpoint.connected(now)
 
@@ -82,12 +88,17 @@ class OutgoingChunk:
         return frames
 
     def close(self) -> None:
-        """Free the bytes now: an endpoint has reference cycles, and the collector may come hundreds of MB later."""
+        """Free the bytes now.
+
+        An endpoint has reference cycles, and the garbage collector may run hundreds of MB later.
+        """
         self._endpoint.forget_peer(_PEER.node)
         self._blobs.clear()
 
 
 class IncomingChunk:
+    """The receiving end of one chunk's transfer."""
+
     def __init__(self, now: float, query: ChunkQuery) -> None:
         self.query = query
         self.requested_at = self.progress_at = now
@@ -97,7 +108,7 @@ class IncomingChunk:
         )
 
     def on_frame(self, now: float, payload: bytes) -> ReceivedChunk | None:
-        """The piece, if this frame completes it."""
+        """Handle a frame, and return the chunk if it is now complete."""
         endpoint, chunk = self._endpoint, None
         received_before = endpoint.received_bytes(_PEER.node)
         endpoint.on_frame(now, _ROUTE, payload)

@@ -1,4 +1,4 @@
-"""The comparison of a file's bytes with its digest, in steps that keep no thread busy for long. Pure."""
+"""Verifies a stored file against its digest in small steps, so that no thread is blocked for long."""
 
 from __future__ import annotations
 
@@ -12,13 +12,18 @@ STEP_BYTES: Final = 2 << 20
 
 
 class DigestCheck:
+    """The verification of one file. Call `step` until it returns a verdict."""
+
     def __init__(self, store: FileStore, name: str) -> None:
         self._store, self.name = store, name
         self._hash = blake3()
         self.read_bytes = 0
 
     def step(self) -> bool | None:
-        """Whether the file can be read and matches; None while more is to be read."""
+        """Hash the next part of the file.
+
+        Return None if more remains, and otherwise whether it is readable and matches.
+        """
         try:
             content = self._store.read(self.name, self.read_bytes, STEP_BYTES)
         except OSError:

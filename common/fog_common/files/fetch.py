@@ -1,8 +1,10 @@
-"""One try to get a file into a store: by an agent, by fogctl, and by the coordinator for an upload. Pure.
+"""Downloads a file into a `FileStore`. Agents and fogctl use this, and so does the coordinator to receive an upload.
 
-The receiver asks for one piece at a time and appends it to a partial file, whose length is all that a later try needs to go on. The file gets
-its name once all of it matches the digest. A file that is there already is checked in the same way.
-A receiver that cannot open sealed pieces itself spools them, and its owner has each spool opened (`fog_common.files.sealed_chunks`).
+The receiver asks for one chunk at a time and appends it to a partial file. The length of that file is all that a later
+attempt needs in order to resume.
+
+Chunks may be *sealed*, which means encrypted for the receiver. A receiver that cannot decrypt them itself collects them
+in a *spool* file, which its owner has decrypted elsewhere (see `fog_common.files.sealed_chunks`).
 """
 
 from __future__ import annotations
@@ -26,19 +28,19 @@ from fog_common.wire.serving.deployment import StoredFile
 
 FIRST_CHUNK_BYTES: Final = 64 << 10
 TARGET_CHUNK_S: Final = 1.0
-"""Time that a piece should take: control messages on the same connection wait behind it."""
+"""The time that a chunk should take. It is short, because control messages on the same connection wait behind it."""
 CHUNK_ROUND_TRIPS: Final = 16
 MAX_CHUNK_S: Final = 10.0
-"""The link is idle for a round trip between two pieces, so on a far link a piece takes longer, up to this."""
+"""The link is idle for a round trip between chunks, so with a long round trip a chunk may take up to this time."""
 UNSTABLE_LINK_CHUNK_S: Final = 2.0
-"""The same once the link has broken, which costs the piece that is on its way."""
+"""Replaces MAX_CHUNK_S once the link has broken, because each break loses the chunk in flight."""
 IP_OVERHEAD: Final = 1.05
-"""IP bytes for each byte of a piece."""
+"""The IP bytes sent for each byte of a chunk."""
 RETRY_S: Final = 2.0
-"""Time without new bytes after which the query is repeated; it grows with the silence up to MAX_RETRY_S."""
+"""The time without new bytes after which the query is repeated. It grows with the silence, up to MAX_RETRY_S."""
 MAX_RETRY_S: Final = 10.0
 STALL_TIMEOUT_S: Final = 20.0
-"""Time without new bytes after which the shortest piece is asked for instead; doubled each time, for a link that is only slow."""
+"""The time without new bytes after which the smallest chunk is requested. It doubles, in case the link is just slow."""
 REFUSAL_MESSAGES: Final[dict[ChunkRefusalReason, str]] = {
     "missing": "it is missing on the disk of {}",
     "damaged": "it is damaged on the disk of {}",
@@ -48,7 +50,20 @@ REFUSAL_MESSAGES: Final[dict[ChunkRefusalReason, str]] = {
 
 
 class FileFetch:
-    """Publish what `take_frames()` returns to the sender; call `on_timer` when `next_timer()` is reached. It ends `done`, or with `error`."""
+    """One attempt to download one file. It does no network I/O itself.
+
+    The owner publishes what `take_frames` returns to the sender, passes the answers to `on_frame`, and calls `on_timer`
+    when `next_timer` is reached. The phases are:
+
+    1. Checking an existing file, if there is one. If it matches its digest, the fetch is done. Otherwise it is deleted.
+    2. Downloading. One chunk is requested at a time, and its size follows the measured rate.
+    3. Waiting for the spool to be decrypted (`awaits_unsealing`), if chunks are spooled. `on_unsealed` ends this, and
+       the download continues.
+    4. Verifying the partial file, which is then renamed to its digest.
+
+    The fetch ends either `done` or with an `error`. A file gets its final name only after all of it has matched the
+    digest. After a crash, a new fetch resumes from the partial file and the spool.
+    """
 
     def __init__(
         self,
@@ -59,28 +74,37 @@ class FileFetch:
         check_first: bool = False,
         policy: ChunkPolicy = ChunkPolicy(),
     ) -> None:
-        """sender: as `error` names it. check_first: the file should be there, so that its absence counts as damage."""
+        """Prepare a download.
+
+        Args:
+            now: The current time.
+            store: Where the file is written.
+            file: The digest and the size of the file.
+            sender: What error messages call the sender.
+            check_first: Whether the file should already be there, so that its absence counts as damage.
+            policy: Which chunks are accepted, and how sealed ones are handled.
+        """
         self._store, self.file, self._sender, self._policy = store, file, sender, policy
         self._partial_name = partial_name(file.digest)
         self.max_payload_bytes = 0
-        """As in ChunkQuery; set by the owner."""
+        """The payload limit that is passed on in each `ChunkQuery`. The owner sets it."""
         self.rtt_s = 0.0
         self.max_bytes_per_s: float | None = None
-        """The link's round trip, and a cap on the mean rate; set by the owner."""
+        """A limit on the mean rate. The owner sets it, as well as the link's round trip `rtt_s`."""
         self.stalled = False
-        """The last piece did not come, and a short one is asked for instead."""
+        """Whether the last chunk failed to arrive, so that a small one has been requested instead."""
         self.stored_bytes = 0
         self.received_bytes = 0
-        """In this try."""
+        """The bytes received in this attempt."""
         self.progress_at = now
-        """When bytes last came, or were checked."""
+        """The last time at which bytes arrived or were verified."""
         self.done = False
         self.error: str | None = None
         self.disk_full = False
         self.found_damaged = False
-        """A file of this name was there, did not match, and is deleted."""
+        """Whether an existing file of this name failed its check and was deleted."""
         self.awaits_unsealing = False
-        """Nothing goes on until the owner has had the spool opened, and calls `on_unsealed`."""
+        """Whether the fetch is paused until the owner has had the spool decrypted and calls `on_unsealed`."""
         self._spooled_bytes, self._max_chunk_s = 0, MAX_CHUNK_S
         self._digest_check = (
             DigestCheck(store, file.digest) if check_first or store.size(file.digest) is not None else None
@@ -88,7 +112,7 @@ class FileFetch:
         self._chunk: IncomingChunk | None = None
         self._chunk_bytes, self._request_id, self._stall_timeout_s = FIRST_CHUNK_BYTES, 0, STALL_TIMEOUT_S
         self._next_timer_at = self._next_request_at = now
-        """Times of the next timer, and from which the cap allows the next piece."""
+        """`_next_request_at` is the time from which the rate limit allows the next request."""
         self._outbox: list[bytes] = []
 
     @property
@@ -107,7 +131,7 @@ class FileFetch:
         return None if self.ended or self.awaits_unsealing else self._next_timer_at
 
     def on_connected(self, now: float) -> None:
-        """Ask again at once. The time without a connection does not count as a stall."""
+        """Repeat the query at once after a reconnection. The time without a connection does not count as a stall."""
         self._next_timer_at = self.progress_at = now
         if self._chunk is None:
             return
@@ -143,7 +167,7 @@ class FileFetch:
             self._fail_on_write_error(error)
 
     def on_frame(self, now: float, payload: bytes) -> None:
-        """Any payload of the sender. WireError for a malformed message."""
+        """Handle any payload from the sender. Raises WireError if it is malformed."""
         chunk, message = self._chunk, chunks.decode(payload)
         if chunk is None or self.ended:
             return
@@ -172,7 +196,7 @@ class FileFetch:
                 self._fail_on_write_error(error)
 
     def on_unsealed(self, now: float, error: str | None) -> None:
-        """The spool's content is in the partial file. why: the reason if a part of it is not, otherwise None."""
+        """Continue after the spool has been decrypted into the partial file. `error` is the result of `open_spool`."""
         self._store.delete(spool_name(self.file.digest))
         self.stored_bytes = self._store.size(self._partial_name) or 0
         self.awaits_unsealing, self._spooled_bytes, self.error, self.progress_at, self._next_timer_at = (
@@ -188,7 +212,7 @@ class FileFetch:
         return min(self._max_chunk_s, max(TARGET_CHUNK_S, CHUNK_ROUND_TRIPS * self.rtt_s))
 
     def _adapt_chunk_size(self, size_bytes: int, seconds: float) -> None:
-        """Fit the next piece to the rate at which this one came."""
+        """Fit the size of the next chunk to the rate at which this one arrived."""
         bytes_per_s = size_bytes / max(seconds - self.rtt_s, seconds / 2, 1e-6)
         max_growth = 4 * self._target_chunk_s / TARGET_CHUNK_S
         self._chunk_bytes = int(
@@ -200,7 +224,7 @@ class FileFetch:
         self._stall_timeout_s, self.stalled = STALL_TIMEOUT_S, False
 
     def _store_chunk(self, offset: int, chunk: ReceivedChunk) -> None:
-        """WireError for a piece that does not meet the terms."""
+        """Append a chunk to the partial file or the spool. Raises WireError if the policy does not allow it."""
         policy, digest = self._policy, self.file.digest
         if not chunk.sealed:
             if not policy.allow_plaintext or self._spooled_bytes:
@@ -216,7 +240,6 @@ class FileFetch:
             raise WireError("it is sealed, and the receiver's configuration has no `identity:`")
 
     def _start_or_resume(self, now: float) -> None:
-        """Begin, or go on after a pause."""
         self.stored_bytes = (self._store.size(self._partial_name) or 0) + self._spooled_bytes
         if not self._check_disk_space():
             return
@@ -232,7 +255,10 @@ class FileFetch:
         self._advance(now)
 
     def _check_disk_space(self) -> bool:
-        """Whether the rest of the file fits, beside a spool that is being opened; if not, the try ends."""
+        """Whether the rest of the file fits on the disk, next to a spool that is being decrypted.
+
+        If not, the fetch fails.
+        """
         remaining_bytes = self.file.size_bytes - self.stored_bytes
         spool_overlap_bytes = (
             min(remaining_bytes + self._spooled_bytes, SPOOL_THRESHOLD_BYTES + MAX_CHUNK_BYTES)
@@ -244,7 +270,7 @@ class FileFetch:
         return not self.disk_full
 
     def _advance(self, now: float) -> None:
-        """Ask for the next piece, or wait for the spool's opening, or begin the check."""
+        """Request the next chunk, wait for the spool to be decrypted, or begin the final verification."""
         self.stored_bytes = (self._store.size(self._partial_name) or 0) + self._spooled_bytes
         if self._spooled_bytes >= SPOOL_THRESHOLD_BYTES or (
             self._spooled_bytes and self.stored_bytes >= self.file.size_bytes

@@ -1,4 +1,4 @@
-"""A FileStore in a folder: `state_dir/files` of the coordinator and of an agent."""
+"""Stores files in a folder on disk. The coordinator and each agent use `state_dir/files`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ _NAME: Final = re.compile(r"[0-9a-f]{64}(\.[a-z0-9]+)?")
 
 
 class FolderFileStore:
-    """The folder is made by the first write. Any process or thread may read and `put`; files with other names are left alone."""
+    """A `FileStore` in a folder, which the first write creates.
+
+    Any process or thread may read and call `put`. Files whose names do not begin with a digest are left alone.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -28,7 +31,7 @@ class FolderFileStore:
         return cls(state_dir / "files")
 
     def path(self, name: str) -> Path:
-        """ValueError for a name that does not begin with a digest."""
+        """Return the path of a stored file. Raises ValueError if the name does not begin with a digest."""
         if not _NAME.fullmatch(name):
             raise ValueError(f"not the name of a stored file: {name[:80]!r}")
         return self.folder / name

@@ -1,4 +1,7 @@
-"""The archive of a project: a zip file without compression, dates or permissions, so that the same files give the same digest."""
+"""Packs and unpacks the archive in which a user's project is shipped to the nodes.
+
+It is a zip file without compression, dates or permissions, so that the same files always give the same digest.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from fog_common.wire.files.projects import MAX_NAME_BYTES, MAX_PROJECT_BYTES, MA
 
 
 def is_safe_name(name: str) -> bool:
-    """Tell whether a path may stand in an archive: it is short, printable, and stays inside the folder."""
+    """Whether a path is allowed in an archive. It must be short and printable, and stay inside the folder."""
     inside = not {"", ".", ".."} & set(name.split("/")) and "\\" not in name
     return inside and name.isprintable() and len(name.encode()) <= MAX_NAME_BYTES
 
@@ -31,12 +34,14 @@ def pack(files: Mapping[str, bytes]) -> bytes:
 
 
 def unpack(project: ShippedProject, archive: Path, folder: Path) -> None:
-    """Write a project's files into a folder. The archive is read once, so the bytes that were checked are those that are written.
+    """Write a project's files into a folder.
+
+    The archive is read only once, so the bytes that are written are the ones that were verified.
 
     Args:
-        project: Names the archive's digest. Whether its code may run is the caller's decision.
+        project: Names the archive's digest. The caller decides whether its code may run.
         archive: The stored file.
-        folder: Is replaced, with all that it holds.
+        folder: The destination. It is replaced, with everything in it.
 
     Raises:
         Refused: The archive is missing, altered or malformed, or the folder cannot be written.

@@ -1,4 +1,8 @@
-"""Pieces of a file as parcels, and the spool in which an agent keeps them until a child process opens them (ADR 38). Pure."""
+"""Seals (encrypts) and opens the chunks of a file that is sent to one recipient.
+
+An agent does not decrypt chunks itself. It appends them to a *spool* file, which a child process decrypts into the
+partial file (ADR 38).
+"""
 
 from __future__ import annotations
 
@@ -17,16 +21,18 @@ from fog_common.ids import COORDINATOR
 from fog_common.wire.security.signatures import SealedEnvelope
 
 MAX_ENVELOPE_OVERHEAD_BYTES: Final = 4096
-"""By which a sealed piece is longer than its content, at most."""
+"""The most that sealing adds to the length of a chunk."""
 SPOOL_THRESHOLD_BYTES: Final = 32 << 20
-"""Content of a spool from which it is opened."""
+"""A spool is decrypted once it holds this much content."""
 REFUSED_CHUNK_MESSAGE: Final = "a piece was refused: {}"
 _SPOOL_HEADER: Final = struct.Struct("<QI")
-"""Before each piece of a spool: its offset in the file, and its length as sealed."""
+"""Precedes each chunk in a spool, and holds its offset in the file and its sealed length."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChunkSealer:
+    """Encrypts chunks for one recipient. Each is bound to its file and offset, so it cannot be used elsewhere."""
+
     keys: IdentityKeys
     recipient: CertificateHolder
 
@@ -36,22 +42,27 @@ class ChunkSealer:
 
 @dataclass(frozen=True, slots=True)
 class ChunkOpener:
+    """Decrypts the chunks that `sender` has sealed for the holder of `keys`."""
+
     keys: IdentityKeys
     sender: tuple[str, HolderKind] = (COORDINATOR, "coordinator")
 
     def __call__(self, digest: str, offset: int, chunk: bytes | memoryview) -> bytes:
-        """WireError unless the sender has sealed it for these keys, as this part of this file."""
+        """Return the content.
+
+        Raises WireError unless the sender sealed it for these keys, this file and this offset.
+        """
         return open_envelope(self.keys, _decode_envelope(chunk), ("piece", digest, offset), self.sender)
 
 
 @dataclass(frozen=True, slots=True)
 class ChunkPolicy:
-    """Which pieces a receiver takes."""
+    """Says which chunks a receiver accepts, and what it does with sealed ones."""
 
     allow_plaintext: bool = True
     opener: ChunkOpener | None = None
     spool_sealed: bool = False
-    """Sealed pieces are kept for `open_spool`."""
+    """Whether sealed chunks are kept for `open_spool`. This applies only if there is no `opener`."""
 
 
 def spool_name(digest: str) -> str:
@@ -59,15 +70,21 @@ def spool_name(digest: str) -> str:
 
 
 def spool_chunk(store: FileStore, digest: str, offset: int, chunk: bytes | memoryview) -> int:
-    """Keep a sealed piece; returns the bytes of its content. WireError if it is not a parcel, OSError as of the store."""
+    """Append a sealed chunk to the spool, and return the length of its content.
+
+    Raises WireError if it is not a sealed envelope, and OSError if the store cannot write it.
+    """
     size_bytes = len(_decode_envelope(chunk).wrapped) - WRAP_OVERHEAD_BYTES
     store.append(spool_name(digest), _SPOOL_HEADER.pack(offset, len(chunk)) + chunk)
     return size_bytes
 
 
 def open_spool(store: FileStore, digest: str, opener: ChunkOpener) -> str | None:
-    """Append the content of a spool to the partial file, also after a crash in either write. Returns why a piece is left out, with all
-    behind it; None if none is."""
+    """Decrypt a spool and append its content to the partial file. This also works after a crash while writing either.
+
+    Returns:
+        None, or the reason why a chunk and all later ones were left out.
+    """
     try:
         _unseal_spooled_chunks(store, digest, opener)
     except WireError as error:

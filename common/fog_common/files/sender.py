@@ -1,7 +1,8 @@
-"""The sender of stored files: it answers the queries of any number of receivers within bounded memory. Pure.
+"""Serves stored files to any number of receivers within bounded memory. This module does no I/O.
 
-A receiver has one piece at a time. Pieces get shorter as the room fills up, so that nobody waits in a queue, and receivers that are slow or
-silent keep nobody out. The sender repeats nothing by itself: a receiver that lacks frames asks again.
+Each receiver has one chunk in flight at a time. Chunks get shorter as the memory budget fills up, so that nobody waits
+in a queue, and slow or silent receivers block nobody else. The sender has no retry timer. A receiver that lacks frames
+asks again.
 """
 
 from __future__ import annotations
@@ -16,18 +17,27 @@ from fog_common.wire.files import chunks
 from fog_common.wire.files.chunks import ChunkQuery, ChunkRefusal, ChunkRefusalReason
 
 MAX_IN_FLIGHT_BYTES: Final = 32 << 20
-"""Of all pieces on their way, besides MIN_SHARE_BYTES for each receiver."""
+"""The memory budget for all chunks in flight. Each receiver gets MIN_SHARE_BYTES even if it is used up."""
 MIN_SHARE_BYTES: Final = 32 << 10
 IDLE_TIMEOUT_S: Final = 60.0
-"""Silence of a receiver after which its piece is dropped."""
+"""The silence after which a receiver's chunk is dropped."""
 MAX_RESEND_FACTOR: Final = 4
-"""A piece is dropped when its frames add up to so many times its length: false reports of losses must not keep the link busy."""
+"""A chunk is dropped once its frames add up to this multiple of its length, so false loss reports cannot hog the link.
+"""
 
 ReadChunk = Callable[[str, int, int], bytes | ChunkRefusalReason]
-"""(digest, offset, length) -> the bytes, or why not. WireError if the receiver may not ask for that file."""
+"""Given a digest, an offset and a length, returns the bytes or the reason for refusing them.
+
+It raises WireError if the receiver may not ask for that file.
+"""
 
 
 class ChunkSender:
+    """Answers the chunk queries of `fetch.FileFetch`.
+
+    It holds each receiver's current chunk until it is acknowledged.
+    """
+
     def __init__(self) -> None:
         self.in_flight_bytes = 0
         self._chunks: dict[Hashable, OutgoingChunk] = {}
@@ -42,9 +52,18 @@ class ChunkSender:
         max_payload_bytes: int = 0,
         sealer: ChunkSealer | None = None,
     ) -> list[bytes]:
-        """The payloads that answer one of a receiver. payload_bytes: see OutgoingChunk. seal: None sends plain text.
+        """Handle a payload from a receiver, and return the payloads that answer it.
 
-        WireError for a message that is dropped.
+        Args:
+            now: The current time.
+            receiver: Identifies the receiver.
+            payload: A query, or a frame of the current chunk's transfer.
+            read: Reads the requested bytes.
+            max_payload_bytes: The largest message that the sender's broker takes, or 0 if there is no limit.
+            sealer: Encrypts the chunk. Without it, the chunk is sent in plain text.
+
+        Raises:
+            WireError: The payload must be dropped.
         """
         message, chunk = chunks.decode(payload), self._chunks.get(receiver)
         if isinstance(message, ChunkRefusal):

@@ -1,4 +1,7 @@
-"""Where a live process receives large blobs: in memory, or in files without a name, of which a crash leaves nothing (ADR 65)."""
+"""Provides the storage into which a live process receives large blobs, either in memory or on disk.
+
+The files have no name, so a crash leaves nothing behind (ADR 65).
+"""
 
 from __future__ import annotations
 
@@ -18,22 +21,29 @@ from fog_common.system.heap import allocate_recycled
 from fog_common.transfer.blobs import BlobPurpose, BlobSink
 
 RESERVED_BYTES: Final = 256 << 20
-"""Room on the disk that other nodes' bytes leave free; on small disks a twentieth."""
+"""The disk space that data from other nodes must leave free. On a small disk it is a twentieth of the disk."""
 WORKING_COPIES: Final = 3
-"""Memory that stays free for the work on a blob, in its sizes: a sum in float64, and the mean."""
+"""The memory that must stay free to work on a blob, in multiples of its size. It covers a float64 sum and the mean."""
 REFUSAL_EXPIRY_S: Final = 120.0
-"""A sender that still waits asks again within this time."""
+"""A sender that is still waiting offers its message again within this time."""
 SYNC_BYTES: Final = 32 << 20
 
 
 def spare_disk_bytes(folder: Path) -> int:
-    """Return the room for other nodes' bytes, which may be negative. OSError if the folder cannot be read."""
+    """Return the disk space left for other nodes' data, which may be negative.
+
+    Raises OSError if the folder is unreadable.
+    """
     disk = shutil.disk_usage(folder)
     return disk.free - min(RESERVED_BYTES, disk.total // 20)
 
 
 class SpillFolder:
-    """A `fog_common.transfer.blobs.LargeBlobSpace` on the disk of a folder. For one thread at a time."""
+    """A `fog_common.transfer.blobs.LargeBlobSpace` that spills to the disk of a folder. It is not thread-safe.
+
+    The place of a blob depends on its `BlobPurpose`. One that is used at once stays in memory. Others go to a file if
+    the disk has space, and otherwise to memory.
+    """
 
     def __init__(
         self,
@@ -43,9 +53,15 @@ class SpillFolder:
         sync_writes: bool = False,
         overflow_bytes: int = 2 << 30,
     ) -> None:
-        """spare_memory: bytes that the process may still take. spares_disk: blobs that only wait do so in memory, while there is plenty.
-        syncs: files go to the disk as they arrive, so that storing one does not stop the caller for long.
-        overflow_bytes: one message up to this size may always lie in memory, so that a full disk stops nothing that needs no file.
+        """Create the space.
+
+        Args:
+            folder: Where the files are created.
+            available_memory: Returns how many more bytes the process may allocate.
+            prefer_memory: Whether blobs that only wait are kept in memory while there is plenty, which spares the disk.
+            sync_writes: Whether files are synced as they arrive, so that storing one later does not block for long.
+            overflow_bytes: One message up to this size may always be held in memory, so that a full disk stops nothing
+                that needs no file.
         """
         self.folder, self.sync_writes = folder, sync_writes
         self._available_memory, self._prefer_memory, self._overflow_bytes = (
@@ -55,10 +71,10 @@ class SpillFolder:
         )
         self._open_sinks: WeakSet[_SpillSink] = WeakSet()
         self.overflow_buffers: WeakSet[object] = WeakSet()
-        """Buffers in memory that stand for a file."""
+        """The memory buffers that are in use in place of a file."""
         self.written_bytes = 0
         self._last_refusal: tuple[float, int, BlobPurpose] = (-math.inf, 0, "use")
-        """(time, size, purpose) of the last message without room."""
+        """The time, size and purpose of the last message for which there was no space."""
 
     @property
     def problem(self) -> str | None:
@@ -95,7 +111,10 @@ class SpillFolder:
         )
 
     def _fits_disk(self, size_bytes: int, purpose: BlobPurpose) -> bool:
-        """Updates leave room for the checkpoint that is made of them."""
+        """Whether the disk has space.
+
+        An update that waits counts twice, to leave space for the checkpoint made from it.
+        """
         reserved_bytes = sum(sink.missing_bytes for sink in self._open_sinks if sink.file is not None)
         try:
             return reserved_bytes + size_bytes * (2 if purpose == "wait" else 1) <= spare_disk_bytes(self.folder)
@@ -107,7 +126,10 @@ class SpillFolder:
         return reserved_bytes + (1 + WORKING_COPIES) * size_bytes <= fraction * self._available_memory()
 
     def _open_unnamed_file(self) -> IO[bytes] | None:
-        """None if none can be made. One of `tempfile` cannot get a name later, so it is the second choice."""
+        """Return a new file without a name, or None if none can be created.
+
+        A file from `tempfile` cannot be given a name later, so it is the second choice.
+        """
         try:
             try:
                 return open(os.open(self.folder, os.O_TMPFILE | os.O_RDWR, 0o666), "r+b", buffering=0)
@@ -118,7 +140,7 @@ class SpillFolder:
 
 
 class _SpillSink:
-    """One blob on its way in. It goes on in memory if its file fails."""
+    """The `BlobSink` for one incoming blob. If its file fails, it continues in memory."""
 
     def __init__(self, space: SpillFolder, size_bytes: int, purpose: BlobPurpose, file: IO[bytes] | None) -> None:
         self._space, self._size, self._purpose, self.file = space, size_bytes, purpose, file

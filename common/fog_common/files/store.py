@@ -1,4 +1,7 @@
-"""Files by the BLAKE3 of their bytes: what coordinator, agent and fogctl ask of a disk, and such a disk in memory. Pure."""
+"""The interface to a store of files that are named by their BLAKE3 digest, and an implementation in memory.
+
+The coordinator, the agent and fogctl all use it. `folder.py` has the implementation on disk.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from fog_common.errors import FogError
 from fog_common.wire.serving.deployment import StoredFile
 
 MIN_FREE_BYTES: Final = 32_000_000
-"""Room on the disk that is left to journal, Saves and logs."""
+"""The disk space that is left free for the journal, checkpoints and logs."""
 DISK_FULL: Final = "the disk is full"
 
 
@@ -19,36 +22,39 @@ class BadFile(FogError):
 
 
 class FileStore(Protocol):
-    """Files by name: a digest, or `partial_name(digest)` while the file arrives. Reads and writes raise OSError."""
+    """A flat collection of files. Reads and writes raise OSError if they fail.
+
+    A file's name is its digest, or `partial_name(digest)` while it is being downloaded.
+    """
 
     def names(self) -> list[str]:
-        """All files, the one that was written or touched longest ago first."""
+        """Return the names of all files, starting with the least recently written or touched."""
 
     def size(self, name: str) -> int | None:
-        """Bytes; None without such a file."""
+        """Return the size in bytes, or None if the file does not exist."""
 
     def read(self, name: str, offset: int, length: int) -> bytes:
-        """Fewer bytes at the end of the file."""
+        """Return `length` bytes from `offset` on, or fewer at the end of the file."""
 
     def put(self, content: bytes | memoryview) -> StoredFile:
-        """Store a whole file, durably."""
+        """Store a complete file durably under its digest."""
 
     def append(self, name: str, content: bytes | memoryview) -> None:
-        """Extend or begin a file, durably."""
+        """Append to a file durably, creating it if necessary."""
 
     def rename(self, name: str, new_name: str) -> None: ...
 
     def touch(self, name: str) -> None:
-        """Make the file, if it is there, the last of `names`."""
+        """Move the file to the end of `names`, if it exists."""
 
     def delete(self, name: str) -> None:
-        """Delete the file, as far as possible."""
+        """Delete the file, ignoring any error."""
 
     def free_bytes(self) -> int: ...
 
 
 def disk_space_error(store: FileStore, size_bytes: int) -> str | None:
-    """Why so many more bytes may not be written, for a person; None if they leave MIN_FREE_BYTES free."""
+    """Return an error message if writing `size_bytes` more would leave less than MIN_FREE_BYTES free, or else None."""
     needed, free = size_bytes + MIN_FREE_BYTES, store.free_bytes()
     return (
         f"{DISK_FULL}: {needed / 1000000.0:.0f} MB must be free, but only {free / 1000000.0:.0f} MB are"
@@ -58,7 +64,7 @@ def disk_space_error(store: FileStore, size_bytes: int) -> str | None:
 
 
 def describe_write_error(error: OSError) -> str:
-    """Why a write has failed, for a person."""
+    """Explain a failed write to the user."""
     return (
         DISK_FULL if error.errno in (errno.ENOSPC, errno.EDQUOT) else f"it cannot be written: {error.strerror or error}"
     )
@@ -73,12 +79,12 @@ def digest_from_name(name: str) -> str:
 
 
 def stored_file(content: bytes | memoryview) -> StoredFile:
-    """Digest and size of these bytes."""
+    """Return the digest and the size of these bytes."""
     return StoredFile(content_digest(content), len(content))
 
 
 def load_file(store: FileStore, file: StoredFile) -> bytes:
-    """The bytes of a file, checked against its digest. BadFile otherwise."""
+    """Return the bytes of a file. Raises BadFile if they cannot be read or do not match the digest."""
     try:
         content = store.read(file.digest, 0, file.size_bytes + 1)
     except OSError as error:
@@ -89,7 +95,7 @@ def load_file(store: FileStore, file: StoredFile) -> bytes:
 
 
 class MemoryFileStore:
-    """A FileStore in a dict. capacity_bytes: size of its disk."""
+    """A `FileStore` held in a dict, which acts like a disk of `capacity_bytes`."""
 
     def __init__(self, capacity_bytes: int = 1 << 50) -> None:
         self.contents: dict[str, bytes | bytearray] = {}

@@ -1,1 +1,4 @@
-"""End-to-end encryption of a job, so that only its members can read or alter its messages (docs/how-to/tls.md). Read `sealer.py` first."""
+"""Sealing is the end-to-end encryption of a job, so that only its members can read or alter its messages.
+
+Read `sealer.py` first. docs/how-to/tls.md describes it for users.
+"""

@@ -1,4 +1,8 @@
-"""The full texts of a worker's errors on their sealed way to the coordinator (ADR 75). Pure."""
+"""Encrypts the full texts of a worker's errors for the coordinator (ADR 75).
+
+Only a short text travels in the clear. It ends in a random *reference*, and the coordinator uses it to look up the full
+text in the sealed (encrypted) details.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +20,17 @@ from fog_common.wire.security.signatures import SealedEnvelope
 
 MAX_ERRORS: Final = 5
 MAX_LENGTH: Final = 1000
-"""Characters of one text."""
+"""The maximum number of characters in one text."""
 REFERENCE_PATTERN: Final = re.compile(r" \(error \d{10}\)")
-"""Ends the text that travels in the clear, so that no two errors have the same one."""
+"""Matches the reference at the end of a short text, which keeps the texts of different errors apart."""
 
 _Text = Annotated[str, Meta(max_length=MAX_LENGTH)]
 ErrorDetails = Annotated[dict[_Text, _Text], Meta(max_length=MAX_ERRORS)]
-"""The text that travels in the clear -> the full text."""
+"""Maps each short text that travels in the clear to the full text."""
 
 
 def new_reference(keys: IdentityKeys) -> str:
-    """Return a REFERENCE. It is random, because a digest of the text would let the broker test guesses."""
+    """Return a new reference. It is random, because a digest of the text would let the broker test guesses."""
     return f" (error {int.from_bytes(keys.primitives.random_bytes(4)):010d})"
 
 
@@ -37,7 +41,11 @@ def seal_error_details(
 
 
 def open_error_details(keys: IdentityKeys, node: str, job: JobIdentity, envelope: SealedEnvelope) -> ErrorDetails:
-    """Undo `seal_error_details`. WireError unless that node has sealed them for this job, and each short text has a reference."""
+    """Decrypt the result of `seal_error_details`.
+
+    Raises:
+        WireError: `node` did not seal the details for this job, or a short text has no reference.
+    """
     try:
         details: ErrorDetails = msgspec.msgpack.decode(
             open_envelope(keys, envelope, _purpose(job), (node, "node")), type=ErrorDetails

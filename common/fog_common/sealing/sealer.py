@@ -1,9 +1,16 @@
-"""The seal around each frame of a sealed job (ADR 37). Pure: ciphers and random bytes are handed in.
+"""Seals each frame of a job, which means that it is encrypted and authenticated end to end (ADR 37).
 
-    magic | cipher | name of the key | salt | incarnation | view | counter | the frame, encrypted | tag
+A sealed frame has this layout:
 
-The subkey follows from the key, the cipher, the sender's name, its incarnation and the salt, which is drawn anew for every connection. The
-counter is the nonce; it never goes back in one process, and no other process has the salt. The head and the topic are associated data.
+    magic | cipher | key id | salt | incarnation | view | counter | encrypted frame | tag
+
+Each sender encrypts with a *subkey*, which is derived from the job's key, the cipher, the sender's name, its
+incarnation (a number that rises with each restart) and the salt. A new random salt is drawn for every connection. The
+counter is the nonce. It never goes back within a process, and no other process has the same salt, so no nonce is used
+twice with one subkey. The header and the topic are authenticated as associated data.
+
+An *ingress user* is a client that sends requests to a served model. It holds only a key that is derived for it, and not
+the job's key. The ciphers and the random bytes are passed in, so this module does no I/O.
 """
 
 from __future__ import annotations
@@ -25,14 +32,14 @@ from fog_common.wire.types import CipherName
 MAGIC: Final = 0xF9
 HEADER: Final = struct.Struct("<BB4s12sQQQ")
 SEAL_OVERHEAD_BYTES: Final = HEADER.size + TAG_BYTES
-"""Bytes that a seal adds to a frame."""
+"""The bytes that sealing adds to a frame."""
 SALT_BYTES: Final = 12
 BYTES_PER_SALT: Final = 1 << 36
-"""Bytes after which the sender takes another subkey, well within the limits of AES-GCM."""
+"""The sender changes its salt, and so its subkey, after this many bytes. That is well within the limits of AES-GCM."""
 MAX_CACHED_SUBKEYS: Final = 2048
-"""Subkeys that are kept; the oldest one is derived again if it is needed."""
+"""How many subkeys are cached. The oldest is evicted, and is derived again if it is needed."""
 MAX_KNOWN_KEYS: Final = 64
-"""Keys whose names are remembered."""
+"""How many keys are remembered, including those that have been replaced."""
 UNKNOWN_KEY: Final = "unknown_key"
 OLD_KEY: Final = "old_key"
 _CIPHERS: Final[tuple[CipherName, ...]] = get_args(CipherName)
@@ -42,7 +49,7 @@ class FrameKey(Struct, frozen=True):
     """A job's key, or the key of one of its ingress users."""
 
     key_id: bytes
-    """4 bytes that tell nothing of the secret."""
+    """Four bytes that identify the key and reveal nothing about the secret."""
     secret: bytes
 
     def __repr__(self) -> str:
@@ -54,12 +61,12 @@ def job_key(primitives: Primitives, secret: bytes) -> FrameKey:
 
 
 def user_key(primitives: Primitives, key: FrameKey, user: str) -> FrameKey:
-    """The key of an ingress user, which opens only frames from and to that user."""
+    """Derive the key of an ingress user, which opens only the frames from and to that user."""
     return FrameKey(key.key_id, primitives.derive_key(key.secret, b"foglearn ingress: " + user.encode()))
 
 
 def view_from_header(payload: Buffer) -> int:
-    """The view of which the head of a sealed frame tells, unchecked."""
+    """Return the view in the header of a sealed frame, without authenticating it."""
     return int(HEADER.unpack_from(payload)[5])
 
 
@@ -67,21 +74,28 @@ class Sealer:
     """Seals and opens the frames of one endpoint."""
 
     def __init__(self, primitives: Primitives, name: str, kind: str, incarnation: int) -> None:
-        """name: of the node, or `USER~SESSION`; the keys of a session are those of its user. kind: of the endpoint's inbox."""
+        """Create a sealer, which has no key until `set_key` is called.
+
+        `name` is the node's name, or `USER~SESSION` for a session of an ingress user, which uses that user's key.
+        `kind` is the last level of the endpoint's inbox topic.
+        """
         self._primitives, self._name, self._inbox_kind, self._incarnation = primitives, name, kind, incarnation
         self._user, _, session = name.partition(SESSION_SEPARATOR)
         self._has_job_key = not session
         self._sending_key: tuple[FrameKey, int] | None = None
-        """(key, number of the cipher)."""
+        """The current key, and the index of its cipher in `_CIPHERS`."""
         self._known_keys: dict[bytes, tuple[FrameKey, float]] = {}
-        """Name -> (key, time until which frames under it count)."""
+        """For each key id, the key and the time until which frames sealed with it are accepted."""
         self._subkeys: dict[tuple[object, ...], Cipher] = {}
         self._counter = count()
         self._salt, self._sealed_bytes = b"", 0
         self.renew_salt()
 
     def set_key(self, key: FrameKey, cipher: CipherName, old_key_valid_until: float = -math.inf) -> None:
-        """Seal with this key from now on, unless it was replaced before. earlier_until: time until which the key that it replaces is heard."""
+        """Seal with this key from now on, unless it is an old key that has already been replaced.
+
+        Frames sealed with the previous key are accepted until `old_key_valid_until`.
+        """
         current_key = self._sending_key[0] if self._sending_key is not None else key
         if key != current_key:
             if key.key_id in self._known_keys:
@@ -99,7 +113,7 @@ class Sealer:
         self._salt, self._sealed_bytes = self._primitives.random_bytes(SALT_BYTES), 0
 
     def seal(self, topic: str, frame: Buffer, view: int) -> bytearray:
-        """The payload for a topic. Needs a key."""
+        """Return the sealed payload to publish on `topic`. A key must have been set."""
         assert self._sending_key is not None
         if self._sealed_bytes >= BYTES_PER_SALT:
             self.renew_salt()
@@ -127,7 +141,11 @@ class Sealer:
         return payload
 
     def open(self, now: float, route: Route, payload: Buffer) -> bytes:
-        """The frame inside. route: with `USER~SESSION` as the sender of a session. WireError: unsealed, unknown_key, old_key, wrong_seal."""
+        """Verify and decrypt a payload. If it is from a session, `route.sender` must be `USER~SESSION`.
+
+        Raises:
+            WireError: With the reason unsealed, unknown_key, old_key or wrong_seal.
+        """
         if len(payload) < SEAL_OVERHEAD_BYTES or payload[0] != MAGIC:
             raise WireError("the frame has no seal", "unsealed")
         _, cipher_index, key_id, salt, incarnation, _, counter = HEADER.unpack_from(payload)
@@ -159,14 +177,17 @@ class Sealer:
             payload_view[HEADER.size :],
             bytes(payload_view[: HEADER.size]) + topic_suffix,
         )
-        if cached_subkey is None:  # only now, so that forged heads displace no subkey
+        if cached_subkey is None:  # cached only once verified, so that forged headers evict no subkey
             self._cache_subkey(cache_key, subkey)
         return frame
 
     def _derive_subkey(
         self, key: FrameKey, cipher_index: int, user: str, sender: str, incarnation: int, salt: bytes
     ) -> Cipher:
-        """user: the ingress user whose key counts in place of the job's; '' for none."""
+        """Derive a sender's subkey from the job's key.
+
+        If `user` is not empty, that ingress user's key is used instead.
+        """
         secret = (user_key(self._primitives, key, user) if user else key).secret
         info = b"foglearn frames: " + struct.pack("<BQ", cipher_index, incarnation) + salt + sender.encode()
         return self._primitives.cipher(_CIPHERS[cipher_index], self._primitives.derive_key(secret, info))
@@ -180,6 +201,6 @@ class Sealer:
 
 @lru_cache(maxsize=MAX_CACHED_SUBKEYS)
 def _split_topic(topic: str) -> tuple[bytes, str, str]:
-    """(the levels behind the fleet, the receiver or the group, the kind)."""
+    """Return the topic's levels after the fleet, its receiver or group, and its kind."""
     segments = topic.split("/")[3:]
     return "/".join(segments).encode(), segments[2], segments[4]

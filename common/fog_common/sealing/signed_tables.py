@@ -1,4 +1,8 @@
-"""The coordinator's signature of a sealed job's table, and the job's key inside it. Pure."""
+"""Computes and verifies the coordinator's signature on the table of a sealed (end-to-end encrypted) job.
+
+The *table* is the `DesiredJob` that tells a node what to run and who the job's members are. It comes with a *grant*,
+which holds the job's key encrypted for that node, and the signature over both.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,10 @@ _encoder = msgspec.msgpack.Encoder(order="deterministic")
 
 
 def signed_fields(table: DesiredJob) -> tuple[object, ...]:
-    """The parts of a table that decide what runs and who is a member. table: with all rows that its node knows."""
+    """Return the fields of a table that decide what runs and who is a member.
+
+    It must have all rows that its node knows.
+    """
     return (
         table.job,
         table.submitted_at,
@@ -36,22 +43,25 @@ def signed_fields(table: DesiredJob) -> tuple[object, ...]:
 
 
 def fields_digest(signed_values: tuple[object, ...]) -> bytes:
-    """The same at the coordinator and at the node, also if one of them knows further fields that have their defaults."""
+    """Return the digest of the result of `signed_fields`.
+
+    The coordinator and the node get the same digest even if one of them knows additional fields, as long as those have
+    their default values.
+    """
     *typed_values, spec = signed_values
-    return blake3(
-        _encoder.encode((_canonical_form(typed_values), msgspec.msgpack.encode(spec)))
-    ).digest()  # the keys of a job file need not be sortable
+    # The spec is encoded separately and in its own order, because the keys of a job file need not be sortable.
+    return blake3(_encoder.encode((_canonical_form(typed_values), msgspec.msgpack.encode(spec)))).digest()
 
 
 def grant_bytes_to_sign(digest: bytes, table: DesiredJob, node: str, grant: KeyGrant) -> bytes:
-    """The bytes that the coordinator signs. digest: of the table's terms."""
+    """Return the bytes that the coordinator signs. `digest` is the table's `fields_digest`."""
     return b"foglearn table of a job: " + _encoder.encode(
         (digest, node, grant.cipher, grant.wrapped, grant.challenge, table.stored_rounds, float(table.age_s))
     )
 
 
 def check_grant(keys: IdentityKeys, digest: bytes, table: DesiredJob, grant: KeyGrant) -> None:
-    """WireError unless the fleet's coordinator has signed this table for the holder of `keys`."""
+    """Raise WireError unless the fleet's coordinator has signed this table for the holder of `keys`."""
     signer = keys.verify_certificate(grant.certificate)
     if signer.kind != "coordinator":
         raise WireError(f"it is signed by the {signer.kind} {signer.name}, not by the coordinator", "wrong_signature")
@@ -62,7 +72,7 @@ def check_grant(keys: IdentityKeys, digest: bytes, table: DesiredJob, grant: Key
 
 
 def _without_file_flags(deployment: Deployment | None) -> Deployment | None:
-    """A deployment without the agent's marks of its files."""
+    """Return the deployment without the flags by which the agent marks the files that it has stored."""
 
     def clear_flags(release: Release) -> Release:
         return release.mark_stored_files(lambda file: False)
@@ -79,7 +89,10 @@ def _without_file_flags(deployment: Deployment | None) -> Deployment | None:
 
 
 def _canonical_form(value: Any) -> Any:
-    """Builtins in which a struct lacks the fields that have their defaults, and 1.0 is 1: decoding changes neither."""
+    """Convert a value to built-in types in a form that encoding and decoding do not change.
+
+    Struct fields that have their default value are left out, and a float such as 1.0 becomes an integer.
+    """
     if isinstance(value, (str, int)) or value is None:
         return value
     if isinstance(value, Struct):

@@ -1,4 +1,9 @@
-"""The words of a job's columns: their limits, and their sealed ways from a node to the coordinator and back (ADR 60). Pure."""
+"""Limits, checks and encrypts the vocabulary of a job that trains on a table (ADR 60).
+
+The *vocabulary* lists the *words* of each categorical column, which are the values that it can take. They come from a
+node's data, so they are sealed (encrypted) on their way to the coordinator, and again on their way from there to the
+job's nodes.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +22,11 @@ from fog_common.wire.data.inputs import ExampleSummary, Inputs
 from fog_common.wire.types import CipherName, ShortStrs
 
 Vocabulary = tuple[ShortStrs, ...]
-"""The words of each column; () for a column of another kind."""
+"""The words of each column. A column that is not categorical has an empty tuple."""
 JobIdentity = tuple[str, float]
-"""(id, submitted_at)"""
+"""A job's id and the time at which it was submitted."""
 MAX_WORDS: Final = 1000
-"""In all columns together, as is MAX_VOCABULARY_BYTES."""
+"""This limit and MAX_VOCABULARY_BYTES apply to all columns together."""
 MAX_VOCABULARY_BYTES: Final = 32_000
 MAX_WORD_LENGTH: Final = 128
 VOCABULARY_KEY_CONTEXT: Final = b"foglearn key of a vocabulary"
@@ -34,7 +39,7 @@ def vocabulary_of(schema: ExampleSummary | Inputs) -> Vocabulary:
 
 
 def with_vocabulary(schema: _Schema, words: Vocabulary | None) -> _Schema:
-    """Put these words into the columns; None takes them out."""
+    """Return the schema with these words in its columns, or without any words if `words` is None."""
     if schema.columns is UNSET:
         return schema
     columns_with_words = zip(schema.columns, words or ((),) * len(schema.columns), strict=True)
@@ -46,7 +51,7 @@ def with_vocabulary(schema: _Schema, words: Vocabulary | None) -> _Schema:
 
 
 def vocabulary_limit_error(words: Vocabulary) -> str | None:
-    """Say how a vocabulary is beyond the limits, without naming a word; None if it is within them."""
+    """Return which limit a vocabulary exceeds, or None. The text never reveals a word."""
     all_words = [word for column in words for word in column]
     if len(all_words) > MAX_WORDS:
         return f"{len(all_words)} words, and a job takes at most {MAX_WORDS}"
@@ -61,7 +66,7 @@ def vocabulary_limit_error(words: Vocabulary) -> str | None:
 
 
 def check_vocabulary(schema: ExampleSummary | Inputs, words: Vocabulary) -> None:
-    """Raise WireError unless words from another node can be those of these columns."""
+    """Raise WireError unless words from another node fit these columns and are within the limits."""
     kinds = [column.kind for column in schema.columns or ()]
     if len(words) != len(kinds) or any(
         column_words and kind != "word" for kind, column_words in zip(kinds, words, strict=True)
@@ -79,13 +84,16 @@ def check_vocabulary(schema: ExampleSummary | Inputs, words: Vocabulary) -> None
 def seal_example_vocabulary(
     keys: IdentityKeys, coordinator: CertificateHolder, job: JobIdentity, examples: ExampleSummary
 ) -> ExampleSummary:
-    """Move the words into a parcel for the coordinator."""
+    """Return the summary with its words moved into an envelope that only the coordinator can open."""
     envelope = seal_envelope(keys, coordinator, _purpose(job), msgspec.msgpack.encode(vocabulary_of(examples)))
     return replace(with_vocabulary(examples, None), vocabulary=envelope)
 
 
 def open_example_vocabulary(keys: IdentityKeys, node: str, job: JobIdentity, examples: ExampleSummary) -> Vocabulary:
-    """Open and check the words of `seal_example_vocabulary`. WireError unless that node has sealed them for this job."""
+    """Decrypt and check the words from `seal_example_vocabulary`.
+
+    Raises WireError unless `node` sealed them for this job.
+    """
     if examples.vocabulary is UNSET:
         raise WireError("its words are not sealed", "wrong_seal")
     return _decode_vocabulary(examples, open_envelope(keys, examples.vocabulary, _purpose(job), (node, "node")))
@@ -95,12 +103,18 @@ def open_example_vocabulary(keys: IdentityKeys, node: str, job: JobIdentity, exa
 
 
 def vocabulary_key(keys: IdentityKeys, job: JobIdentity) -> bytes:
-    """Derive the key from the coordinator's own, so that a coordinator without its journal still opens the tables that nodes return."""
+    """Derive the key of a job's vocabulary from the coordinator's own key.
+
+    A coordinator that has lost its journal can therefore still open the job tables that the nodes send back.
+    """
     return keys.derive_secret(" ".join(_purpose(job)))
 
 
 def seal_input_vocabulary(primitives: Primitives, key: bytes, inputs: Inputs) -> Inputs:
-    """Encrypt the words. The nonce follows from them, so the same words give the same table in every process of the coordinator."""
+    """Return the inputs with their words encrypted.
+
+    The nonce is derived from the words, so the same words give the same job table in every process of the coordinator.
+    """
     plaintext = msgspec.msgpack.encode(vocabulary_of(inputs))
     nonce, ciphertext = (
         blake3(plaintext, key=primitives.derive_key(key, b"nonce")).digest()[:NONCE_BYTES],
@@ -111,7 +125,7 @@ def seal_input_vocabulary(primitives: Primitives, key: bytes, inputs: Inputs) ->
 
 
 def open_input_vocabulary(primitives: Primitives, key: bytes, inputs: Inputs) -> Inputs:
-    """Undo `seal_input_vocabulary`. WireError for another key, and for words that do not fit."""
+    """Decrypt the result of `seal_input_vocabulary`. Raises WireError for a wrong key or for words that do not fit."""
     if inputs.vocabulary is UNSET:
         return inputs
     if len(key) != KEY_BYTES or len(inputs.vocabulary) < NONCE_BYTES + TAG_BYTES:

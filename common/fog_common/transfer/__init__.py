@@ -1,1 +1,4 @@
-"""Reliable transfer of messages and blobs between hosts: chunks, acknowledgements and retries, without I/O. Read `endpoint.py` first."""
+"""Reliable transfer of messages and blobs between hosts, with chunks, acknowledgements and retries.
+
+Nothing in this package does I/O. Read `endpoint.py` first.
+"""

@@ -1,4 +1,9 @@
-"""Effect of a receiver's acknowledgement at the sender."""
+"""Applies a receiver's acknowledgement (`frames.Ack`) to the sender's outbox.
+
+Each offer and chunk sent to a peer gets a rising *serial* number, which only the sender knows. Frames arrive in order,
+so once a frame is acknowledged, every unacknowledged frame with a lower serial is lost and is sent again. A *flow* is
+one blob on its way to one peer (`outgoing.BlobFlow`).
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,11 @@ from fog_common.transfer.outgoing import BlobFlow, OutgoingMessage, PeerConnecti
 
 
 def apply_ack(outbox: Outbox, now: float, connection: PeerConnection, ack: Ack) -> None:
-    """Apply an acknowledgement to the outbox. WireError if it names chunks that do not exist; the outbox stays unchanged then."""
+    """Record what the peer has received, and schedule what it has lost to be sent again.
+
+    Raises:
+        WireError: The Ack names chunks that do not exist. The outbox is then unchanged.
+    """
     masks = _received_masks(connection, ack)
     is_newest_ack = ack.number > connection.last_ack
     if is_newest_ack:
@@ -23,7 +32,8 @@ def apply_ack(outbox: Outbox, now: float, connection: PeerConnection, ack: Ack) 
     connection.probing = False
     outbox.ready_connections[connection.peer] = connection
     echoed = is_newest_ack and ack.last_probe == connection.last_probe > 0
-    # The peer has seen, or lost, all frames up to the probe that it echoes. What it says of later ones is no news.
+    # Every frame before the probe that the peer echoes has arrived or is lost. Later frames may still be in flight,
+    # so it means nothing if the peer does not know them.
     acked_serial = probed_serial = connection.probe_serials.get(ack.last_probe, 0) if is_newest_ack else 0
     unknown_blobs: set[int] = set()
     for flow, blob_state, mask in masks:
@@ -42,16 +52,14 @@ def apply_ack(outbox: Outbox, now: float, connection: PeerConnection, ack: Ack) 
             answered,
             connection.probe_positions.get(blob_state.number, 0) if echoed else 0,
         )
-        if (
-            blob_state.status != frames.DONE or blob_state.contiguous_chunks
-        ):  # otherwise its chunks, and all before them, may still be on the way
+        # If the blob reached the peer by another path, our chunks and all frames before them may still be in flight.
+        if blob_state.status != frames.DONE or blob_state.contiguous_chunks:
             acked_serial = max(acked_serial, newest_serial)
     for state in ack.messages:
         message = connection.messages.get((state.stream, state.seq))
         if message is not None:
-            if (
-                state.status != frames.UNKNOWN and message.offer_count == 1
-            ):  # otherwise this may answer an earlier offer (Karn's rule)
+            # If the message was offered more than once, this may answer an earlier offer (Karn's rule).
+            if state.status != frames.UNKNOWN and message.offer_count == 1:
                 acked_serial = max(acked_serial, connection.unanswered_offers.get(message.id, 0))
             if state.status == frames.UNKNOWN and message.offered_serial > probed_serial:
                 continue
@@ -74,7 +82,11 @@ def apply_ack(outbox: Outbox, now: float, connection: PeerConnection, ack: Ack) 
 
 
 def _answers_offer(ack: Ack, flow: BlobFlow) -> bool:
-    """Whether the peer has seen an offer of this flow. An earlier Ack would lack chunks of a cancelled letter that were still on their way."""
+    """Whether the peer has seen an offer of this flow's blob.
+
+    An Ack from before that offer is no answer to it, because it would lack the chunks of a cancelled message that were
+    still in flight.
+    """
     known_ids = {(state.stream, state.seq) for state in ack.messages if state.status == frames.KNOWN}
     return any(
         (message.offer_received or message.id in known_ids) and flow in message.flows
@@ -83,13 +95,14 @@ def _answers_offer(ack: Ack, flow: BlobFlow) -> bool:
 
 
 def _missed_rechunked_offer(message: OutgoingMessage, unknown_blobs: set[int]) -> bool:
-    """Whether the peer knows the letter only from an offer before its blobs were cut anew."""
+    """Whether the peer knows the message only from an offer made before the chunk size of its blobs changed."""
     return message.id not in message.connection.pending_offers and any(
         flow.blob.number in unknown_blobs and not flow.done for flow in message.flows
     )
 
 
 def _received_masks(connection: PeerConnection, ack: Ack) -> list[tuple[BlobFlow, BlobState, int]]:
+    """Return each known flow that the Ack mentions, with its reported state and the bit mask of its received chunks."""
     masks = []
     for state in ack.blobs:
         flow = connection.flows_by_number.get(state.number)
@@ -115,7 +128,11 @@ def _apply_blob_state(
     answered: bool,
     probe_position: int,
 ) -> int:
-    """Apply the state of one blob; returns the newest acknowledged serial. answered: the flow was waiting for this. mark: see PeerConnection.probe_positions."""
+    """Apply the reported state of one blob, and return the newest serial that it acknowledges.
+
+    `answered` means that the flow was waiting for this report before sending chunks. `probe_position` is the flow's
+    entry in `PeerConnection.probe_positions`, or 0 if the Ack does not answer the latest probe.
+    """
     if mask & ~flow.received_mask or answered:
         flow.last_progress_at = now
     newest_serial = flow.record_received(mask, is_newest_ack)
@@ -183,7 +200,7 @@ def _apply_message_state(
 
 
 def _resend_lost(outbox: Outbox, connection: PeerConnection, acked_serial: int) -> None:
-    """Resend unacknowledged frames up to serial `acked_serial`: frames arrive in order, so these are lost."""
+    """Schedule the unacknowledged frames up to `acked_serial` again. Frames arrive in order, so these are lost."""
     for flow in connection.flows.values():
         if flow.outstanding:
             flow.resend_lost(acked_serial)

@@ -1,7 +1,8 @@
-"""A blob on its way in, hashed meanwhile.
+"""Reassembles an incoming blob from its chunks, and hashes it as they arrive.
 
-Whatever was announced, and in whatever order the chunks come, it takes at most three times the bytes that have arrived, plus the size of the
-blob that its sender completed just before (`credit_bytes`).
+A sender cannot exhaust the memory by announcing a huge blob. Whatever size was announced, and in whatever order the
+chunks come, a blob takes at most three times the bytes that have arrived, plus the size of the blob that the same
+sender completed just before (`credit_bytes`).
 """
 
 from __future__ import annotations
@@ -16,11 +17,18 @@ from fog_common.transfer.blobs import BlobSink
 from fog_common.transfer.frames import ManifestEntry, is_hash
 
 MAX_PREALLOCATED_BYTES: Final = 8 << 20
-"""Shorter blobs get their whole buffer once a third of them has come, which leaves few holes in the heap; that of a longer one grows."""
+"""A blob up to this size gets its full buffer once a third of it has arrived, which keeps the heap from fragmenting.
+
+The buffer of a larger blob grows with each chunk.
+"""
 
 
 class BlobAssembly:
-    """Chunks up to the first gap are in `unbuffered_chunks`, or in the buffer once there is one; those behind the gap wait as they came."""
+    """A partly received blob, held on the heap.
+
+    The chunks before the first gap are in `buffer`, or in `unbuffered_chunks` until the buffer is allocated. The chunks
+    after the gap wait in `out_of_order`.
+    """
 
     __slots__ = (
         "buffer",
@@ -43,7 +51,10 @@ class BlobAssembly:
     )
 
     def __init__(self, part: ManifestEntry, now: float, credit_bytes: int = 0) -> None:
-        """credit_bytes: of an earlier blob of the sender, which count as arrived."""
+        """`credit_bytes` is the size of the sender's previous blob.
+
+        It counts as received when allocating the buffer.
+        """
         self.credit_bytes = credit_bytes
         self.digest, self.size, self.number, self.chunk_bytes, self.chunk_count = (
             part.digest,
@@ -53,23 +64,23 @@ class BlobAssembly:
             part.chunk_count,
         )
         self.waiting_messages: dict[tuple[str, int], None] = {}
-        """(stream, number) of the letters that wait for the blob."""
+        """The (stream, sequence number) of each message that waits for this blob."""
         self.last_active_at = now
         self.other_sender_bytes = 0
-        """What another sender had brought of the blob at the last Ack."""
+        """How much of the same blob another sender had delivered at the time of the last Ack."""
         self.hash_mismatches = 0
-        """Times that the complete bytes did not match the name."""
+        """How often the complete blob has failed to match its digest."""
         self.reset()
 
     def reset(self) -> None:
         self.buffer = bytearray()
         self.unbuffered_chunks: list[memoryview] = []
         self.contiguous_chunks = 0
-        """Received chunks without a gap from the first."""
+        """The number of chunks received before the first gap."""
         self.filled_bytes = 0
-        """Bytes that are stored and hashed. After `rechunk` they may reach into the chunk behind `contiguous_chunks`."""
+        """The bytes stored and hashed so far. After `rechunk` they may reach into the first missing chunk."""
         self.out_of_order: dict[int, memoryview] = {}
-        """Later chunks."""
+        """The chunks received after the first gap, by index."""
         self.highest_index = -1
         self.hash = blake3() if is_hash(self.digest) else None
 
@@ -81,7 +92,10 @@ class BlobAssembly:
         return (self.number, self.size, self.chunk_bytes) == (part.number, part.size, part.chunk_bytes)
 
     def rechunk(self, part: ManifestEntry) -> None:
-        """Go on under the number and chunk size of a new offer of the same blob. With another size, chunks behind a gap are lost."""
+        """Continue under the blob number and chunk size of a new offer of the same blob.
+
+        If the chunk size has changed, the chunks after the first gap are lost.
+        """
         self.number = part.number
         if part.chunk_bytes != self.chunk_bytes:
             self.chunk_bytes, self.chunk_count = part.chunk_bytes, part.chunk_count
@@ -89,7 +103,7 @@ class BlobAssembly:
             self.highest_index = self.contiguous_chunks - 1
 
     def chunk_length(self, index: int) -> int:
-        """Bytes of a chunk."""
+        """Return the length of a chunk in bytes. Only the last one may be shorter than `chunk_bytes`."""
         return (
             self.chunk_bytes if index < self.chunk_count - 1 else self.size - self.chunk_bytes * (self.chunk_count - 1)
         )
@@ -98,7 +112,10 @@ class BlobAssembly:
         return index < self.contiguous_chunks or index in self.out_of_order
 
     def add(self, index: int, content: memoryview) -> bool:
-        """Add a new, checked chunk, whose bytes stay as they are. True if it shows a new gap before it. WireError without memory for it."""
+        """Add a new, verified chunk, and return whether it reveals a new gap before it.
+
+        The caller must not change `content` afterwards. Raises WireError if there is no memory for the blob.
+        """
         gap = index > self.highest_index + 1
         self.highest_index = max(self.highest_index, index)
         if index != self.contiguous_chunks:
@@ -140,7 +157,7 @@ class BlobAssembly:
 
     @property
     def hash_matches(self) -> bool:
-        """Whether the bytes of a complete blob match its name."""
+        """Whether the complete blob matches its digest. This is always true for a name that is not a hash."""
         return self.hash is None or self.hash.hexdigest() == self.digest
 
     def content(self) -> memoryview:
@@ -148,7 +165,10 @@ class BlobAssembly:
 
 
 class StreamedBlobAssembly(BlobAssembly):
-    """A large blob, whose chunks go straight to their place in a sink. A chunk behind a gap that is there already is empty in `out_of_order`."""
+    """A partly received large blob, whose chunks are written straight to their place in a `BlobSink`.
+
+    An out-of-order chunk that is already in the sink has an empty entry in `out_of_order`.
+    """
 
     __slots__ = ("_open_sink", "_sink")
 
@@ -161,9 +181,8 @@ class StreamedBlobAssembly(BlobAssembly):
         self._sink = self._open_sink()
 
     def add(self, index: int, content: memoryview) -> bool:
-        if (
-            self.contiguous_chunks < index <= 2 * (self.contiguous_chunks + len(self.out_of_order))
-        ):  # further out, a few bytes could cost a huge page
+        # A chunk much further ahead is not written yet, because its few bytes could cost a huge page of memory.
+        if self.contiguous_chunks < index <= 2 * (self.contiguous_chunks + len(self.out_of_order)):
             self._sink.write(index * self.chunk_bytes, content)
             content = memoryview(b"")
         return super().add(index, content)

@@ -1,4 +1,4 @@
-"""Bytes by digest, as the endpoint and the host use them."""
+"""Interfaces for storing blobs, which are immutable byte strings that are named by their digest."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ from typing import Literal, Protocol
 
 
 class Blobs(Protocol):
-    """A table of immutable bytes. The endpoint reads the blobs that it sends and stores those that it has verified."""
+    """A table of blobs, shared by an endpoint and its host.
+
+    The endpoint reads the blobs that it sends from the table, and puts received blobs there once it has verified them.
+    """
 
     def get(self, digest: str) -> memoryview | None: ...
 
@@ -16,11 +19,18 @@ class Blobs(Protocol):
 
 
 BlobPurpose = Literal["use", "wait", "store"]
-"""What becomes of a blob: an op uses it at once; it waits among those of many senders; or it will be stored on the disk anyway."""
+"""What the host will do with an incoming blob.
+
+With "use", an op consumes it at once. With "wait", it waits among the blobs of many senders. With "store", it will be
+written to disk anyway.
+"""
 
 
 class BlobSink(Protocol):
-    """Takes the bytes of one blob in any order, as a rule each once. Dropping it frees them."""
+    """Storage for the bytes of one incoming blob.
+
+    The bytes may be written in any order, and each is normally written once. Dropping the sink frees them.
+    """
 
     def write(self, offset: int, content: memoryview) -> None: ...
 
@@ -32,22 +42,22 @@ class BlobSink(Protocol):
 
 
 class LargeBlobSpace(Protocol):
-    """Room for large blobs on their way in. Without one, they are joined on the heap like the small ones."""
+    """Provides storage for large incoming blobs. Without it, they are assembled on the heap like small ones."""
 
     @property
     def problem(self) -> str | None:
-        """Why a message has to wait at its sender, for a person; None if none does."""
+        """A sentence for the user on why a message has to wait at its sender, or None if no message waits."""
         ...
 
     def has_capacity(self, size_bytes: int, purpose: BlobPurpose) -> bool: ...
 
     def open(self, size_bytes: int, purpose: BlobPurpose) -> BlobSink:
-        """MemoryError without room."""
+        """Return a sink for a blob of this size. Raises MemoryError if there is no space for it."""
         ...
 
 
 class MemoryBlobs(dict[str, memoryview]):
-    """Blobs in a dict."""
+    """A `Blobs` table held in a dict."""
 
     def put(self, digest: str, content: bytes | bytearray | memoryview) -> None:
         self[digest] = memoryview(content).toreadonly()

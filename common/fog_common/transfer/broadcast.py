@@ -1,4 +1,9 @@
-"""One letter to many peers, published once, paced by a quorum of them; chunks that many miss are cast again, others are sent alone."""
+"""Sends one message to many peers by publishing each of its frames once.
+
+The sender goes at the pace of a quorum of the peers, so that a few slow ones do not hold up the rest. Lost frames are
+*repaired* afterwards. A frame that many peers lack is broadcast again, and any other is sent only to the peers that
+lack it.
+"""
 
 from __future__ import annotations
 
@@ -12,28 +17,32 @@ from fog_common.transfer.outgoing import BlobFlow, MessageId, OutgoingBlob, Outg
 from fog_common.wire.byte_counters import ByteUse
 
 QUORUM_FRACTION: Final = 0.75
-"""Fraction of the peers that must keep up; at least one peer."""
+"""The fraction of the peers that must keep up with a broadcast. The quorum is at least one peer."""
 
 FAR_BEHIND_FRAMES: Final = 1 << 16
-"""More frames than any window holds."""
+"""A lag that is larger than any window."""
 
 LagFunction = Callable[[str], int | None]
-"""Peer -> frames by which it is behind; None for a peer that does not count."""
+"""Returns the number of frames by which a peer is behind, or None if the peer does not count towards the quorum."""
 
 
 class QuorumPacer:
-    """While a frame waits, only peers with news are looked at again (`recheck`), so that an Ack costs the same in a group of any size."""
+    """Holds back the next frame of a broadcast until a quorum of the peers has caught up.
+
+    While a frame waits, only the peers whose state has changed are examined again (`recheck`), so an Ack costs the same
+    in a group of any size.
+    """
 
     __slots__ = ("_caught_up", "_counted", "_window")
 
     def __init__(self) -> None:
         self._counted: set[str] = set()
-        """Empty unless a frame waits."""
+        """The peers that count towards the quorum. It is empty unless a frame is waiting."""
         self._caught_up: set[str] = set()
         self._window = 0
 
     def is_blocked(self, window: int) -> bool:
-        """Whether the last answer of `allows` was no, and still holds."""
+        """Whether the last call of `allows` held a frame back, and the quorum is still behind."""
         return (
             window == self._window
             and bool(self._counted)
@@ -41,7 +50,7 @@ class QuorumPacer:
         )
 
     def allows(self, peers: Iterable[str], lag: LagFunction, window: int) -> bool:
-        """Whether the quorum is less than `window` frames behind; False if no peer counts."""
+        """Whether a quorum of the peers is fewer than `window` frames behind. It is False if no peer counts."""
         if self.is_blocked(window):
             return False
         self._counted, self._caught_up, self._window = set(), set(), window
@@ -52,7 +61,7 @@ class QuorumPacer:
         return True
 
     def recheck(self, peers: Iterable[str], lag: LagFunction) -> None:
-        """These peers may have caught up, or may count no more."""
+        """Examine these peers again, because they may have caught up or may no longer count."""
         if self._counted:
             self._update_peers(peers, lag)
 
@@ -67,11 +76,15 @@ class QuorumPacer:
 
 
 LOSS_GATHER_FRACTION: Final = 0.125
-"""Fraction of the stall time for which reports of losses are gathered before chunks go out again."""
+"""The fraction of `TransferLimits.stall_s` for which loss reports are collected before repairs are planned."""
 
 
 class BroadcastPass:
-    """A parcel of a cast: every chunk goes to all once, then those that many peers miss go again."""
+    """The broadcast of one blob.
+
+    First every chunk is published once, in order. Then the chunks that many peers have lost are published again from
+    `repair_queue`. `flows` holds the transfer state of each peer that this pass serves.
+    """
 
     __slots__ = ("_pacer", "blob", "broadcast", "flows", "next_index", "repair_queue")
 
@@ -84,7 +97,7 @@ class BroadcastPass:
 
     @property
     def all_sent(self) -> bool:
-        """Whether every chunk went out once; from then on each flow counts its own losses."""
+        """Whether every chunk has been published once. From then on, each flow tracks its own losses."""
         return self.next_index >= self.blob.chunk_count
 
     def join(self, flow: BlobFlow) -> None:
@@ -93,7 +106,7 @@ class BroadcastPass:
         self.flows[flow.connection.peer] = flow
 
     def leave(self, flow: BlobFlow) -> None:
-        """Serve the flow alone from now on."""
+        """Take the flow out of the broadcast. Its peer gets the remaining chunks by unicast."""
         if self.flows.pop(flow.connection.peer, None) is not None:
             self.recheck((flow.connection.peer,))
             flow.broadcast_pass = None
@@ -109,12 +122,15 @@ class BroadcastPass:
         self.broadcast.record_loss()
 
     def on_report(self, flow: BlobFlow, lost_below: int) -> None:
-        """A report came during the pass. edge: chunks below it that the peer does not have are lost."""
+        """Record the losses shown by an Ack that came before all chunks were sent.
+
+        A chunk that the peer lacks is lost if its index is below `lost_below`, or below that of a received chunk.
+        """
         lost_below = max(lost_below, flow.received_mask.bit_length() - 1)
         flow.lost_mask |= ((1 << max(0, min(lost_below, self.next_index))) - 1) & ~flow.received_mask
 
     def next_chunk(self, window: int) -> int | None:
-        """Index of the chunk to cast now, or None."""
+        """Return the index of the chunk to broadcast now, or None if none may be sent."""
         if self.all_sent and not self.repair_queue:
             return None
         if self.all_sent:
@@ -135,7 +151,7 @@ class BroadcastPass:
         self._pacer.recheck(peers, self._lag)
 
     def _lag(self, peer: str) -> int | None:
-        """Frames by which the peer is behind, if it answers and needs the next chunk."""
+        """Return how many frames a peer is behind, or None if it is silent or does not need the next chunk."""
         flow = self.flows.get(peer)
         if flow is None or flow.done or flow.connection.probing:
             return None
@@ -165,7 +181,10 @@ class BroadcastPass:
         return None
 
     def plan_repairs(self, threshold: int) -> int:
-        """Cast chunks again that at least `threshold` peers miss, send the others alone. Returns the number of chunks to cast again."""
+        """Schedule the lost chunks, and return how many of them will be broadcast again.
+
+        A chunk that at least `threshold` peers lack is broadcast again. The others are sent by unicast.
+        """
         misses: dict[int, int] = {}
         for flow in self.flows.values():
             for index in set_bits(flow.lost_mask):
@@ -186,7 +205,11 @@ class BroadcastPass:
 
 
 class OutgoingBroadcast:
-    """A letter to a group. The line of each member has a Sending with the same id."""
+    """A message on its way to a group of peers.
+
+    The connection to each member holds an `OutgoingMessage` with the same id. A member leaves when its message is
+    acknowledged, refused or cancelled, and the broadcast ends with its last member.
+    """
 
     __slots__ = (
         "_pacer",
@@ -215,22 +238,22 @@ class OutgoingBroadcast:
         use: ByteUse,
         member_count: int,
     ) -> None:
-        """size: members at the beginning. All of them receive what is cast again, even after they have left."""
+        """`member_count` is the initial size of the group. A repeated broadcast also reaches members that have left."""
         self.initial_member_count = member_count
         self.id, self.stream, self.topic, self.blobs, self.use = id_, stream, topic, blobs, use
         self.members: dict[str, OutgoingMessage] = {}
         self.peers_missing_offer: dict[str, None] = {}
-        """Peers that need the letter's frame again."""
+        """The peers that need the message's offer again."""
         self.passes: list[BroadcastPass] = []
         self.offer_due = True
-        """The letter's frame has to be cast."""
+        """Whether the offer has to be broadcast."""
         self.inline = self.has_overflow = False
         self.has_losses = False
         self.repair_at: float | None = None
         self._pacer = QuorumPacer()
 
     def record_loss(self) -> None:
-        """Losses were reported: decide soon between another cast and single repairs."""
+        """Record a reported loss, so that the sender soon calls `plan_repairs`."""
         self.has_losses = True
 
     def record_missing_offer(self, peer: str) -> None:
@@ -242,16 +265,16 @@ class OutgoingBroadcast:
         return max(2, (self.initial_member_count + 1) // 2)
 
     def may_offer(self, window: int) -> bool:
-        """Whether the letter's frame may go out: the quorum has fewer than `window` unanswered letters."""
+        """Whether the offer may be sent, which needs a quorum with fewer than `window` unanswered offers each."""
         if self._pacer.allows(self.members, self._lag, window):
             return True
-        all_silent = not self._pacer.is_blocked(window)  # then all members count
+        all_silent = not self._pacer.is_blocked(window)  # if no member answers, all of them count
         return all_silent and QuorumPacer().allows(
             self.members, lambda peer: len(self.members[peer].connection.unanswered_offers), window
         )
 
     def recheck(self, peers: Collection[str]) -> None:
-        """The lines of these peers have changed."""
+        """Examine these peers again, because the state of their connections has changed."""
         self._pacer.recheck(peers, self._lag)
         for broadcast_pass in self.passes:
             broadcast_pass.recheck(peers)
@@ -265,10 +288,10 @@ class OutgoingBroadcast:
         self.peers_missing_offer.pop(peer, None)
         self.recheck((peer,))
         if not self.members:
-            self.passes = []  # in a cycle, the parcels would stay until the garbage collector runs
+            self.passes = []  # break the reference cycle, which would keep the blobs until a garbage collection
 
     def plan_repairs(self) -> int:
-        """Decide after the gathering; returns the number of frames to cast again."""
+        """Choose between broadcast and unicast for each lost frame, and return how many are broadcast again."""
         self.has_losses, self.repair_at = False, None
         rebroadcast_count = 0
         if len(self.peers_missing_offer) >= self.rebroadcast_threshold:
@@ -280,6 +303,6 @@ class OutgoingBroadcast:
                 message.connection.pending_offers[message.id] = message
         self.peers_missing_offer.clear()
         for broadcast_pass in self.passes:
-            if broadcast_pass.all_sent:  # otherwise the end of the pass decides
+            if broadcast_pass.all_sent:  # an unfinished pass is repaired when it ends
                 rebroadcast_count += broadcast_pass.plan_repairs(self.rebroadcast_threshold)
         return rebroadcast_count

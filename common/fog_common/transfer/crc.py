@@ -1,4 +1,4 @@
-"""CRC-32 as zlib computes it: by zlib-ng, which uses the processor's instructions for it, on the platforms for which that has wheels."""
+"""Provides zlib's CRC-32. Where zlib-ng is installed it is used instead, because it uses the CPU's CRC instructions."""
 
 from __future__ import annotations
 
@@ -7,4 +7,4 @@ from importlib import import_module
 from importlib.util import find_spec
 
 crc32: Callable[..., int] = import_module("zlib_ng.zlib_ng" if find_spec("zlib_ng") else "zlib").crc32
-"""(bytes, the crc so far = 0) -> crc."""
+"""Called as `crc32(data, value=0)`, where `value` is the CRC of the preceding bytes."""

@@ -1,16 +1,16 @@
-"""Letters and blobs between hosts over a bus without guarantees. Sans-IO; the live host and the simulator drive it.
+"""Reliable delivery of messages and their blobs between hosts, over a bus that may lose frames.
 
-    endpoint.send(now, to, content, key)        # a letter; its blobs are in the table
-    endpoint.on_frame(now, route, payload)      # any payload from the inbox or a cast
-    for output in endpoint.take(): ...          # PublishFrame, Arrived, Acked, MessageRefused
+A *host* runs one job's tasks on one node. A *message* has a body and may name *blobs*, which are immutable byte strings
+such as model weights. A *frame* is one payload on the bus. The endpoint does no I/O, so both the live host and the
+simulator drive it:
 
-A letter is offered with a manifest of its blobs; the chunks follow at once, as far as the receiver's window allows.
-The receiver acknowledges (every half window, at a gap, at the end), and only that moves the window. After `stall_s` of
-silence the sender probes; no letter is given up by time, only by cancel() and forget_peer(). A letter arrives at most
-once per receiver instance, and at least once if its sender keeps it.
+    endpoint.send(now, to, content, key)        # the message's blobs must be in the blob table
+    endpoint.on_frame(now, route, payload)      # any payload from the inbox or from a broadcast
+    for output in endpoint.take(): ...          # PublishFrame, MessageArrived, MessageAcked, MessageRefused
 
-A blob that is sent again, even in a new letter, goes on where it stopped: the sender asks first, and the receiver has kept what came
-(`resumable_blobs`). Chunks and windows follow the rate of the slower link (`frame_sizes`). All times are seconds of one monotonic clock.
+If a blob is sent again, even in a new message, its transfer resumes where it stopped. The sender asks first, and the
+receiver has kept what arrived (see `resumable_blobs`). Chunk sizes and windows follow the rate of the slower of the two
+links (see `frame_sizes`). All times are seconds on one monotonic clock.
 """
 
 from __future__ import annotations
@@ -47,11 +47,14 @@ from fog_common.wire import topics
 from fog_common.wire.topics import Route
 
 MAX_KEY_WAIT_S: Final = 30.0
-"""Longest time for which a frame waits for its key; its sender probes afterwards."""
+"""The longest time that a sealed frame waits for its key. It is then dropped, and its sender will probe."""
 REPORT_FAILURES_AFTER_S: Final = 10.0
-"""Time for which all frames of a node have failed, before that is a problem."""
+"""How long all frames of a node must have failed to decrypt before this is reported as a problem."""
 FORGET_FAILURES_AFTER_S: Final = 90.0
-"""Silence after which the failures of a node are forgotten; a sender with a letter probes more often."""
+"""The silence after which a node's failures are forgotten.
+
+A sender with a pending message probes more often than this.
+"""
 MAX_FAILING_NODES: Final = 16
 UNSEAL_FAILURE_TEXTS: Final = {
     UNKNOWN_KEY: "they are sealed with a key that this node lacks; check that both nodes reach the coordinator",
@@ -62,30 +65,34 @@ UNSEAL_FAILURE_TEXTS: Final = {
 
 
 class UnopenedFrames:
-    """Sealed frames that an endpoint cannot open: those that wait for their key, and the nodes whose frames fail again and again."""
+    """Tracks the sealed (encrypted) frames that an endpoint cannot open.
+
+    It holds the frames that wait for their key, and remembers the nodes whose frames keep failing.
+    """
 
     def __init__(self) -> None:
         self._waiting = UnknownSenderBuffer()
         self.drop_at = math.inf
         self._failing: dict[str, tuple[float, float, str]] = {}
-        """Node -> (time of its first failure in a row, time and reason of the last one)."""
+        """For each node, the time of the first of its consecutive failures, and the time and reason of the last."""
 
     def keep(self, now: float, route: Route, payload: Payload, max_bytes: int) -> bool:
-        """Keep a frame whose key may come with the next table; False without room."""
+        """Keep a frame whose key may come with the next job table. Return False if there is no space for it."""
         kept = self._waiting.keep(route, payload, 0, max_bytes)
         if kept:
             self.drop_at = min(self.drop_at, now + MAX_KEY_WAIT_S)
         return kept
 
     def take(self) -> list[tuple[Route, Payload]]:
-        """The frames that wait, those of each node in their order. They are kept no longer."""
+        """Remove and return the waiting frames, keeping the order of each node's frames."""
         self.drop_at = math.inf
         return [frame for node in self._waiting for frame in self._waiting.take(node)]
 
     def record_failure(self, now: float, node: str, reason: str) -> None:
         since, last, _ = self._failing.pop(node, (now, now, ""))
         self._failing[node] = (since if now <= last + FORGET_FAILURES_AFTER_S else now, now, reason)
-        if len(self._failing) > MAX_FAILING_NODES:  # the newest one goes, so that the others can last
+        if len(self._failing) > MAX_FAILING_NODES:
+            # Unless the oldest entry has expired, drop the newest, so that the others last long enough to be reported.
             oldest = next(iter(self._failing))
             del self._failing[oldest if now > self._failing[oldest][1] + FORGET_FAILURES_AFTER_S else node]
 
@@ -93,7 +100,7 @@ class UnopenedFrames:
         self._failing.pop(node, None)
 
     def problems(self, now: float) -> dict[str, str]:
-        """Node -> a sentence for a person."""
+        """Return a sentence for the user about each node whose frames keep failing."""
         persistent = {
             node: reason
             for node, (since, last, reason) in self._failing.items()
@@ -106,11 +113,14 @@ class UnopenedFrames:
 
 
 OFFER_OVERHEAD_BYTES = 256 * 1024
-"""Room in a letter's frame beside its body and blobs."""
+"""The space that an incoming offer may take in addition to its body and its inline blobs."""
 MAX_COUNTED_NODES: Final = 256
-"""Nodes whose dropped frames are counted apart."""
+"""The number of nodes whose dropped frames are counted separately."""
 BENIGN_DROP_REASONS: Final = frozenset({"dead_incarnation", "full", "overtaken", "unknown_blob", OLD_KEY, UNKNOWN_KEY})
-"""Reasons for which frames of honest nodes are dropped too: those that were on their way while a process or a table was replaced."""
+"""Reasons that say nothing against the sender.
+
+An example is a frame that was in flight while a process or the job table was replaced.
+"""
 
 
 def _no_address(node: str) -> Address | None:
@@ -122,7 +132,33 @@ def _always_store(node: str, offer: Offer) -> BlobPurpose:
 
 
 class Endpoint:
-    """One per host. The bus counts as connected until disconnected() is called."""
+    """Sends and receives the messages of one host.
+
+    It combines a `Sender` and a `Receiver`, and encrypts their frames if the job is sealed. A message goes through
+    these phases:
+
+    1. Offered. The sender publishes an `Offer` with the body and a manifest of the blobs. The chunks follow at once, as
+       far as the receiver's window allows.
+    2. In transfer. The receiver sends an `Ack` every half window, at a gap and at the end, and only an Ack moves the
+       window. After `stall_s` of silence, the sender probes the receiver.
+    3. Parked. All blobs are in the receiver's blob table, and its host gets `MessageArrived`. The message stays parked
+       until that host calls `accept`, `refuse` or `postpone`.
+    4. Finished. The sending host gets `MessageAcked` or `MessageRefused`. A message that was postponed, or refused for
+       a stale view, is offered again instead.
+
+    These invariants hold:
+
+    - An accepted message does not arrive again at the same incarnation of the receiver. An *incarnation* is a number
+      that rises when an endpoint is restarted.
+    - A message arrives at least once if its sender keeps it. The sender never gives up after a timeout, only when its
+      host calls `cancel`, `forget_peer` or `reset_peer`.
+    - Only *known senders* are heard. These are the nodes in the host's job table, which lists where the job's tasks
+      run. The table's *view* number rises whenever the tasks are placed again.
+    - No frame is published between `disconnected` and `connected`. A new endpoint counts as connected.
+
+    Nothing here survives a crash. When a peer shows a higher incarnation, the endpoint drops what it had from that peer
+    and sends all outstanding messages to it again.
+    """
 
     def __init__(
         self,
@@ -136,10 +172,21 @@ class Endpoint:
         sealer: Sealer | None = None,
         space: LargeBlobSpace | None = None,
     ) -> None:
-        """address_of: where a node that may send letters to this endpoint hears answers, None for any other node; see renewed().
+        """Create an endpoint.
 
-        Without it nobody may. Nodes that this endpoint sends letters to can answer in any case.
-        sealer: of a sealed job; renewed() follows each of its keys. Until the first one no frame leaves, as if all were lost.
+        Args:
+            me: The address of this endpoint.
+            fleet: The name of the fleet, which is part of every topic.
+            job: The job, which is part of the broadcast topics.
+            incarnation: Must be higher than that of any earlier endpoint at this address.
+            blobs: The blob table, which is shared with the host.
+            limits: The sizes, windows and timeouts.
+            address_of: Returns the reply address of a node that may send messages here, and None for any other node. By
+                default no node may. The receivers of this endpoint's messages can always acknowledge them. Call
+                `on_table_changed` when its answers change.
+            sealer: Encrypts the frames of a sealed job. Call `on_table_changed` after each new key. Until it has a key,
+                outgoing frames are dropped as if they were lost.
+            space: Storage for large incoming blobs.
         """
         if sealer is not None:
             limits = replace(limits, seal_bytes=SEAL_OVERHEAD_BYTES).for_max_payload(limits.chunk_bytes)
@@ -147,15 +194,19 @@ class Endpoint:
         self.me, self.fleet, self.job = me, fleet, job
         self.address_of = address_of
         self.purpose_of: Callable[[str, Offer], BlobPurpose] = _always_store
-        """(sender's node, its offer) -> what will become of the large blobs, by which `space` chooses their place."""
+        """Given the sending node and its offer, says what the large blobs are for, so that `space` can place them."""
         self._space = space
         self.limits = limits
         self.counters: dict[str, int] = {}
-        """Counts of repaired_chunks, repeated_letters, casts_repaired, probes, repeated_offers, duplicate_chunks, idle_dropped."""
+        """Counts of events.
+
+        The keys are repaired_chunks, repeated_letters (offers sent again), casts_repaired (frames broadcast again),
+        probes, repeated_offers (offers received again), duplicate_chunks and idle_dropped.
+        """
         self.rejected: dict[str, int] = {}
-        """Number of dropped frames by reason."""
+        """The number of dropped frames for each reason."""
         self.rejected_by_node: dict[str, int] = {}
-        """Number of dropped frames by the node that sent them, those that were only LATE aside; of the first BLAMED nodes."""
+        """The number of dropped frames for each of the first MAX_COUNTED_NODES senders, without BENIGN_DROP_REASONS."""
         self._sender = Sender(incarnation, blobs, limits, self.counters, self._route_to)
         self._receiver = Receiver(
             incarnation, blobs, limits, self.counters, self._reject, self._route_to, self._address, space, self._purpose
@@ -169,18 +220,29 @@ class Endpoint:
     def set_header(
         self, now: float, view: int, root_safe_label: int, rollbacks: int = 0, lag_of: Callable[[str], int] = no_lag
     ) -> None:
-        """Set view, root_saved and rewinds of all offers from now on. Letters refused as stale are offered again under a newer view.
+        """Set the header fields of all future offers (see `Offer`).
 
-        lag_of: receiver's node, '' for a cast -> Offer.view_lag.
+        Messages that were refused as stale are offered again if `view` is newer. `lag_of` returns `Offer.view_lag` for
+        a receiving node, and is called with an empty string for a broadcast.
         """
         self._now = now
         self._sender.outbox.lag_of = lag_of
         self._sender.set_header(view, root_safe_label, rollbacks)
 
     def send(self, now: float, to: Address, content: MessageContent, key: Hashable, defer_s: float = 0.0) -> None:
-        """Send a letter to one host; `key` returns in Acked or MessageRefused. FogError if a blob is not in the table, TooLarge over a limit.
+        """Send a message to one host.
 
-        defer_s: seconds for which the blobs stay here, because another host may bring them; the letter arrives as soon as they are there.
+        Args:
+            now: The current time.
+            to: The receiver.
+            content: The message. Its blobs must be in the blob table.
+            key: Identifies the message in `MessageAcked`, `MessageRefused` and `cancel`.
+            defer_s: Seconds for which the blobs are held back, because another host may deliver them. The message
+                arrives as soon as the receiver has them.
+
+        Raises:
+            FogError: A blob is not in the table.
+            TooLarge: The message exceeds a limit.
         """
         self._now = now
         self._sender.send(now, to, content, key, defer_s)
@@ -188,7 +250,11 @@ class Endpoint:
     def broadcast(
         self, now: float, scope: str, role: str, members: Sequence[Address], content: MessageContent, key: Hashable
     ) -> None:
-        """Publish a letter once to all hosts of a role. scope: their site, or `all`. Acked comes once per member. Errors as of send()."""
+        """Publish a message once for all hosts of a role.
+
+        `scope` is the site of the members, or "all". `MessageAcked` comes once for each member. The errors are those of
+        `send`.
+        """
         self._now = now
         topic = topics.BROADCAST.format(
             fleet=self.fleet,
@@ -200,19 +266,19 @@ class Endpoint:
         self._sender.broadcast(topic, f"{scope}/{role}", members, content, key)
 
     def cancel(self, key: Hashable) -> None:
-        """Stop an obsolete letter; no Acked or MessageRefused comes."""
+        """Stop sending an obsolete message. Neither `MessageAcked` nor `MessageRefused` will come for it."""
         self._sender.cancel(key)
 
     def forget_peer(self, node: str) -> None:
-        """Drop all outstanding letters to a node whose instance is gone."""
+        """Drop all outstanding messages to a node whose process is gone."""
         self._sender.forget_peer(node)
 
     def peer_returned(self, node: str) -> None:
-        """The node has been away. From now on it is asked what it has before a blob is sent to it."""
+        """Record that a node has been away. From now on it is asked what it has before a blob is sent to it."""
         self._sender.outbox.peer_info(node).has_returned = True
 
     def reset_peer(self, node: str, permanently: bool) -> None:
-        """Drop all letters to and from a peer. for_good: also the numbering of those to it, so that nothing of it stays."""
+        """Drop all messages to and from a peer. With `permanently`, also forget its sequence numbers and statistics."""
         self._sender.forget_peer(node)
         self._receiver.forget(node)
         if permanently:
@@ -220,12 +286,15 @@ class Endpoint:
             self.rejected_by_node.pop(node, None)
 
     def set_limits(self, limits: TransferLimits) -> None:
-        """Take new limits that are made from `self.limits`, e.g. the broker's largest payload; blobs on the way in larger chunks are cut anew."""
+        """Apply new limits, for example once the broker's largest payload is known.
+
+        The limits must be derived from `self.limits`. Outgoing blobs are cut into smaller chunks if necessary.
+        """
         self.limits = self._receiver.limits = limits
         self._sender.outbox.set_limits(limits)
 
     def set_link(self, rates: LinkRates) -> None:
-        """Fit frames and windows to this node's link from now on. Senders learn of its downlink from the next Ack."""
+        """Fit frames and windows to this node's link. Senders learn its downlink rate from the next Ack."""
         self._sender.outbox.up_bytes_per_s = rates.up
         self._receiver.acks.down_bytes_per_s = rates.down
 
@@ -235,7 +304,10 @@ class Endpoint:
         return bool(self._sender.outbox.up_bytes_per_s or self._receiver.acks.down_bytes_per_s)
 
     def transfers(self) -> list[TransferProgress]:
-        """The progress, for each peer and direction, of what travels in chunks, and of long frames that are lost again and again."""
+        """Return the progress for each peer and direction.
+
+        It covers chunked blobs, and long offers that keep getting lost.
+        """
         outgoing = []
         for connection in self._sender.outbox.connections.values():
             chunked_bytes = sum(flow.blob.size for flow in connection.flows.values())
@@ -250,11 +322,11 @@ class Endpoint:
         return [*outgoing, *self._receiver.transfers()]
 
     def is_pending(self, key: Hashable) -> bool:
-        """Whether a letter with this key is neither acknowledged nor refused by all its receivers."""
+        """Whether some receiver has yet to accept or refuse a message with this key."""
         return key in self._sender.outbox.messages_by_key
 
     def unacked_bytes(self, node: str, digests: Collection[str]) -> int:
-        """Bytes of these blobs that are on their way to the node, and that it has not acknowledged."""
+        """Return how many bytes of these blobs are still to be acknowledged by the node."""
         connection = self._sender.outbox.connections.get(node)
         return (
             0
@@ -263,7 +335,10 @@ class Endpoint:
         )
 
     def acked_bytes(self, node: str, digests: Collection[str]) -> int:
-        """Bytes that the node has acknowledged of those of these blobs that are on their way to it."""
+        """Return how many bytes the node has acknowledged of these blobs.
+
+        Only blobs that are still being sent to it count.
+        """
         connection = self._sender.outbox.connections.get(node)
         return (
             0
@@ -272,11 +347,11 @@ class Endpoint:
         )
 
     def received_bytes(self, node: str) -> int:
-        """Bytes of blobs that have come from that node's present process."""
+        """Return the bytes of the chunks that have come from the node's current process."""
         return self._receiver.received_bytes(node)
 
     def digests(self) -> set[str]:
-        """Blobs of letters on their way, which should stay in the table."""
+        """Return the digests of the blobs of unfinished messages. The host should keep these in the blob table."""
         return set(self._sender.outbox.blobs) | self._receiver.digests()
 
     def take_freed(self) -> bool:
@@ -288,9 +363,10 @@ class Endpoint:
     # -- the bus ---------------------------------------------------------------------------
 
     def connected(self, now: float, senders: Iterable[Address] = ()) -> None:
-        """Probe the receivers of outstanding letters, and tell the senders, because frames on the way may be lost.
+        """Resume after an outage of the bus, in which frames may have been lost.
 
-        senders: hosts whose first letter may have been lost during an outage.
+        This probes the receivers of outstanding messages, and notifies the nodes that have sent something here.
+        `senders` names further hosts to notify, whose very first message may have been lost.
         """
         self._now, self._online = now, True
         if self._sealer is not None:
@@ -299,17 +375,22 @@ class Endpoint:
         self._receiver.reconnected(senders)
 
     def disconnected(self, now: float) -> None:
-        """Publish no frame until connected()."""
+        """Stop publishing frames until `connected` is called."""
         self._now, self._online = now, False
         self._sender.disconnected()
 
     def on_frame(self, now: float, route: topics.Route, payload: frames.Payload) -> str | None:
-        """Take any payload; never raises. Returns None, or why the frame was dropped; it is counted in `rejected` and `rejected_by_node` then."""
+        """Handle any payload from the bus. This never raises.
+
+        Returns:
+            None, or the reason why the frame was dropped. Dropped frames are counted in `rejected` and
+                `rejected_by_node`.
+        """
         self._now = now
         return self._receive_or_reject(now, route, payload, self._sealer)
 
     def on_table_changed(self, now: float) -> None:
-        """`address_of` has other answers. Frames that came before the table with their sender, or with their key, count from now on."""
+        """Adapt to a new job table, and handle the buffered frames whose sender or key has now become known."""
         self._receiver.on_table_changed()
         for node in self._unknown_senders:
             if self._receiver.is_known_sender(node):
@@ -322,7 +403,7 @@ class Endpoint:
 
     @property
     def problems(self) -> list[str]:
-        """A sentence for each node of the table whose frames cannot be opened for some time, and one for a lack of room."""
+        """Sentences for the user about a lack of space, and about senders whose frames keep failing to decrypt."""
         space_problems = [self._space.problem] if self._space is not None and self._space.problem else []
         return space_problems + [
             text for node, text in self._unopened.problems(self._now).items() if self._receiver.is_known_sender(node)
@@ -331,9 +412,9 @@ class Endpoint:
     # -- receiving -------------------------------------------------------------------------
 
     def accept(self, message: ReceivedMessage, ack_at_once: bool = True) -> None:
-        """The host accepts the letter: the sender is told, and the letter does not arrive again.
+        """Accept a message that has arrived. The sender is notified, and the message will not arrive again.
 
-        at_once: False lets the Ack wait for half a window of frames, or for a twentieth of `stall_s`.
+        If `ack_at_once` is False, the Ack may wait for half a window of frames, or for a twentieth of `stall_s`.
         """
         self._receiver.accept(message, None if ack_at_once else self._now + self.limits.stall_s / 20)
         if self.link_is_slow:  # a round trip then costs less than returning a blob to the node that it came from
@@ -342,14 +423,14 @@ class Endpoint:
                     self._sender.outbox.peer_info(message.node).remember_blob(blob.digest)
 
     def refuse(self, message: ReceivedMessage, reason: str, keep_blobs: bool = False) -> None:
-        """The host refuses the letter: the sender is told the reason, and the letter does not arrive again under its view.
+        """Refuse a message that has arrived. The sender gets the reason, and it will not arrive again in the same view.
 
-        comes_again: the sender will send the same blobs again, as it does after `stale_view`, so they are kept.
+        Set `keep_blobs` if the sender will send the same blobs again. They are always kept after `STALE_VIEW`.
         """
         self._receiver.refuse(message, reason, keep_blobs or reason == STALE_VIEW)
 
     def postpone(self, message: ReceivedMessage) -> None:
-        """The host has no room for the letter now: it is forgotten here, and its sender offers it again later."""
+        """Drop a message for which the host has no capacity now. Its sender will offer it again later."""
         self._receiver.postpone(message)
 
     # -- time and output -------------------------------------------------------------------
@@ -363,19 +444,25 @@ class Endpoint:
                 self._reject(route.sender, UNKNOWN_KEY)
 
     def next_timer(self) -> float | None:
-        """Latest time of the next on_timer(), the current time if take() has outputs; None without a timer."""
+        """Return the time by which `on_timer` must be called, or None.
+
+        It is the current time if `take` has work to do.
+        """
         if self._sender.busy or (self._online and self._receiver.acks.due):
             return self._now
         earliest = min(self._sender.next_timer(), self._receiver.next_timer(), self._unopened.drop_at)
         return earliest if earliest < math.inf else None
 
     def take_arrivals(self) -> list[EndpointOutput]:
-        """The letters among the outputs. If the host decides on them before `take`, one Ack tells of a letter's bytes and of the decision."""
+        """Remove and return only the messages that have arrived.
+
+        If the host accepts or refuses them before it calls `take`, one Ack reports both the chunks and the decision.
+        """
         outputs, self._receiver.outputs = self._receiver.outputs, []
         return outputs
 
     def take(self) -> list[EndpointOutput]:
-        """Outputs since the last call, in order."""
+        """Return the outputs since the last call, in order."""
         if self._online:
             self._receiver.acknowledge()
             self._sender.send_frames(self._now)
@@ -399,27 +486,28 @@ class Endpoint:
     def _receive_or_reject(
         self, now: float, route: topics.Route, payload: frames.Payload, sealer: Sealer | None
     ) -> str | None:
-        """As on_frame. sealer: None for a frame that has no seal, or was opened before."""
+        """Handle a frame as `on_frame` does. `sealer` is None if the frame has no seal or has already been opened."""
         if (
             route.plane == "cast"
             and route.sender == self.me.node
             and route.sender not in self._sender.outbox.connections
         ):
-            return None  # the broker returns our own cast
+            return None  # the broker returns our own broadcast
         try:
             if (frame := payload if sealer is None else self._unseal(now, route, payload, sealer)) is not None:
                 self._dispatch_frame(now, route, frame)
             return None
         except WireError as error:
             reason = error.reason
-        except Exception:  # a fault of ours: what came of this sender may be half changed, and it offers it again
+        except Exception:
+            # A bug may have left this sender's state half updated. Drop it, and the sender will offer everything again.
             self._receiver.forget(route.sender)
             reason = "internal"
         self._reject(route.sender, reason)
         return reason
 
     def _unseal(self, now: float, route: topics.Route, payload: frames.Payload, sealer: Sealer) -> bytes | None:
-        """The frame inside a seal; None for one that waits for its key. WireError for one that must be dropped."""
+        """Return the decrypted frame, or None if it now waits for its key. Raises WireError if it must be dropped."""
         try:
             frame = sealer.open(now, route, payload)
         except WireError as error:
@@ -437,7 +525,7 @@ class Endpoint:
         return frame
 
     def _dispatch_frame(self, now: float, route: topics.Route, payload: frames.Payload) -> None:
-        """WireError for a frame that must be dropped."""
+        """Pass a frame to the sender or the receiver. Raises WireError if it must be dropped."""
         node = route.sender
         if len(payload) > 0 and payload[0] == frames.CHUNK_MAGIC:
             if self._receiver.is_known_sender(node):
@@ -466,14 +554,17 @@ class Endpoint:
         return self.purpose_of(node, offer)
 
     def _buffer_unknown_sender(self, route: topics.Route, payload: frames.Payload, view: int | None) -> None:
-        """Keep a frame whose sender a newer table may name; view: None for a chunk. WireError for any other stranger."""
+        """Keep a frame whose sender may be in a newer job table, or raise WireError. `view` is None for a chunk."""
         if (view is not None and view <= self._sender.outbox.view) or not self._unknown_senders.keep(
             route, payload, view, self.limits.unknown_sender_bytes
         ):
             raise WireError(f"{route.sender} may send nothing here", "stranger")
 
     def _route_to(self, to: Address) -> tuple[str, str]:
-        """(topic, plane) to an address. WireError if the address is not a topic."""
+        """Return the topic and the plane (see `PublishFrame`) for an address.
+
+        Raises WireError if it makes no valid topic.
+        """
         try:
             topic = topics.inbox(
                 self.fleet, to.site, to.node.partition(topics.SESSION_SEPARATOR)[0], self.me.node, self.me.site, to.kind

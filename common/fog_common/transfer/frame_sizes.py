@@ -1,6 +1,7 @@
-"""How large the frames to a peer are, and how many are on their way, for a link of a given rate. Pure.
+"""Chooses the frame size and the window (the number of frames in flight) for a link of a given rate.
 
-An outage costs the frame that it cuts, and a cancelled message costs the frames that have left. So both follow the rate of the slower end.
+An outage wastes the frame that it interrupts, and cancelling a message wastes the frames in flight. Both sizes
+therefore follow the rate of the slower end. Throughout this module, a rate of 0 means that the link is fast.
 """
 
 from __future__ import annotations
@@ -10,40 +11,40 @@ from typing import Final
 from msgspec import Struct
 
 MAX_FRAME_S: Final = 1.0
-"""Longest time that one frame should take."""
+"""The longest time that sending one frame should take."""
 MIN_FRAME_BYTES: Final = 8 * 1024
-"""Below this, headers would take more than a few per cent."""
+"""In smaller frames, the headers would take more than a few per cent."""
 WINDOW_S: Final = 8.0
-"""Time that the frames on their way should take. It must cover two round trips through full queues."""
+"""The time that a full window of frames should take. It must cover two round trips through full queues."""
 MIN_WINDOW: Final = 2
 FAST_BYTES_PER_S: Final = 1 << 20
 """From this rate on, the largest frames and the full window fit."""
 RECHUNK_FACTOR: Final = 3
-"""Factor by which a blob's chunks may differ from the fitting size before it is cut anew."""
+"""A blob is cut into new chunks when its chunk size differs from the ideal one by more than this factor."""
 MAX_FITTED_CHUNKS: Final = 1 << 16
 """A slow link never cuts a blob into more chunks than this."""
 WAN_RTT_S: Final = 0.02
-"""A round trip that no local network has."""
+"""A link whose round trip takes at least this long is not a local network."""
 ASSUMED_WAN_BYTES_PER_S: Final = 64 * 1024
-"""The rate that such a link is taken to have until it is measured."""
+"""The rate that is assumed for a wide-area uplink until it has been measured."""
 
 
 class LinkRates(Struct, frozen=True):
-    """The rates of a node's own link to the broker, in bytes per second; 0: fast, or not known."""
+    """The rates of a node's link to the broker, in bytes per second. 0 means fast or unknown."""
 
     up: int = 0
     down: int = 0
 
     @classmethod
     def of(cls, up: float | None, down: float | None, rtt_s: float | None, cap: float | None = None) -> LinkRates:
-        """Make them from measurements; None: not measured. cap: a limit on both directions."""
+        """Build the rates from measurements, which are None if not yet taken. `cap` limits both directions."""
         guess = ASSUMED_WAN_BYTES_PER_S if rtt_s is not None and rtt_s >= WAN_RTT_S else 0
         rates = (slower_rate(int(up or guess), int(cap or 0)), slower_rate(int(down or 0), int(cap or 0)))
         return cls(*(rate if rate < FAST_BYTES_PER_S else 0 for rate in rates))
 
 
 def slower_rate(first: int, second: int) -> int:
-    """The lower of two rates, of which 0 is the highest."""
+    """Return the lower of two rates, where 0 counts as the fastest."""
     return min(first, second) if first and second else first or second
 
 
@@ -56,7 +57,7 @@ def frame_bytes(bytes_per_s: int, max_bytes: int, blob_bytes: int = 0) -> int:
 
 
 def window_frames(bytes_per_s: int, size_bytes: int, max_frames: int) -> int:
-    """Return the number of frames of this size that may be on their way."""
+    """Return the number of frames of this size that may be in flight."""
     if not bytes_per_s:
         return max_frames
     return min(max_frames, max(MIN_WINDOW, int(bytes_per_s * WINDOW_S / size_bytes)))

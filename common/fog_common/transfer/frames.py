@@ -1,16 +1,21 @@
-"""The frames of transfer: a message (8-byte head + msgpack) or a chunk (28-byte head with a crc32 + raw bytes).
+"""The wire format of the transfer protocol.
 
-All frames go with QoS 0 to the inbox of the receiver, or to a cast. Reliability is end to end:
+A frame is either a chunk (a 28-byte header with a CRC-32, then raw bytes) or one of three structs (an 8-byte header,
+then msgpack). All frames are published with MQTT QoS 0, to the receiver's inbox or to a broadcast topic, and
+reliability is end to end.
 
-    Offer        sender -> receiver(s)   a letter: header, body, manifest of its blobs, small blobs inside
-    chunk        sender -> receiver(s)   a slice of a blob that an offer announced
-    Ack          receiver -> sender      letters and chunks received, and the number of frames that may be on the way
-    StateProbe   sender -> receiver      request for the state of letters and blobs (after silence or a reconnect)
+- An `Offer` announces a message. It has the header fields, the body, a manifest of the blobs, and the bytes of small
+  blobs, which travel *inline*.
+- A chunk carries a slice of a blob that an offer has announced.
+- An `Ack` tells the sender which messages and chunks have arrived, and how many frames may be in flight.
+- A `StateProbe` asks the receiver for an Ack, after a silence or a reconnection.
 
-Who sent a frame stands in its topic, which the broker guards; no frame says where an answer is to go. Numbers are
-little-endian. The crc32 of a frame covers all bytes but the crc itself; for a chunk it covers the content first, then the
-head, so that the sender reads the content once for all receivers. A frame of a sealed job travels inside a seal
-(fog_common.sealing.sealer), whose tag replaces the crc: that is 0 there.
+The sender of a frame is named in its topic, which the broker's access rules protect. No frame says where its answer
+should go. Each frame carries an *incarnation*, which rises when the endpoint is restarted.
+
+Integers are little-endian. A chunk's CRC covers the content first and then the header, so that the sender reads the
+content only once for all receivers. In other frames it covers the bytes after the header. The frames of a sealed job
+are encrypted (see `fog_common.sealing.sealer`). Their CRC is 0, because the authentication tag replaces it.
 """
 
 from __future__ import annotations
@@ -32,13 +37,13 @@ VERSION: Final = 2
 MESSAGE_MAGIC: Final = 0xF6
 CHUNK_MAGIC: Final = 0xF7
 MAX_MANIFEST_ENTRIES: Final = 256
-"""Largest number of parts in the manifest of one letter; further blobs travel in its last part."""
+"""The maximum number of entries in a manifest. Further blobs travel in the message's `Overflow`."""
 MAX_BLOBS: Final = 1 << 14
-"""Largest number of blobs of one letter, those in its last part included."""
+"""The maximum number of blobs in one message, including those in its `Overflow`."""
 MAX_CHUNKS: Final = 1 << 20
-"""Largest number of chunks of one blob."""
+"""The maximum number of chunks of one blob."""
 MAX_STATES: Final = 1024
-"""Largest number of letters, and of blobs, in one probe or Ack."""
+"""The maximum number of messages, and of blobs, in one probe or Ack."""
 
 _MESSAGE_HEADER = struct.Struct("<BBHI")  # magic, version, 0, crc32
 _CHUNK_HEADER = struct.Struct("<BBHQIII")  # magic, version, window, incarnation, number, index, count; then the crc32
@@ -46,15 +51,19 @@ _CRC = struct.Struct("<I")
 CHUNK_HEADER_BYTES: Final = _CHUNK_HEADER.size + _CRC.size
 _CRC_OFFSET: Final = _CHUNK_HEADER.size
 MIN_CHUNK_CONTENT_BYTES: Final = MIN_CHUNK_BYTES - CHUNK_HEADER_BYTES
-"""Bytes of the smallest chunks into which a blob is cut; the last one may be shorter."""
+"""The smallest chunk size. Only the last chunk of a blob may be shorter."""
 
 UInt32 = Annotated[int, Meta(ge=0, le=(1 << 32) - 1)]
 StreamName = Annotated[str, Meta(max_length=160)]
-"""Name of a stream of letters: '' for letters to one node, `scope/role` for casts."""
+"""Names a sequence of numbered messages. It is empty for messages to one node, and `scope/role` for broadcasts."""
 
 
 class ManifestEntry(Struct, frozen=True, array_like=True):
-    """A blob in a manifest. size: bytes; number: its name in chunk heads, 0 if its bytes are in the offer; chunk: bytes of each chunk."""
+    """Describes one blob in an offer.
+
+    `size` is in bytes. `number` identifies the blob in chunk headers, and is 0 if the blob is inline. `chunk_bytes` is
+    the length of each chunk's content.
+    """
 
     digest: Digest
     size: NonNegativeInt
@@ -67,7 +76,12 @@ class ManifestEntry(Struct, frozen=True, array_like=True):
 
 
 class Offer(Struct, frozen=True, array_like=True, tag="offer"):
-    """A letter with the manifest of its blobs; see the module text. incarnation: of the sender's endpoint, as in every frame."""
+    """Announces a message, with its body and the manifest of its blobs.
+
+    `view` numbers the placement of the job's tasks that the sender knows, and `root_safe_label` identifies the root
+    task's latest safe checkpoint that it knows. `seq` is the message's number in its stream. `sender` and `to` are
+    those of `MessageContent`.
+    """
 
     incarnation: NonNegativeInt
     view: NonNegativeInt
@@ -75,33 +89,39 @@ class Offer(Struct, frozen=True, array_like=True, tag="offer"):
     stream: StreamName
     seq: NonNegativeInt
     base: NonNegativeInt
-    """No letter of this stream below `base` is outstanding."""
+    """The sender has no outstanding message below this number in the stream."""
     sender: ShortStr
     to: ShortStr
     body: bytes
     manifest: Annotated[tuple[ManifestEntry, ...], Meta(max_length=MAX_MANIFEST_ENTRIES)] = ()
     inline: Annotated[tuple[memoryview, ...], Meta(max_length=MAX_MANIFEST_ENTRIES)] = ()
-    """Bytes of the parts with number 0, in their order."""
+    """The bytes of the blobs whose manifest entry has the number 0, in the order of the manifest."""
     has_overflow: bool = False
-    """The last part is the letter's Rest, and `body` is empty."""
+    """Whether the last manifest entry is an `Overflow`. If so, `body` is empty."""
     ask_first: bool = False
-    """The sender pushes no chunk before the receiver has reported those that it has."""
+    """Whether the sender waits to hear which chunks the receiver has before it sends any."""
     window: UInt32 = 32
     rollbacks: NonNegativeInt = 0
-    """Times that the root has gone back; see Letter."""
+    """How often the job's root task has rolled back."""
     view_lag: NonNegativeInt = 0
-    """Views by which the receiver's table may be older than `view`, because they changed none of its rows."""
+    """How many views the receiver's job table may be behind `view`, because they changed none of its rows."""
 
 
 class Overflow(Struct, frozen=True, array_like=True):
-    """The last part of a letter that is too long for a frame: its body, and the blobs (name, bytes) that its manifest has no room for."""
+    """The part of a message that does not fit into its offer, sent in chunks as an extra blob.
+
+    It holds the body, and the (name, bytes) of the blobs for which the manifest has no space.
+    """
 
     body: bytes
     blobs: Annotated[tuple[tuple[Digest, memoryview], ...], Meta(max_length=MAX_BLOBS)] = ()
 
 
 class StateProbe(Struct, frozen=True, array_like=True, tag="probe"):
-    """Request for the state of letters, (stream, seq), and of blobs, by number; bases: of each stream."""
+    """Asks a receiver for the state of messages, by (stream, seq), and of blobs, by number.
+
+    `bases` has the `Offer.base` of each stream.
+    """
 
     incarnation: NonNegativeInt
     view: NonNegativeInt
@@ -114,33 +134,42 @@ class StateProbe(Struct, frozen=True, array_like=True, tag="probe"):
 
 UNKNOWN: Final = 0
 KNOWN: Final = 1
-"""A letter waits for its blobs or the host's decision; a blob is partly received."""
+"""The message is waiting for its blobs or for the host's decision, or the blob is partly received."""
 DONE: Final = 2
-"""A letter is accepted; a blob is complete."""
+"""The message is accepted, or the blob is complete."""
 REFUSED: Final = 3
 BUSY: Final = 4
-"""A letter is dropped for want of room; the sender offers it again later."""
+"""The message was dropped for lack of capacity. The sender offers it again later."""
 TRUNCATED: Final = 5
-"""A blob is partly received, and its bitmap had no room for all chunks: the receiver may have more than it says."""
+"""The blob is partly received, but the bitmap did not fit in full, so the receiver may have more than it reports."""
 LOST: Final = 6
-"""A letter is dropped, because its sender was not in the receiver's table for a while; the sender offers it again at once."""
+"""The message was dropped while its sender was not in the receiver's job table. The sender offers it again at once."""
 FROM_OTHER_SENDER: Final = 7
-"""Nothing of a blob has come from this sender, but more has come from another since the last Ack. Only a receiver on a slow link says so."""
+"""Nothing of the blob has come from this sender, but more has come from another one since the last Ack.
+
+Only a receiver on a slow link reports this.
+"""
 
 
 class MessageState(Struct, frozen=True, array_like=True):
+    """The state of one message at the receiver. `status` is one of the constants above."""
+
     stream: StreamName
     seq: NonNegativeInt
     status: UInt32
     view: NonNegativeInt = 0
-    """View of the offer that was refused."""
+    """The view of the offer that was refused."""
     reason: ShortStr = ""
 
 
 class BlobState(Struct, frozen=True, array_like=True):
-    """count: chunks received without a gap from the first; beyond: bitmap of later chunks, bit 0 = chunk `count`.
+    """The state of one blob at the receiver.
 
-    A blob that is DONE with count 0 has come another way, and shows nothing about this sender's frames.
+    `contiguous_chunks` counts the chunks received before the first gap. `bitmap` marks the later ones, and its bit 0
+    stands for the chunk with index `contiguous_chunks`.
+
+    A blob that is DONE with no contiguous chunks has arrived by another path, so it says nothing about this sender's
+    frames.
     """
 
     number: UInt32
@@ -150,24 +179,33 @@ class BlobState(Struct, frozen=True, array_like=True):
 
 
 class Ack(Struct, frozen=True, array_like=True, tag="ack"):
-    """State of letters and blobs at a receiver. Acks are numbered; one older than another that came before is not fresh."""
+    """Reports the state of messages and blobs at a receiver.
+
+    Acks are numbered, so that an overtaken one is recognised.
+    """
 
     incarnation: NonNegativeInt
     sender_incarnation: NonNegativeInt
-    """Incarnation of the sender's endpoint; 0 in an Ack that says only `reconnected`, to a peer from which nothing has come so far."""
+    """The incarnation of the endpoint that is being answered.
+
+    It is 0 in an Ack that only announces `reconnected` to a peer from which nothing has come yet.
+    """
     number: NonNegativeInt
     last_probe: NonNegativeInt
-    """Number of the last probe received; 0 = none."""
+    """The number of the last probe received, or 0 if there was none."""
     granted_window: UInt32
-    """Frames that may be on the way to this receiver."""
+    """How many frames may be in flight to this receiver."""
     messages: Annotated[tuple[MessageState, ...], Meta(max_length=MAX_STATES)] = ()
     blobs: Annotated[tuple[BlobState, ...], Meta(max_length=MAX_STATES)] = ()
     more: bool = False
-    """The next Ack goes on: only with it can the sender tell which frames are lost."""
+    """Whether the report continues in the next Ack. The sender needs all of it to tell which frames are lost."""
     down_bytes_per_s: NonNegativeInt = 0
-    """Rate of the receiver's link, if that is slow. Releases up to 0.2.0 neither send nor read this field and the next."""
+    """The receiver's downlink rate, if it is slow.
+
+    Releases up to 0.2.0 neither send nor read this field and the next.
+    """
     reconnected: bool = False
-    """The receiver's connection is back, so frames to it may be lost."""
+    """Whether the receiver has just reconnected to the broker, so that frames to it may have been lost."""
 
 
 FrameMessage = Offer | StateProbe | Ack
@@ -175,7 +213,7 @@ Payload = bytes | bytearray | memoryview
 
 
 class Chunk(NamedTuple):
-    """Head of a chunk frame. number: of the blob in its offer; place: index of the chunk; total: chunks of the blob."""
+    """The header of a chunk frame. `number` is that of the blob's `ManifestEntry`."""
 
     window: int
     incarnation: int
@@ -194,7 +232,7 @@ def encode(message: FrameMessage, sealed: bool = False) -> bytearray:
     frame = bytearray(_EMPTY_HEADER)
     fields: FrameMessage | tuple[object, ...] = message
     if isinstance(message, Ack) and not (message.down_bytes_per_s or message.reconnected):
-        fields = ("ack", *msgspec.structs.astuple(message)[:-2])  # most Acks have nothing to say of the link
+        fields = ("ack", *msgspec.structs.astuple(message)[:-2])  # leave out the two link fields, which are unset
     _encoder.encode_into(fields, frame, len(_EMPTY_HEADER))
     _MESSAGE_HEADER.pack_into(
         frame, 0, MESSAGE_MAGIC, VERSION, 0, 0 if sealed else crc32(memoryview(frame)[_MESSAGE_HEADER.size :])
@@ -203,7 +241,11 @@ def encode(message: FrameMessage, sealed: bool = False) -> bytearray:
 
 
 def decode(payload: Payload, limit_bytes: int, sealed: bool = False) -> FrameMessage:
-    """The message in a frame other than a chunk. WireError: malformed, unknown_version, wrong_crc, unknown_tag, too_large."""
+    """Decode a frame other than a chunk.
+
+    Raises:
+        WireError: With the reason malformed, unknown_version, wrong_crc, unknown_tag or too_large.
+    """
     if len(payload) > limit_bytes:
         raise TooLarge(len(payload), limit_bytes, "message frame")
     if len(payload) < _MESSAGE_HEADER.size or payload[0] != MESSAGE_MAGIC:
@@ -225,12 +267,12 @@ def decode(payload: Payload, limit_bytes: int, sealed: bool = False) -> FrameMes
 
 
 def encode_overflow(body: bytes, blobs: Iterable[tuple[str, memoryview]]) -> memoryview:
-    """The content of a letter's last part. blobs: (name, bytes)."""
+    """Encode a message's `Overflow` from its body and the (name, bytes) of its excess blobs."""
     return memoryview(_encoder.encode(Overflow(body, tuple(blobs))))
 
 
 def decode_overflow(content: memoryview, max_body_bytes: int) -> Overflow:
-    """The last part of a letter. WireError if it cannot be read, or a blob in it does not match its name."""
+    """Decode a message's `Overflow`. Raises WireError if it is unreadable or a blob in it does not match its digest."""
     overflow = decode_checked(_overflow_decoder, content, "last part of a message")
     if len(overflow.body) > max_body_bytes:
         raise TooLarge(len(overflow.body), max_body_bytes, "letter")
@@ -240,19 +282,25 @@ def decode_overflow(content: memoryview, max_body_bytes: int) -> Overflow:
 
 
 def check_blob_name(name: str, sender: str) -> None:
-    """WireError for a name that is no hash and not of the sender's own, `~{node}-{incarnation}-{number}`: it could stand for another node's bytes."""
+    """Raise WireError unless the name is a hash or has the form `~{sender}-{incarnation}-{number}`.
+
+    With any other name, the sender could pass its bytes off as those of another node.
+    """
     if not is_hash(name) and name[1:].rsplit("-", 2)[0] != sender:
         raise WireError(f"{sender} may not name a blob {name!r}", "foreign_name")
 
 
 def check_blob(name: str, content: memoryview) -> None:
-    """WireError if the bytes do not match a name that is their hash."""
+    """Raise WireError if the name is a hash and the bytes do not match it."""
     if is_hash(name) and blake3(content).hexdigest() != name:
         raise WireError(f"blob {name[:12]} does not match its name", "wrong_hash")
 
 
 def check_offer(offer: Offer, sender: str, limits: TransferLimits) -> None:
-    """WireError for a manifest that contradicts itself or a limit; called before any allocation. sender: the node that the broker names."""
+    """Raise WireError if an offer contradicts itself or exceeds a limit.
+
+    This runs before any memory is allocated for the blobs. `sender` is the node named in the frame's topic.
+    """
     if len(offer.body) > limits.max_body_bytes:
         raise TooLarge(len(offer.body), limits.max_body_bytes, "letter")
     if offer.base > offer.seq:
@@ -285,7 +333,10 @@ def check_offer(offer: Offer, sender: str, limits: TransferLimits) -> None:
 
 
 def inline_blobs(offer: Offer) -> dict[str, memoryview]:
-    """The blobs inside a checked offer, by digest; as copies, or a small one would keep the whole frame. WireError if a hash does not match."""
+    """Return the inline blobs of a checked offer, by digest. Raises WireError if one does not match its hash.
+
+    The blobs are copied, because otherwise a small one would keep the entire frame in memory.
+    """
     names = [entry.digest for entry in offer.manifest if entry.number == 0]
     blobs = {name: memoryview(bytes(content)) for name, content in zip(names, offer.inline, strict=True)}
     for name, content in blobs.items():
@@ -298,13 +349,19 @@ def is_hash(digest: str) -> bool:
 
 
 def encode_chunk(chunk: Chunk, content: memoryview, crc: int | None) -> bytes:
-    """The frame of one chunk, the only copy of its bytes on the way out. crc: crc32 of the content; None inside a seal."""
+    """Return the frame of one chunk. This is the only time that its bytes are copied on the way out.
+
+    `crc` is the CRC-32 of the content, or None if the frame will be sealed.
+    """
     header = _CHUNK_HEADER.pack(CHUNK_MAGIC, VERSION, *chunk)
     return b"".join((header, _CRC.pack(0 if crc is None else crc32(header, crc)), content))
 
 
 def decode_chunk(payload: Payload) -> Chunk:
-    """The head of a chunk frame. WireError if it is malformed; the crc is checked later, by chunk_content, if the chunk is needed."""
+    """Return the header of a chunk frame, or raise WireError if it is malformed.
+
+    The CRC is checked later by `chunk_content`, and only if the chunk is needed.
+    """
     if len(payload) <= CHUNK_HEADER_BYTES:
         raise WireError(f"a chunk frame of {len(payload)} B")
     _, version, window, incarnation, number, chunk_index, chunk_count = _CHUNK_HEADER.unpack_from(payload)
@@ -316,7 +373,7 @@ def decode_chunk(payload: Payload) -> Chunk:
 
 
 def chunk_content(payload: Payload, sealed: bool = False) -> memoryview:
-    """The bytes of a chunk frame. WireError if the crc does not match."""
+    """Return the content of a chunk frame. Raises WireError if the CRC does not match."""
     view = memoryview(payload)
     content = view[CHUNK_HEADER_BYTES:]
     if not sealed and crc32(view[:_CRC_OFFSET], crc32(content)) != _CRC.unpack_from(payload, _CRC_OFFSET)[0]:

@@ -1,4 +1,8 @@
-"""Incoming transfers of one peer: memory of its streams of letters, its blobs on the way in, the states for its next Ack."""
+"""What a receiver keeps for each sender: its messages, its partly received blobs, and what the next Ack must report.
+
+A message is *pending* while it waits for blobs, and *parked* while it waits for the host to accept or refuse it.
+`receiver.Receiver` describes the phases.
+"""
 
 from __future__ import annotations
 
@@ -26,20 +30,26 @@ from fog_common.transfer.resumable_blobs import ResumableBlobs
 from fog_common.wire.topics import Route
 
 MAX_PENDING_MESSAGES: Final = 1024
-"""Largest number of letters of one peer that wait for their blobs or the host."""
+"""The maximum number of pending and parked messages from one peer."""
 MAX_ASSEMBLIES: Final = 256
 MAX_STREAMS: Final = 32
-"""Largest number of streams of one peer: one to this node, and two for each role that hears its casts."""
+"""The maximum number of streams from one peer.
+
+It needs one for unicasts, and two for each role that it broadcasts to.
+"""
 MAX_REMEMBERED_MESSAGES: Final = 8192
-"""Entries in the memory of one peer's letters. With more, its next letters wait until it has none older than these."""
+"""The maximum number of entries in one peer's `StreamState`s.
+
+Beyond it, new messages wait at the sender until it has finished older ones, which can then be forgotten.
+"""
 MAX_REMEMBERED_BLOBS: Final = 1024
-"""Numbers of complete blobs that are remembered per peer."""
+"""How many numbers of complete blobs are remembered for each peer."""
 MAX_BITMAP_BYTES: Final = 4096
-"""Room for bitmaps in all Acks to one peer at one time: an answer is never much longer than what it answers."""
+"""The space for all bitmaps in one report to a peer, so that an answer is never much longer than what it answers."""
 
 
 def message_from_offer(route: Route, address: Address, offer: Offer) -> ReceivedMessage:
-    """The letter of an offer. address: of its sender."""
+    """Return the message that an offer announces. `address` is that of its sender."""
     entries = offer.manifest[:-1] if offer.has_overflow else offer.manifest
     content = MessageContent(
         offer.sender, offer.to, offer.body, tuple(BlobMeta(entry.digest, entry.size) for entry in entries)
@@ -58,7 +68,7 @@ def message_from_offer(route: Route, address: Address, offer: Offer) -> Received
 
 
 class PendingMessage:
-    """A letter that waits for blobs."""
+    """A message that has been offered and is waiting for its blobs."""
 
     __slots__ = (
         "chunked_digests",
@@ -72,21 +82,21 @@ class PendingMessage:
 
     def __init__(self, message: ReceivedMessage, offer: Offer, now: float) -> None:
         self.received_blobs: dict[str, memoryview] = {}
-        """Received bytes by digest, kept even if the host's table drops them meanwhile."""
+        """The complete blobs by digest. They are kept here even if the host's blob table drops them meanwhile."""
         self.missing_digests: dict[str, None] = {}
         self.held_bytes = len(offer.body)
-        """Received bytes that stay because of this letter."""
+        """The received bytes that are kept for this message, which count against its sender's limit."""
         self.update(message, offer, now)
 
     def update(self, message: ReceivedMessage, offer: Offer, now: float) -> None:
-        """The letter as its newest offer has it."""
+        """Adopt the header and the manifest of the message's latest offer."""
         self.message, self.last_active_at = message, now
         self.chunked_digests = [entry.digest for entry in offer.manifest if entry.number]
         self.overflow_digest = offer.manifest[-1].digest if offer.has_overflow else ""
-        """Name of the letter's last part, if that holds its body."""
+        """The name of the blob that holds the message's `Overflow`, or an empty string if it has none."""
 
     def chunked_blobs(self) -> dict[str, memoryview]:
-        """The complete blobs that do not travel inside the offer."""
+        """Return the complete blobs that did not travel inline in the offer."""
         return {digest: self.received_blobs[digest] for digest in self.chunked_digests if digest in self.received_blobs}
 
 
@@ -96,7 +106,11 @@ class Refusal(Struct, frozen=True):
 
 
 class StreamState:
-    """State of the letters of one stream, from its base on. Its size is bounded by the letters that the sender keeps open."""
+    """The state of each message in one stream, from the sequence number `base` on.
+
+    The sender has finished with all messages below `base`, so the size of this state is bounded by the messages that it
+    keeps open.
+    """
 
     __slots__ = ("accepted", "base", "parked", "parked_blobs", "pending", "refused")
 
@@ -105,16 +119,16 @@ class StreamState:
         self.accepted = RangeSet()
         self.refused: dict[int, Refusal] = {}
         self.parked: dict[int, int] = {}
-        """Letters that the host has not decided about -> received bytes that stay because of them."""
+        """The `held_bytes` of each message on which the host has not decided yet, by sequence number."""
         self.parked_blobs: dict[int, dict[str, memoryview]] = {}
-        """Their blobs that came in chunks."""
+        """The blobs of the parked messages that came in chunks."""
         self.pending: dict[int, PendingMessage] = {}
 
     def __len__(self) -> int:
         return len(self.accepted) + len(self.refused) + len(self.parked) + len(self.pending)
 
     def raise_base(self, base: int) -> list[int]:
-        """Forget letters below `base`, which the sender does not keep. Returns those that wait for blobs."""
+        """Forget the messages below `base`. Return those among them that are pending, which the caller must drop."""
         if base <= self.base:
             return []
         self.base = base
@@ -127,18 +141,18 @@ class StreamState:
 
 
 class IncomingBlobIndex:
-    """Index of the blobs on their way in, which the sources of one endpoint keep."""
+    """Records which peers are sending which blobs. All `IncomingPeer`s of one endpoint keep it up to date."""
 
     __slots__ = ("by_digest", "sources")
 
     def __init__(self) -> None:
         self.sources: set[IncomingPeer] = set()
-        """Sources with a blob on its way."""
+        """The peers from which at least one blob is on its way."""
         self.by_digest: dict[str, dict[IncomingPeer, None]] = {}
 
 
 class IncomingPeer:
-    """One peer as a sender."""
+    """Everything that the receiver holds for one incarnation (one run of the process) of one sender."""
 
     __slots__ = (
         "_blob_index",
@@ -171,31 +185,34 @@ class IncomingPeer:
         self._blob_index = blob_index
         self.address, self.incarnation, self.topic, self.plane = address, incarnation, topic, plane
         self.credit_bytes = 0
-        """Size of its last complete blob, until the next one begins: so much memory that one may take in advance."""
+        """The size of the last complete blob. The next blob may allocate this much memory in advance."""
         self.streams: dict[str, StreamState] = {}
         self.assemblies: dict[int, BlobAssembly] = {}
         self.by_digest: dict[str, BlobAssembly] = {}
         self.resumable_blobs = ResumableBlobs()
         self.finished_blobs: dict[int, int] = {}
-        """Number of a complete blob -> see `mark_blob_done`."""
+        """For the number of each complete blob, the `chunks` that were passed to `mark_blob_done`."""
         self.changed_messages: dict[tuple[str, int], None] = {}
         self.changed_blobs: dict[int, None] = {}
         self.busy_messages: dict[tuple[str, int], None] = {}
         self.lost_messages: dict[tuple[str, int], None] = {}
         self.frames_since_ack = 0
-        """Frames since the last ack."""
         self.ack_due = False
         self.reconnected = False
-        """The next Ack tells that our connection is back."""
+        """Whether the next Ack must say that this node has reconnected to the broker."""
         self.received_bytes = 0
-        """Bytes of new chunks."""
+        """The bytes of all chunks received, not counting duplicates."""
         self.last_probe = 0
         self.last_grants = (1 << 16, 1 << 16)
-        """The last two grants; the sender may use either."""
+        """The windows granted in the last two Acks. The sender may be using either."""
         self.window = 2
 
     def refusal_reason(self, offer: Offer, is_new: bool, limit_bytes: int) -> str | None:
-        """Why a letter is not taken now ("full"), or never ("too_large"). new: the offer is the first of this letter."""
+        """Return "full" if the message must wait, "too_large" if it can never be taken, and None if it can be taken
+        now.
+
+        `is_new` means that the message is not pending yet.
+        """
         entries = [entry for entry in offer.manifest if entry.number and entry.digest not in self.by_digest]
         size = sum(entry.size for entry in entries) + (len(offer.body) + sum(map(len, offer.inline)) if is_new else 0)
         remembered = undecided = held_bytes = 0
@@ -208,7 +225,7 @@ class IncomingPeer:
                 )
         for assembly in self.assemblies.values():
             held_bytes += assembly.size
-        if is_new and remembered >= MAX_REMEMBERED_MESSAGES:  # first, because refusals are remembered, too
+        if is_new and remembered >= MAX_REMEMBERED_MESSAGES:  # checked first, since a refusal takes an entry too
             return "full"
         if size > limit_bytes:
             return "too_large"
@@ -219,7 +236,7 @@ class IncomingPeer:
         return "full" if size and held_bytes + size > limit_bytes else None
 
     def count_frame(self) -> None:
-        """Count a frame; an Ack is due every half window."""
+        """Count a received frame. An Ack becomes due every half window."""
         self.frames_since_ack += 1
         self.ack_due = self.ack_due or self.window_half_full
 
@@ -228,14 +245,14 @@ class IncomingPeer:
         return self.frames_since_ack >= max(1, min(self.window, *self.last_grants) // 2)
 
     def add_assembly(self, assembly: BlobAssembly) -> None:
-        """Wait for the chunks of a blob."""
+        """Start waiting for the chunks of a blob."""
         self.assemblies[assembly.number] = self.by_digest[assembly.digest] = assembly
         self.finished_blobs.pop(assembly.number, None)
         self._blob_index.sources.add(self)
         self._blob_index.by_digest.setdefault(assembly.digest, {})[self] = None
 
     def remove_assembly(self, assembly: BlobAssembly) -> None:
-        """Remove a blob whose bytes are complete, or that no letter needs."""
+        """Remove a blob that is complete, or that no message needs any more."""
         self.assemblies.pop(assembly.number, None)
         if self.by_digest.get(assembly.digest) is assembly:
             del self.by_digest[assembly.digest]
@@ -246,13 +263,13 @@ class IncomingPeer:
             self._blob_index.sources.discard(self)
 
     def close(self) -> None:
-        """The endpoint forgets this source."""
+        """Release all blobs, because the endpoint is forgetting this peer."""
         for assembly in [*self.assemblies.values(), *self.by_digest.values()]:
             self.remove_assembly(assembly)
         self.resumable_blobs.clear()
 
     def mark_blob_done(self, number: int, chunks: int = 0) -> None:
-        """A blob is complete. chunks: from which it was assembled; 0 if it has come another way."""
+        """Record a complete blob. `chunks` is its number of chunks, or 0 if it arrived by another path."""
         self.finished_blobs.pop(number, None)
         self.finished_blobs[number] = chunks
         self.changed_blobs[number] = None
@@ -260,7 +277,7 @@ class IncomingPeer:
             del self.finished_blobs[next(iter(self.finished_blobs))]
 
     def drop_message(self, stream: str, seq: int) -> None:
-        """Drop a letter that waits for blobs. What has arrived of them is left over, unless another letter names it."""
+        """Drop a pending message. What has arrived of its blobs is kept, so that a later transfer can resume."""
         pending = self.streams[stream].pending.pop(seq, None)
         if pending is None:
             return
@@ -270,7 +287,10 @@ class IncomingPeer:
             self.resumable_blobs.keep(digest, content)
 
     def drop_pending_messages(self) -> None:
-        """Drop all letters that wait for blobs, and tell the peer if it comes back. What was accepted stays known."""
+        """Drop all pending messages, and report them as lost if the peer returns.
+
+        Accepted messages are still remembered.
+        """
         self.changed_blobs.update(dict.fromkeys(self.assemblies))
         self.lost_messages |= {
             (stream, seq): None for stream, stream_state in self.streams.items() for seq in stream_state.pending
@@ -281,7 +301,10 @@ class IncomingPeer:
         self.ack_due = False
 
     def release_blob(self, message_id: tuple[str, int], digest: str) -> None:
-        """Stop waiting for a blob if no letter but this one, (stream, number), names it."""
+        """Record that a message no longer waits for a blob.
+
+        If no other one does, move the blob to `resumable_blobs`.
+        """
         assembly = self.by_digest.get(digest)
         if assembly is not None:
             assembly.waiting_messages.pop(message_id, None)
@@ -307,7 +330,7 @@ class IncomingPeer:
         )
 
     def blob_state(self, number: int, max_bitmap_bytes: int) -> BlobState:
-        """room: for the bitmap, in bytes."""
+        """Return the state of a blob, with a bitmap of at most `max_bitmap_bytes`."""
         assembly = self.assemblies.get(number)
         if assembly is not None:
             bitmap, is_complete = encode_bitmap(assembly.contiguous_chunks, assembly.out_of_order, max_bitmap_bytes)
@@ -332,9 +355,10 @@ class IncomingPeer:
     def take_ack_states(
         self, max_bitmap_bytes: int, link_is_slow: bool
     ) -> tuple[tuple[MessageState, ...], tuple[BlobState, ...]]:
-        """States for an Ack: of changed letters, and of changed and all unfinished blobs, so that the sender learns of every lost chunk.
+        """Return the states for the next Ack, and start collecting changes afresh.
 
-        longest: bytes of a bitmap that fits into a frame.
+        These are the changed messages and blobs, and also all unfinished blobs, so that the sender learns of every lost
+        chunk. `max_bitmap_bytes` is the size of the largest bitmap that fits into a frame.
         """
         messages = tuple(self.message_state(*message_id) for message_id in self.changed_messages)
         blobs, free_bytes = [], MAX_BITMAP_BYTES

@@ -1,4 +1,7 @@
-"""Types between the endpoint and its host: addresses, limits, letters, outputs."""
+"""The types that an endpoint and its host exchange: addresses, limits, messages and outputs.
+
+A *blob* is an immutable byte string, such as model weights, that a message names. `endpoint.py` explains the protocol.
+"""
 
 from __future__ import annotations
 
@@ -13,16 +16,16 @@ from fog_common.errors import ConfigError
 from fog_common.wire.byte_counters import ByteUse
 
 ONE_TIME_PREFIX: Final = "~"
-"""First character of a blob name other than a hash: the bytes are checked by the crc or seal of each chunk, not as a whole."""
+"""Starts a blob name that is not a hash. Such a blob is verified only chunk by chunk, by the CRC or the seal."""
 OVERFLOW_PREFIX: Final = "~~"
-"""First characters of the name of a letter's last part (frames.Rest), which is never stored."""
+"""Starts the name of the blob that holds a message's `frames.Overflow`. That blob is never put in the blob table."""
 
 STALE_VIEW: Final = "stale_view"
-"""The only reason of a refusal after which the sender keeps the letter and offers it again under a newer view."""
+"""The only reason for a refusal after which the sender keeps the message, to offer it again in a newer view."""
 
 
 class Address(Struct, frozen=True):
-    """Address of an endpoint. kind: last topic level of its inbox, e.g. `bulk~digits`."""
+    """The address of an endpoint. `kind` is the last level of its inbox topic, such as `bulk~digits`."""
 
     node: str
     site: str
@@ -31,34 +34,40 @@ class Address(Struct, frozen=True):
 
 
 MIN_CHUNK_BYTES: Final = 1024
-"""Bytes of the shortest frame that carries a letter, whatever a broker says."""
+"""The lower bound of `TransferLimits.chunk_bytes`, whatever limit the broker announces."""
 
 
 class TransferLimits(Struct, frozen=True, kw_only=True):
-    """Limits of what this endpoint sends and accepts. ConfigError if they contradict each other."""
+    """The limits on what an endpoint sends and accepts. Raises ConfigError if they contradict each other."""
 
     chunk_bytes: int = 256 * 1024
-    """Largest frame that the broker takes, including the header."""
+    """The size of the largest frame that the broker takes, including the frame's header."""
     inline_bytes: int = 64 * 1024
-    """Largest sum of a letter's blobs that travels inside the letter's frame."""
+    """The maximum total size of a message's blobs for them to travel inside its offer, and not in chunks."""
     max_body_bytes: int = field(default=64 << 20, name="max_letter_bytes")
-    """Largest body of a letter, without its blobs."""
+    """The maximum size of a message's body, without its blobs."""
     max_blob_bytes: int = MAX_BLOB_BYTES
     peer_bytes: int = 16 << 30
-    """Largest sum of the letters and blobs that one peer has on the way to this endpoint; further letters of it wait."""
+    """The maximum total size of the unfinished messages and blobs from one peer. Its further messages must wait."""
     unknown_sender_bytes: int = field(default=36 << 20, name="guest_bytes")
-    """Room for frames of nodes that only a newer table may name, for all of them; one node has a quarter of it. 0: no such node is waited for."""
+    """The buffer for frames from nodes that are not in the job table yet, but may be in the next one.
+
+    One node may use a quarter of it. With 0, these frames are dropped.
+    """
     window_chunks: int = 32
-    """Largest number of unacknowledged frames on the way to one receiver."""
+    """The maximum number of unacknowledged frames to one receiver."""
     inbox_messages: int = 900
-    """Largest sum of all windows towards this endpoint; brokers drop messages from 1 000 on."""
+    """The maximum sum of the windows that this endpoint grants. Brokers drop messages once 1 000 are queued."""
     stall_s: float = 2.0
-    """Silence of a receiver after which the sender probes it; doubled up to stall_max_s while the silence lasts."""
+    """The silence after which the sender probes a receiver. It doubles up to `stall_max_s` while the silence lasts."""
     stall_max_s: float = 30.0
     idle_s: float = 600.0
-    """Time after which a letter without progress is forgotten. Its bytes are kept in case it comes again (fog_common.transfer.resumable_blobs)."""
+    """The time after which an incoming message that makes no progress is dropped.
+
+    Its bytes are kept in case it is offered again (see `fog_common.transfer.resumable_blobs`).
+    """
     seal_bytes: int = 0
-    """Bytes that a seal adds to each frame beyond `chunk_bytes`. Not 0: frames have no crc."""
+    """The bytes that encryption adds to each frame, on top of `chunk_bytes`. If it is not 0, frames have no CRC."""
 
     def __post_init__(self) -> None:
         if self.chunk_bytes < MIN_CHUNK_BYTES:
@@ -75,34 +84,38 @@ class TransferLimits(Struct, frozen=True, kw_only=True):
         return self.seal_bytes > 0
 
     def for_max_payload(self, payload_bytes: int) -> TransferLimits:
-        """These limits for brokers that pass on messages of at most so many bytes; 0 = of any length."""
+        """Return these limits fitted to a broker whose largest payload is `payload_bytes`, where 0 means no limit."""
         chunk = max(MIN_CHUNK_BYTES, (payload_bytes or TransferLimits().chunk_bytes) - self.seal_bytes)
         return replace(self, chunk_bytes=chunk, inline_bytes=min(TransferLimits().inline_bytes, chunk // 2))
 
 
 class BlobMeta(Struct, frozen=True, array_like=True):
-    """Name and size of a blob. digest: 64 hex digits of BLAKE3, or `~...` for bytes that are sent once."""
+    """The name and size of a blob. `digest` is its BLAKE3 hash in hex, or `~...` for bytes that are sent only once."""
 
     digest: str
     size: int
-    """Bytes."""
+    """The size in bytes."""
 
 
 class MessageContent(Struct, frozen=True):
-    """Message of a task or host. to: a task, the role of a cast, or `@host`."""
+    """A message from a task or a host. `to` is a task, the role that a broadcast addresses, or `@host`."""
 
     sender: str
     to: str
     body: bytes
     blobs: tuple[BlobMeta, ...] = ()
     use: ByteUse = "payload"
-    """The use for which the blobs are counted."""
+    """The category under which the blobs are counted in the traffic statistics."""
     tensor_bytes: int = 0
-    """Bytes of the body that count as those of blobs do; 0 in a received letter."""
+    """How many bytes of the body are counted like those of blobs. It is 0 in a received message."""
 
 
 class ReceivedMessage(Struct, frozen=True):
-    """A received letter. view, incarnation, root_saved, rewinds: those of the sender's host when it offered the letter."""
+    """A message as its receiver sees it.
+
+    `view`, `incarnation`, `root_safe_label`, `rollbacks` and `view_lag` come from the `frames.Offer`, so they describe
+    the sending host at the time of the offer.
+    """
 
     content: MessageContent
     view: int
@@ -110,21 +123,24 @@ class ReceivedMessage(Struct, frozen=True):
     root_safe_label: int = field(name="root_saved")
     node: str
     id: tuple[str, str, int]
-    """(kind of the sender's inbox, stream, number in the stream): with node and incarnation the letter's name."""
+    """(sender's inbox kind, stream, sequence number). With `node` and `incarnation`, it identifies the message."""
     rollbacks: int = field(default=0, name="rewinds")
     view_lag: int = field(default=0, name="lag")
-    """As in Offer."""
 
 
 class PublishFrame(Struct, frozen=True):
-    """A frame for the bus, QoS 0. plane: up, down, d2d or cast, by which bytes are counted."""
+    """Asks the host to publish a frame with QoS 0.
+
+    `plane` is the direction under which its bytes are counted. It is "up" or "down" between tiers, "d2d" (device to
+    device) within a site, or "cast" for a broadcast.
+    """
 
     topic: str
     payload: bytes | bytearray
     plane: str
     use: ByteUse = "acks"
     blob_bytes: int = 0
-    """Bytes of blobs in the frame, which count for `use`; so does the rest, unless the frame carries a task's message."""
+    """The bytes of blobs in the frame, which count under `use`. So does the rest, unless it is a task's message."""
 
 
 class TransferProgress(Struct, frozen=True):
@@ -137,20 +153,23 @@ class TransferProgress(Struct, frozen=True):
 
 
 class MessageArrived(Struct, frozen=True):
-    """A letter whose blobs are all in the table. The letter stays parked until the host calls accept() or refuse()."""
+    """Reports a message whose blobs are all in the blob table. The host must accept, refuse or postpone it."""
 
     message: ReceivedMessage
 
 
 class MessageAcked(Struct, frozen=True):
-    """The host of `node` accepted the letter."""
+    """Reports that the host on `node` has accepted the message."""
 
     key: Hashable
     node: str
 
 
 class MessageRefused(Struct, frozen=True):
-    """The host of `node` refused the letter. After `stale_view` the endpoint keeps the letter for the next view, otherwise it forgets it."""
+    """Reports that the host on `node` has refused the message.
+
+    If the reason is `STALE_VIEW`, the endpoint keeps the message for the next view. Otherwise it forgets the message.
+    """
 
     key: Hashable
     node: str

@@ -1,4 +1,4 @@
-"""Sets of numbers: bit masks of chunks, and the numbers of accepted letters."""
+"""Compact sets of integers: bit masks for chunk indexes, and ranges for the sequence numbers of accepted messages."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 
 
 def set_bits(mask: int) -> Iterator[int]:
-    """Positions of the set bits, ascending."""
+    """Yield the positions of the set bits in ascending order."""
     while mask:
         low = mask & -mask
         yield low.bit_length() - 1
@@ -15,7 +15,10 @@ def set_bits(mask: int) -> Iterator[int]:
 
 
 def encode_bitmap(first: int, indexes: Collection[int], max_bytes: int) -> tuple[bytes, bool]:
-    """Indexes (all >= first) as a little-endian bitmap whose bit 0 stands for `first`, and whether all are in it. room: its largest size, in bytes."""
+    """Encode indexes as a little-endian bitmap of at most `max_bytes`, and return it with whether all of them fit.
+
+    Bit 0 stands for the index `first`, and no index may be lower than that.
+    """
     end = first + 8 * max_bytes
     if len(indexes) <= 8 * max_bytes:
         offsets = [index - first for index in indexes if index < end]
@@ -30,12 +33,12 @@ def encode_bitmap(first: int, indexes: Collection[int], max_bytes: int) -> tuple
 
 
 def mask_of(first: int, bitmap: bytes) -> int:
-    """Bit mask of all indexes below `first` and those in the bitmap that beyond_bytes made."""
+    """Return the bit mask of all indexes below `first` and those in a bitmap from `encode_bitmap`."""
     return ((1 << first) - 1) | (int.from_bytes(bitmap, "little") << first)
 
 
 class RangeSet:
-    """A set of whole numbers kept as ranges, so that its memory grows with the gaps and not with the members."""
+    """A set of integers stored as ranges, so that its memory grows with the number of gaps and not of members."""
 
     __slots__ = ("_ends", "_starts")
 
@@ -72,5 +75,5 @@ class RangeSet:
             self._starts[0] = number
 
     def __len__(self) -> int:
-        """Number of ranges."""
+        """Return the number of ranges, not the number of members."""
         return len(self._starts)

@@ -1,4 +1,8 @@
-"""Tables of all letters, casts and parcels on their way out; letters enter by pack() and add(), and leave by forget()."""
+"""The sender's tables of all outgoing messages, broadcasts and blobs.
+
+`sender` and `ack_handling` work on these tables. `outgoing` defines their entries, among them the *flow*, which is one
+blob on its way to one peer.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +21,11 @@ from fog_common.transfer.messages import OVERFLOW_PREFIX, Address, EndpointOutpu
 from fog_common.transfer.outgoing import BlobFlow, OutgoingBlob, OutgoingMessage, PeerConnection, PeerInfo, Stream
 
 OFFER_HEADER_BYTES: Final = 1024
-"""Room in an offer's frame for the fields beside body and manifest."""
+"""The space that is reserved in an offer for the fields other than the body and the manifest."""
 MANIFEST_ENTRY_BYTES: Final = 192
-"""Room in an offer's frame for an entry of the manifest; a name may have 128 characters."""
+"""The space that is reserved in an offer for each manifest entry. A blob's name may have 128 characters."""
 MIN_MANIFEST_ENTRIES: Final = 4
-"""Entries that a manifest has room for in the smallest frame."""
+"""The number of manifest entries that fit into even the smallest frame."""
 
 
 def no_lag(node: str) -> int:
@@ -29,6 +33,14 @@ def no_lag(node: str) -> int:
 
 
 class Outbox:
+    """Holds every message that is not yet acknowledged, refused or cancelled, together with its blobs.
+
+    A message enters through `pack` and `add`, and leaves through `forget`. Messages that name the same blob share one
+    `OutgoingBlob`, and one `BlobFlow` for each peer. Both are reference-counted.
+
+    A message whose body and manifest do not fit into one frame gets an extra blob, its *overflow* (`frames.Overflow`).
+    """
+
     def __init__(
         self,
         blob_table: Blobs,
@@ -50,19 +62,19 @@ class Outbox:
         self.root_safe_label = -1
         self.rollbacks = 0
         self.up_bytes_per_s = 0
-        """Of this node's link; 0: fast."""
+        """This node's uplink rate, or 0 if it is fast."""
         self.connections: dict[str, PeerConnection] = {}
         self.broadcasts: dict[tuple[str, int], OutgoingBroadcast] = {}
         self.messages_by_key: dict[Hashable, dict[tuple[str, tuple[str, int]], OutgoingMessage]] = {}
         self.blobs: dict[str, OutgoingBlob] = {}
         self.ready_connections: dict[str, PeerConnection] = {}
-        """Lines that may have frames to send."""
+        """The connections that may have frames to send."""
         self.ready_broadcasts: dict[tuple[str, int], OutgoingBroadcast] = {}
-        """Casts that may have frames to send."""
+        """The broadcasts that may have frames to send."""
         self.next_deadline = math.inf
-        """Lower bound of the next due timer."""
+        """No timer is due before this time."""
         self._deadlines: list[tuple[float, str]] = []
-        """Heap of (deadline, peer); an entry counts while the peer's line has this deadline."""
+        """A heap of (deadline, peer). An entry is valid only while the peer's connection still has that deadline."""
         self._streams: dict[str, Stream] = {}
         self._peers: dict[str, PeerInfo] = {}
         self._last_number = 0
@@ -73,7 +85,7 @@ class Outbox:
     def count(self, name: str, by: int = 1) -> None:
         self.counters[name] = self.counters.get(name, 0) + by
 
-    # -- in --------------------------------------------------------------------------------
+    # -- adding messages -------------------------------------------------------------------
 
     def connection_to(self, to: Address) -> PeerConnection:
         connection = self.connections.get(to.node)
@@ -90,7 +102,10 @@ class Outbox:
         return self._peers.setdefault(node, PeerInfo())
 
     def stream(self, name: str) -> Stream:
-        """The stream of a node, or of a cast's `scope/role`. It outlives its line, so that no number comes twice under one incarnation."""
+        """Return the stream for a node, or for a broadcast's `scope/role`.
+
+        A stream outlives its connection, so that this endpoint never uses a sequence number twice.
+        """
         return self._streams.setdefault(name, Stream())
 
     def drop_stream(self, name: str) -> None:
@@ -98,7 +113,10 @@ class Outbox:
         self._peers.pop(name, None)
 
     def pack(self, content: MessageContent) -> tuple[tuple[OutgoingBlob, ...], bool]:
-        """The parcels of a letter, and whether the last one is its rest. FogError if a blob is missing, TooLarge over a limit."""
+        """Take a reference to each blob of a message, and return the blobs and whether the last one is an overflow.
+
+        Raises FogError if a blob is missing from the blob table, and TooLarge if the message exceeds a limit.
+        """
         if len(content.body) > self.limits.max_body_bytes:
             raise TooLarge(len(content.body), self.limits.max_body_bytes, "letter")
         if len(content.blobs) > frames.MAX_BLOBS:
@@ -154,7 +172,10 @@ class Outbox:
     def fits_inline(
         self, content: MessageContent, blobs: tuple[OutgoingBlob, ...], has_overflow: bool, down_bytes_per_s: int = 0
     ) -> bool:
-        """Whether the blobs travel inside the letter's frame. down_bytes_per_s: of its receiver."""
+        """Whether the blobs can travel inside the message's offer.
+
+        `down_bytes_per_s` is the receiver's downlink rate.
+        """
         total = sum(blob.size for blob in blobs)
         free_bytes = (
             self.limits.chunk_bytes - OFFER_HEADER_BYTES - len(content.body) - MANIFEST_ENTRY_BYTES * len(blobs)
@@ -166,7 +187,7 @@ class Outbox:
         )
 
     def add(self, message: OutgoingMessage) -> None:
-        """Add a letter to its line, with the flows of its parcels."""
+        """Add a message to its connection, with a flow for each blob unless they travel inline."""
         connection = message.connection
         connection.messages[message.id] = message
         self.messages_by_key.setdefault(message.key, {})[connection.peer, message.id] = message
@@ -174,10 +195,10 @@ class Outbox:
             for blob in message.blobs:
                 self._attach_flow(message, blob)
 
-    # -- out -------------------------------------------------------------------------------
+    # -- removing messages -----------------------------------------------------------------
 
     def forget(self, message: OutgoingMessage, delivered: bool = False) -> None:
-        """Remove a letter that is done or obsolete. held: the peer has its blobs."""
+        """Remove a message that is finished or obsolete. `delivered` means that the peer has its blobs."""
         connection, message_id = message.connection, message.id
         connection.messages.pop(message_id, None)
         connection.pending_offers.pop(message_id, None)
@@ -189,7 +210,7 @@ class Outbox:
             if flow.ref_count == 0:
                 connection.drop_flow(flow)
             elif flow.broadcast_pass is not None and flow.broadcast_pass.broadcast is message.broadcast:
-                flow.broadcast_pass.leave(flow)  # other letters still need the flow, which is served alone from now on
+                flow.broadcast_pass.leave(flow)  # other messages still need the flow, so it continues by unicast
         message.flows = []
         if (same_key := self.messages_by_key.get(message.key)) is not None:
             same_key.pop((connection.peer, message_id), None)
@@ -207,10 +228,10 @@ class Outbox:
         message.stream.open_seqs.pop(message_id[1], None)
         self.release(message.blobs)
 
-    # -- again -----------------------------------------------------------------------------
+    # -- retransmission --------------------------------------------------------------------
 
     def requeue(self, message: OutgoingMessage) -> None:
-        """Send the letter's frame again, alone or as a new cast if many members need it."""
+        """Schedule a message's offer again. For a broadcast, repair planning chooses between unicast and broadcast."""
         connection = message.connection
         connection.unanswered_offers.pop(message.id, None)
         message.offer_received, message.refused_view, message.probe_at = False, None, math.inf
@@ -224,7 +245,7 @@ class Outbox:
         self.ready_connections[connection.peer] = connection
 
     def restart_flow(self, flow: BlobFlow) -> None:
-        """Send a blob again, because the peer does not know its number. It may still have the bytes, so it is asked first."""
+        """Send a blob again, because the peer does not know its number. It is asked first, as it may have the bytes."""
         if flow.broadcast_pass is not None and not flow.received_mask:
             flow.mark_nothing_received()
             return
@@ -233,7 +254,7 @@ class Outbox:
         flow.restart(ask_first=True)
 
     def restart_connection(self, connection: PeerConnection) -> None:
-        """Send all letters and blobs of a line again, because the peer is a new process."""
+        """Send all messages and blobs of a connection again, because the peer has restarted."""
         for flow in connection.flows.values():
             if flow.broadcast_pass is not None:
                 flow.broadcast_pass.leave(flow)
@@ -254,13 +275,16 @@ class Outbox:
             self.push_deadline(connection)
 
     def push_deadline(self, connection: PeerConnection) -> None:
-        """The line has a new deadline."""
+        """Register the connection's new deadline."""
         if connection.deadline < math.inf:
             heapq.heappush(self._deadlines, (connection.deadline, connection.peer))
             self.next_deadline = min(self.next_deadline, connection.deadline)
 
     def take_overdue(self, now: float) -> list[PeerConnection]:
-        """Lines whose deadline is reached, to be watched anew; `next_deadline` becomes the first deadline of the others."""
+        """Return the connections whose deadline has passed, and set `next_deadline` from the others.
+
+        The caller must call `push_deadline` for each of them again.
+        """
         connections = {}
         while self._deadlines and self._deadlines[0][0] <= now:
             deadline, peer = heapq.heappop(self._deadlines)
@@ -269,10 +293,10 @@ class Outbox:
         self.next_deadline = self._deadlines[0][0] if self._deadlines else math.inf
         return list(connections.values())
 
-    # -- other sizes -----------------------------------------------------------------------
+    # -- changing chunk sizes --------------------------------------------------------------
 
     def fit_chunks_to_link(self, connection: PeerConnection) -> None:
-        """Cut the line's blobs anew if their chunks are far from the size that its link calls for."""
+        """Rechunk the connection's blobs if their chunk size is far from the one that suits its link."""
         bytes_per_s = slower_rate(self.up_bytes_per_s, connection.peer_info.down_bytes_per_s)
         for flow in list(connection.flows.values()):
             blob = flow.blob
@@ -284,14 +308,13 @@ class Outbox:
                 and self._is_last_receiver(flow)
             )
             if too_large and self._has_faster_receivers(flow):
-                flow.ask_first = (
-                    flow.ask_first or flow.broadcast_pass is None
-                )  # it waits, and the answer to a later probe finds the others done
+                # Pause this flow. When a later probe is answered, the faster peers will have finished.
+                flow.ask_first = flow.ask_first or flow.broadcast_pass is None
             elif (too_large or too_small) and not self._should_stay_broadcast(flow):
                 self._rechunk(blob, fitting_bytes)
 
     def fit_inline(self, message: OutgoingMessage) -> None:
-        """Before a letter is offered: take its blobs out of the frame, if the link has turned out too slow for that frame."""
+        """Send a message's inline blobs in chunks instead, if the link is too slow for so large an offer."""
         down_bytes_per_s = message.connection.peer_info.down_bytes_per_s
         slow = self.up_bytes_per_s or down_bytes_per_s
         if (
@@ -313,7 +336,10 @@ class Outbox:
         return all(other is None or other.done for other in others)
 
     def _has_faster_receivers(self, flow: BlobFlow) -> bool:
-        """Whether peers for which the present chunks are fine are receiving the blob. They finish soon, and should not get small chunks each."""
+        """Whether the blob is on its way to peers for which the current chunk size is fine.
+
+        They will finish soon, and should not each be sent small chunks.
+        """
         for connection in self.connections.values():
             other = connection.flows.get(flow.blob.digest)
             if other is None or other.done or connection.probing or not (other.outstanding or other.broadcast_pass):
@@ -326,7 +352,11 @@ class Outbox:
         return False
 
     def _should_stay_broadcast(self, flow: BlobFlow) -> bool:
-        """A blob that is cut anew goes to each receiver separately. On a slow uplink that is the greater evil, unless single chunks take too long."""
+        """Whether a broadcast blob should keep its chunk size.
+
+        A rechunked blob goes to each receiver separately. On a slow uplink that is worse than large chunks, unless a
+        single chunk takes too long.
+        """
         shared = flow.broadcast_pass is not None and len(flow.broadcast_pass.flows) > 1
         if not (shared and self.up_bytes_per_s):
             return False
@@ -335,7 +365,10 @@ class Outbox:
         )
 
     def _rechunk(self, blob: OutgoingBlob, chunk_bytes: int) -> None:
-        """Cut a blob anew for all its receivers, and offer their letters again. Chunks that are on their way arrive before those offers."""
+        """Change a blob's chunk size for all its receivers, and offer their messages again.
+
+        The chunks that are in flight arrive before the new offers.
+        """
         flows = [
             (flow, flow.done)
             for connection in self.connections.values()
@@ -359,7 +392,10 @@ class Outbox:
                     self._offer_again(message)
 
     def _offer_again(self, message: OutgoingMessage) -> None:
-        """The manifest of a letter has changed. One that was not offered yet, or waits for a newer view, will have the new one anyway."""
+        """Offer a message again because its manifest has changed.
+
+        A message that has not been offered yet, or that waits for a newer view, will get the new manifest anyway.
+        """
         if message.probe_at < math.inf and message.refused_view is None:
             message.offer_received, message.probe_at = False, math.inf
             message.connection.unanswered_offers.pop(message.id, None)
@@ -367,7 +403,7 @@ class Outbox:
         self.ready_connections[message.connection.peer] = message.connection
 
     def set_limits(self, limits: TransferLimits) -> None:
-        """Take new limits; parcels whose chunks exceed them are cut into smaller ones, under new numbers."""
+        """Apply new limits. If the frame size has shrunk, all blobs are rechunked and get new numbers."""
         smaller = limits.chunk_bytes < self.limits.chunk_bytes
         self.limits = limits
         if not smaller:
@@ -395,7 +431,7 @@ class Outbox:
             self._refit(group)
 
     def _refit(self, group: list[OutgoingMessage]) -> None:
-        """Fit one letter, to all its receivers, into smaller limits."""
+        """Repack one message for smaller limits. `group` holds its `OutgoingMessage` for each receiver."""
         content, old_blobs, blobs, has_overflow = (
             group[0].content,
             group[0].blobs,
@@ -441,9 +477,10 @@ class Outbox:
         self.release(blob for blob in old_blobs if blob not in blobs)
 
     def _overflow_digests(self, content: MessageContent) -> set[str] | None:
-        """Names of the blobs that share the letter's last part with its body: the smallest, as many as the manifest has no room for.
+        """Return the digests of the blobs that go into the overflow, or None if the message needs no overflow.
 
-        None if the letter needs no such part, because body and manifest fit into a frame.
+        These are the smallest blobs, as many as the manifest has no space for. The set is empty if only the body is too
+        long.
         """
         sizes = {meta.digest: meta.size for meta in content.blobs}
         free_bytes = self.limits.chunk_bytes - OFFER_HEADER_BYTES

@@ -1,4 +1,11 @@
-"""Outgoing transfers: parcels (blobs cut into chunks), flows (a parcel to one peer), lines (all flows and letters to one peer)."""
+"""The sender's state for each blob, message and peer.
+
+An `OutgoingBlob` is a blob cut into chunks. A `BlobFlow`, or *flow*, tracks one such blob on its way to one peer. A
+`PeerConnection` holds all flows and messages to one peer.
+
+Each offer and chunk sent to a peer gets a rising *serial* number. Frames arrive in order, so an acknowledged frame
+shows that the unacknowledged ones with lower serials are lost. Sets of chunks are kept as bit masks.
+"""
 
 from __future__ import annotations
 
@@ -15,16 +22,20 @@ from fog_common.transfer.number_sets import set_bits
 from fog_common.wire.byte_counters import ByteUse
 
 MAX_KNOWN_BLOBS: Final = 256
-"""Names of blobs remembered per peer as held there, whole or in part."""
+"""How many blobs are remembered for each peer as being there, in full or in part."""
 MAX_OPEN_PROBES: Final = 64
-"""Probes per peer whose answers still count."""
+"""How many of the latest probes to a peer are remembered, so that their answers can be used."""
 MAX_DEFERRALS: Final = 32
 GOLDEN_RATIO: Final = 1.6180339887
 MessageId = tuple[str, int]
 
 
 class Stream:
-    """Numbers of letters; the receiver forgets letters below `base`. probes: number of the last probe; the receiver echoes the highest."""
+    """Issues the sequence numbers of the messages to one peer, or to one broadcast group.
+
+    `base` is the lowest number that is still open, and the receiver forgets the messages below it. `last_probe` is the
+    number of the last probe. The receiver echoes the highest one that it has seen.
+    """
 
     __slots__ = ("last_probe", "last_seq", "open_seqs")
 
@@ -43,16 +54,21 @@ class Stream:
 
 
 class PeerInfo:
-    """What is known of a peer. It outlives the line, so that a peer that returns is asked what it has, and its link need not be learned again."""
+    """What the sender has learnt about a peer.
+
+    It outlives the `PeerConnection`, so that a peer that returns is asked which blobs it has, and its link rate is
+    still known.
+    """
 
     __slots__ = ("down_bytes_per_s", "has_returned", "known_blobs")
 
     def __init__(self) -> None:
         self.known_blobs: dict[str, None] = {}
         self.down_bytes_per_s = 0
-        """0: fast."""
+        """The peer's downlink rate, or 0 if it is fast."""
         self.has_returned = False
-        """The peer has been away, so it may have got a blob by another way than this host believes."""
+        """Whether the peer has been away, in which case it may have received blobs that this host does not know about.
+        """
 
     def remember_blob(self, digest: str) -> None:
         self.known_blobs.pop(digest, None)
@@ -62,7 +78,7 @@ class PeerInfo:
 
 
 class OutgoingBlob:
-    """A blob in transit, shared by all flows that carry it. Its bytes stay until the last letter that names it is done."""
+    """A blob that is being sent, shared by all flows that carry it. It is kept until its last message is finished."""
 
     __slots__ = (
         "_cached_frame",
@@ -83,7 +99,7 @@ class OutgoingBlob:
         self.set_chunking(number, chunk_bytes)
 
     def set_chunking(self, number: int, chunk_bytes: int) -> None:
-        """Cut into chunks, each in a frame of at most `chunk_bytes`; a new size needs a new number, because its chunks differ."""
+        """Cut the blob into chunks whose frames take at most `chunk_bytes`. A new size needs a new `number`."""
         self.number = number
         self.chunk_bytes = chunk_bytes - CHUNK_HEADER_BYTES
         self.chunk_count = -(-self.size // self.chunk_bytes)
@@ -95,9 +111,9 @@ class OutgoingBlob:
         return ManifestEntry(self.digest, self.size, self.number, self.chunk_bytes)
 
     def frame(self, index: int, limits: TransferLimits, incarnation: int, window: int) -> bytes:
-        """The frame of a chunk. The last one is kept, because several receivers of a blob are often served in turn.
+        """Return the frame of a chunk. The last frame is cached, because several receivers often need it in turn.
 
-        window: the receiver acknowledges after half as many frames.
+        The receiver acknowledges after half of `window` frames.
         """
         if (index, window) != self._cached_key:
             offset = index * self.chunk_bytes
@@ -112,10 +128,10 @@ class OutgoingBlob:
 
 
 class BroadcastPassLike(Protocol):
-    """The pass of a cast that serves a flow (`broadcast.Pass`)."""
+    """What a flow needs of `broadcast.BroadcastPass`, which broadcasts one blob to many peers."""
 
     next_index: int
-    """Index of the next chunk that goes to all."""
+    """The index of the next chunk to broadcast."""
     flows: dict[str, BlobFlow]
 
     @property
@@ -132,7 +148,7 @@ class BroadcastPassLike(Protocol):
 
 
 class BroadcastLike(Protocol):
-    """The cast to which a letter to one peer belongs (`broadcast.Casting`)."""
+    """What a message needs of the `broadcast.OutgoingBroadcast` to which it belongs."""
 
     id: MessageId
     offer_due: bool
@@ -144,7 +160,11 @@ class BroadcastLike(Protocol):
 
 
 class BlobFlow:
-    """A parcel on its way to one peer: chunks received, chunks on the way, chunks to send again."""
+    """One blob on its way to one peer. It tracks which chunks are received, in flight, or due to be sent again.
+
+    While `ask_first` is set, no chunk is sent until the peer has reported which ones it has. While `broadcast_pass` is
+    set, the chunks reach the peer by broadcast.
+    """
 
     __slots__ = (
         "_defer_s",
@@ -168,28 +188,34 @@ class BlobFlow:
     def __init__(self, connection: PeerConnection, blob: OutgoingBlob) -> None:
         self.connection, self.blob, self.ref_count = connection, blob, 0
         self.use: ByteUse = "payload"
-        """That of the first letter that needs the flow."""
+        """The traffic category of the first message that needed this flow."""
         self.outstanding: dict[int, int] = {}  # chunk -> serial, in the order of sending
         self.broadcast_pass: BroadcastPassLike | None = None
         self.queued = False
         self.last_progress_at = -math.inf
         self.deferred_until = 0.0
-        """Time until which another node may bring the blob to the peer, so that no chunk is pushed."""
+        """No chunk is sent before this time, because another node may deliver the blob.
+
+        It is 0 if there is no deferral.
+        """
         self._defer_s = self._max_deferred_until = 0.0
         self.restart(ask_first=False)
 
     def defer(self, now: float, defer_s: float) -> None:
-        """Leave the blob to another node for so long."""
+        """Hold the chunks back for `defer_s` seconds, so that another node can deliver the blob."""
         self.deferred_until, self.ask_first = now + defer_s, True
         self._defer_s, self._max_deferred_until = defer_s, now + MAX_DEFERRALS * defer_s
 
     def defer_again(self, now: float) -> None:
-        """Give that node its time anew, because it is making progress or the peer was away; but not for ever."""
+        """Restart the deferral, because the other node is making progress or the peer was away.
+
+        In total, a flow waits for at most MAX_DEFERRALS times the original delay.
+        """
         if self.deferred_until:
             self.deferred_until = min(now + self._defer_s, self._max_deferred_until)
 
     def restart(self, ask_first: bool) -> None:
-        """Begin again with the first chunk. hint: push no chunk before the peer has reported those that it has."""
+        """Forget all progress and begin again with the first chunk."""
         self.connection.chunks_in_flight -= len(self.outstanding)
         self.outstanding.clear()
         self.received_mask = 0
@@ -197,10 +223,13 @@ class BlobFlow:
         self.next_index = 0
         self.ask_first = ask_first or self.deferred_until > 0.0
         self.lost_mask = 0
-        """Mask of chunks to cast again or send alone, once the reports of all peers are gathered."""
+        """The chunks lost in a broadcast. They are repaired once the reports of the other peers are in."""
 
     def rechunk(self, old_chunk_bytes: int, was_done: bool) -> None:
-        """The parcel has been cut anew. The peer keeps its bytes up to the first gap, and is asked before more are sent."""
+        """Adapt to the blob's new chunk size.
+
+        The peer keeps its bytes up to the first gap, and is asked before more are sent.
+        """
         contiguous_chunks = (~self.received_mask & (self.received_mask + 1)).bit_length() - 1
         self.restart(ask_first=not was_done)
         self.received_mask = (
@@ -210,7 +239,7 @@ class BlobFlow:
         )
 
     def mark_nothing_received(self) -> None:
-        """The peer has nothing of a parcel that is being cast."""
+        """Record that the peer has nothing of a blob that is being broadcast."""
         assert self.broadcast_pass is not None
         self.ask_first = False
         self.record_received(0, is_newest_ack=True)
@@ -230,7 +259,7 @@ class BlobFlow:
         return max(0, self.blob.size - self.received_mask.bit_count() * self.blob.chunk_bytes)
 
     def next_chunk(self) -> int | None:
-        """Index of the chunk to send now, or None."""
+        """Return the index of the chunk to send now, or None. Lost chunks go first."""
         if self.ask_first:
             return None
         while self.resend_queue:
@@ -253,7 +282,10 @@ class BlobFlow:
         self.outstanding[index] = self.connection.serial
 
     def record_received(self, mask: int, is_newest_ack: bool) -> int:
-        """Note the chunks that the peer has. Returns the newest serial that this acknowledges, or 0. fresh: no newer ack came before."""
+        """Record the chunks that the peer has, and return the newest serial that this acknowledges, or 0.
+
+        Only the newest Ack can take back chunks that were acknowledged before.
+        """
         if not is_newest_ack:
             mask |= self.received_mask
         newly_received, forgotten = mask & ~self.received_mask, self.received_mask & ~mask
@@ -271,7 +303,7 @@ class BlobFlow:
         return newest_serial
 
     def schedule_resend(self, mask: int) -> None:
-        """Send chunks again that the peer does not have and that are not on the way."""
+        """Schedule the chunks in `mask` again. They must be neither at the peer nor in flight."""
         if self.broadcast_pass is not None:
             self.lost_mask |= mask
             self.broadcast_pass.on_loss()
@@ -281,7 +313,7 @@ class BlobFlow:
                 self.resend_queue[index] = None
 
     def resend_lost(self, acked_serial: int) -> None:
-        """Send unacknowledged chunks up to serial `edge` again, because they are lost."""
+        """Schedule the unacknowledged chunks up to `acked_serial` again, because they are lost."""
         lost = 0
         for index, serial in self.outstanding.items():
             if serial > acked_serial:
@@ -295,7 +327,7 @@ class BlobFlow:
 
 
 class OutgoingMessage:
-    """One letter to one peer."""
+    """One message on its way to one peer."""
 
     __slots__ = (
         "backoff_s",
@@ -335,22 +367,22 @@ class OutgoingMessage:
             blobs,
         )
         self.has_overflow = False
-        """The last parcel is the body, which is too long for a frame."""
+        """Whether the last blob is a `frames.Overflow`, which holds what did not fit into the offer."""
         self.broadcast: BroadcastLike | None = None
         self.inline = False
         self.flows: list[BlobFlow] = []
         self.offer_received = False
-        """The peer has the letter's frame."""
+        """Whether the peer has confirmed the offer."""
         self.offered_serial = self.offered_view = 0
         self.offer_count = 0
-        """Times that the letter has been offered."""
+        """How often the message has been offered."""
         self.refused_view: int | None = None
         self.probe_at = math.inf
         self.backoff_s = 0.0
 
     @property
     def frame_bytes(self) -> int:
-        """Bytes of the body and the blobs inside the letter's own frame."""
+        """The bytes of the body and of the blobs that travel inside the offer."""
         return (
             0
             if self.has_overflow
@@ -359,7 +391,7 @@ class OutgoingMessage:
 
 
 class PeerConnection:
-    """Letters and flows to one peer, and its window."""
+    """The messages and flows to one peer, and the state of its window. It has no socket of its own."""
 
     __slots__ = (
         "acked_serial",
@@ -394,7 +426,7 @@ class PeerConnection:
         self.incarnation: int | None = None
         self.messages: dict[MessageId, OutgoingMessage] = {}
         self.pending_offers: dict[MessageId, OutgoingMessage] = {}
-        self.unanswered_offers: dict[MessageId, int] = {}  # letter -> serial of its offer, in the order of sending
+        self.unanswered_offers: dict[MessageId, int] = {}  # message -> serial of its offer, in sending order
         self.flows: dict[str, BlobFlow] = {}
         self.flows_by_number: dict[int, BlobFlow] = {}
         self.ready_flows: list[BlobFlow] = []
@@ -403,23 +435,27 @@ class PeerConnection:
         self.granted_window = 1 << 16
         self.last_probe = self.last_ack = 0
         self.probe_serials: dict[int, int] = {}
-        """Number of a recent probe -> serial of the last frame before it. On a slow link several probes are on their way at once."""
+        """For each recent probe, the serial of the last frame before it.
+
+        On a slow link several probes are in flight.
+        """
         self.acked_serial = 0
-        """Newest serial that the peer acknowledged in an Ack with more to come."""
+        """The newest serial acknowledged so far by a report that continues in another Ack."""
         self.probe_positions: dict[int, int] = {}
-        """Number of a parcel in a pass -> first chunk that had not been cast when the probe was sent."""
+        """For the number of each broadcast blob, the first chunk that had not been sent at the time of the last probe.
+        """
         self.probing = False
-        """The peer was probed and has not answered yet."""
+        """Whether the peer has been probed and has not answered yet."""
         self.deadline = math.inf
         self.resent_chunks = 0
 
     @property
     def in_flight(self) -> int:
-        """Frames that the peer has not acknowledged."""
+        """The number of frames that the peer has not acknowledged."""
         return self.chunks_in_flight + len(self.unanswered_offers)
 
     def chunk_window(self, up_bytes_per_s: int, max_frames: int) -> int:
-        """Chunks that may be on their way, by the slower of this node's uplink and the peer's downlink."""
+        """Return how many chunks may be in flight, given the slower of this node's uplink and the peer's downlink."""
         bytes_per_s = slower_rate(up_bytes_per_s, self.peer_info.down_bytes_per_s)
         if not bytes_per_s:
             return max_frames
@@ -429,14 +465,17 @@ class PeerConnection:
         return window_frames(bytes_per_s, largest, max_frames)
 
     def begin_probe(self) -> None:
-        """Number a new probe."""
+        """Give the next probe its number, and remember which frames were sent before it."""
         self.last_probe = self.stream.last_probe = self.stream.last_probe + 1
         self.probing = True
         self.probe_serials[self.last_probe] = self.serial
         self.probe_serials.pop(self.last_probe - MAX_OPEN_PROBES, None)
 
     def flow_for(self, blob: OutgoingBlob) -> BlobFlow:
-        """The parcel's flow, new if need be. A blob that the peer probably holds is asked for, not pushed."""
+        """Return the blob's flow, creating it if necessary.
+
+        If the peer probably has the blob, a new flow asks first.
+        """
         flow = self.flows.get(blob.digest)
         if flow is None:
             flow = self.flows[blob.digest] = self.flows_by_number[blob.number] = BlobFlow(self, blob)
@@ -458,7 +497,7 @@ class PeerConnection:
             self.ready_flows.append(flow)
 
     def next_chunk(self) -> tuple[BlobFlow, int] | None:
-        """The next chunk to send, from the flows in turn; None if there is none."""
+        """Return the flow and the index of the next chunk to send, or None. The flows take turns."""
         while self.ready_flows:
             flow = self.ready_flows.pop(0)
             index = flow.next_chunk()
@@ -470,7 +509,7 @@ class PeerConnection:
         return None
 
     def take_stalled(self, now: float, stall_s: float, stall_max_s: float) -> Iterator[OutgoingMessage]:
-        """Letters whose peer is silent for too long; each then waits twice as long."""
+        """Yield the messages about which the peer has been silent for too long, and double the wait of each."""
         self.deadline = math.inf
         for message in self.messages.values():
             if message.probe_at <= now:
@@ -479,7 +518,7 @@ class PeerConnection:
                     message.probe_at, message.backoff_s = last_progress_at + stall_s, stall_s
                 else:
                     message.backoff_s = min(stall_max_s, max(stall_s, 2 * message.backoff_s))
-                    # Probes at a fixed interval could all fall into the outages of a link that flaps at a fixed period.
+                    # Without jitter, every probe could fall into an outage of a link that flaps periodically.
                     jitter = 1 - 0.4 * (self.last_probe * GOLDEN_RATIO % 1) if message.backoff_s == stall_max_s else 1
                     message.probe_at = now + jitter * message.backoff_s
                     yield message

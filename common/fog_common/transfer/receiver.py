@@ -1,4 +1,8 @@
-"""The receiving half of an endpoint: offers and chunks in, letters to the host, acknowledgements out."""
+"""The receiving half of an endpoint. It turns offers and chunks into messages for the host, and acknowledges them.
+
+`frames` describes offers, chunks, probes and Acks. A *source* is the `IncomingPeer` that holds the state for one
+sender.
+"""
 
 from __future__ import annotations
 
@@ -51,25 +55,26 @@ from fog_common.wire.topics import Route
 
 
 class AckScheduler:
-    """The acknowledgements that a receiver owes: at once, or after a short time in which further frames may come."""
+    """Decides when each peer gets an Ack, and encodes it. An Ack may be delayed briefly to cover further frames."""
 
     def __init__(self, incarnation: int) -> None:
         self._incarnation = incarnation
         self._last_ack_number = 0
-        """Of the last Ack. All peers share the numbers: a peer that was forgotten does not take the next Ack for an old one."""
+        """All peers share this counter, so that a peer that was forgotten does not mistake its next Ack for an old one.
+        """
         self.down_bytes_per_s = 0
-        """Of this node's link; 0: fast."""
+        """This node's downlink rate, or 0 if it is fast."""
         self.changed_peers: dict[str, IncomingPeer] = {}
-        """Peers with news since the last `take`; those with `ack_due` are due an Ack."""
+        """The peers whose state has changed since the last `take`. Those with `ack_due` get an Ack."""
         self._delayed: dict[str, IncomingPeer] = {}
         self.delayed_until = math.inf
-        """Peers whose Acks wait, and the end of that wait."""
+        """The time at which the delayed Acks become due."""
 
     def mark_changed(self, source: IncomingPeer) -> None:
         self.changed_peers[source.address.node] = source
 
     def delay(self, source: IncomingPeer, deadline: float) -> None:
-        """The peer's Ack waits for half a window of frames, at most until that time."""
+        """Let the peer's Ack wait for half a window of frames, but no longer than until `deadline`."""
         source.ack_due = source.window_half_full
         self._delayed[source.address.node], self.delayed_until = source, min(self.delayed_until, deadline)
 
@@ -89,7 +94,7 @@ class AckScheduler:
         return bool(self.changed_peers) and any(source.ack_due for source in self.changed_peers.values())
 
     def take(self, limits: TransferLimits, sender_count: int) -> list[PublishFrame]:
-        """The Acks that are due. senders: peers with blobs on the way, which share the inbox."""
+        """Return the Acks that are due. The inbox is divided among the `sender_count` peers that are sending blobs."""
         due, self.changed_peers = [source for source in self.changed_peers.values() if source.ack_due], {}
         acks: list[PublishFrame] = []
         for source in due:
@@ -114,7 +119,7 @@ class AckScheduler:
         limits: TransferLimits,
         more: bool,
     ) -> Iterator[PublishFrame]:
-        """An Ack, or several of at most `chunk_bytes`."""
+        """Yield an Ack, splitting it into several if it would exceed `chunk_bytes` or MAX_STATES."""
         self._last_ack_number += 1
         link = (self.down_bytes_per_s, source.reconnected and not more)
         ack = Ack(
@@ -139,13 +144,33 @@ class AckScheduler:
 
 
 MAX_HASH_MISMATCHES: Final = 3
-"""Number of mismatches between bytes and name after which a blob is refused."""
+"""How often a blob may fail to match its digest before the messages that name it are refused."""
 MAX_REASON_LENGTH: Final = 128
 MAX_RESUMABLE_BYTES: Final = 64 << 20
-"""Memory for what is left over of all peers' small blobs."""
+"""The memory for the small blobs of dropped messages, for all peers together (see `resumable_blobs`)."""
 
 
 class Receiver:
+    """Assembles incoming messages, hands them to the host, and reports their state to their senders.
+
+    It keeps an `IncomingPeer` for each sender. A message goes through these phases:
+
+    1. Pending. Its offer has arrived, and it waits for its blobs. These come inline, in chunks, from the blob table,
+       from an earlier interrupted transfer, or from another peer that sends the same blob. A message that makes no
+       progress for `idle_s` is dropped.
+    2. Parked. All its blobs are in the blob table, and `MessageArrived` is in `outputs`. This phase ends when the host
+       calls `accept`, `refuse` or `postpone`.
+    3. Accepted or refused. The decision is remembered, so that a repeated offer is only acknowledged again. A refused
+       message may start over in a newer view. A postponed message is not remembered.
+    4. Forgotten. The sender has raised the `base` of its stream above the message's sequence number.
+
+    A blob whose name is a hash is verified before it enters the blob table. The memory held for each peer is bounded,
+    and an offer beyond the bounds is answered with BUSY, or refused if it can never fit.
+
+    Nothing is stored on disk. After a crash, the senders see the new incarnation and offer their outstanding messages
+    again. When a sender restarts, everything held for its old incarnation is dropped.
+    """
+
     def __init__(
         self,
         incarnation: int,
@@ -158,7 +183,11 @@ class Receiver:
         space: LargeBlobSpace | None,
         purpose_of: Callable[[str, Offer], BlobPurpose],
     ) -> None:
-        """reject: counts a dropped frame by node and reason; way: (topic, plane) to an address; the others: see Endpoint."""
+        """Create a receiver. The arguments are those of `Endpoint`, apart from two callbacks.
+
+        `reject` counts a dropped frame, given its sender and the reason. `route_to` returns the topic and the plane for
+        an address.
+        """
         self._incarnation, self._blobs, self.limits, self._counters = incarnation, blobs, limits, counters
         self._reject, self._route_to, self._address_of = reject, route_to, address_of
         self._space, self._purpose_of = space, purpose_of
@@ -172,17 +201,17 @@ class Receiver:
     # -- who may send ----------------------------------------------------------------------
 
     def is_known_sender(self, node: str) -> bool:
-        """Whether the node may send letters to this endpoint."""
+        """Whether the node may send messages to this endpoint."""
         return self._address_of(node) is not None
 
     def forget(self, node: str) -> None:
-        """Drop all that came from a node; what it still wants to say it offers again."""
+        """Drop everything that came from a node. It will offer its outstanding messages again."""
         if (source := self._sources.pop(node, None)) is not None:
             source.close()
         self.acks.forget(node)
 
     def on_table_changed(self) -> None:
-        """Other nodes may send now, and some may be elsewhere."""
+        """Adapt to a new job table, in which senders may have been added, removed or moved."""
         for node, source in list(self._sources.items()):
             address = self._address_of(node)
             if address is None:
@@ -195,7 +224,7 @@ class Receiver:
         self._limit_resumable_blobs()
 
     def ack_now(self, node: str) -> None:
-        """Tell a node at once what has come of it."""
+        """Make an Ack to the node due at once."""
         if (source := self._sources.get(node)) is not None:
             source.ack_due = True
             self.acks.mark_changed(source)
@@ -205,7 +234,10 @@ class Receiver:
         return 0 if source is None else source.received_bytes
 
     def reconnected(self, others: Iterable[Address]) -> None:
-        """Tell all senders and these others, which would otherwise find out only by their next probe that frames to us were lost."""
+        """Notify all senders, and `others` too, that frames to this node may have been lost in an outage.
+
+        Otherwise they would find out only with their next probe.
+        """
         self._reconnect_notices = [address for address in others if address.node not in self._sources]
         for node, source in self._sources.items():
             if self.is_known_sender(node):
@@ -240,7 +272,7 @@ class Receiver:
     # -- frames ----------------------------------------------------------------------------
 
     def on_offer(self, now: float, route: Route, offer: Offer) -> None:
-        """WireError for an offer that must be dropped."""
+        """Handle a new or repeated offer. Raises WireError if it must be dropped."""
         frames.check_offer(offer, route.sender, self.limits)
         source = self._get_or_add_source(route.sender, offer.incarnation)
         source.window = max(2, offer.window)
@@ -270,13 +302,13 @@ class Receiver:
             source.ack_due = True
             for entry in offer.manifest:
                 if entry.number and entry.number not in source.assemblies:
-                    source.mark_blob_done(entry.number)  # the letter is complete: its blobs are not needed any more
+                    source.mark_blob_done(entry.number)  # the message is complete, so its blobs are not needed again
             return
         pending = stream_state.pending.get(seq)
         if pending is not None and offer.view < pending.message.view:
             self._reject(route.sender, "overtaken")
             return
-        if pending is not None:  # its sender may have packed it anew
+        if pending is not None:  # the sender may have repacked the message with other blobs
             offered_digests = {entry.digest for entry in offer.manifest}
             for digest in [digest for digest in pending.missing_digests if digest not in offered_digests]:
                 source.release_blob(message_id, digest)
@@ -308,9 +340,8 @@ class Receiver:
             elif entry.number:
                 source.mark_blob_done(entry.number)
                 source.ack_due = True
-        for digest in [
-            digest for digest in pending.missing_digests if digest in pending.received_blobs
-        ]:  # it came inside, while its chunks were expected
+        # A blob may have come inline while its chunks were expected.
+        for digest in [digest for digest in pending.missing_digests if digest in pending.received_blobs]:
             del pending.missing_digests[digest]
             source.by_digest[digest].waiting_messages.pop(message_id, None)
         self._sweep_at = min(self._sweep_at, now + self.limits.idle_s / 8)
@@ -320,7 +351,7 @@ class Receiver:
             self._share_blob(source, digest, content)
 
     def on_chunk(self, now: float, route: Route, payload: frames.Payload) -> None:
-        """WireError for a chunk that must be dropped."""
+        """Add a chunk to its blob. Raises WireError if it must be dropped."""
         header = frames.decode_chunk(payload)
         source = self._sources.get(route.sender)
         if source is None or source.incarnation != header.incarnation:
@@ -376,7 +407,7 @@ class Receiver:
     # -- the host --------------------------------------------------------------------------
 
     def accept(self, message: ReceivedMessage, deadline: float | None = None) -> None:
-        """by: time until which the Ack may wait."""
+        """Accept a parked message. If `deadline` is given, the Ack may wait until then."""
         if (parked := self._find_parked(message)) is not None:
             parked[1].accepted.add(message.id[2])
             self._ack_decision(*parked, message)
@@ -429,7 +460,7 @@ class Receiver:
         return min(self._sweep_at, self.acks.delayed_until)
 
     def on_timer(self, now: float) -> None:
-        """Send the Acks that have waited, and drop letters that made no progress for `idle_s`; their bytes are left over."""
+        """Make the delayed Acks due, and drop the messages that have made no progress for `idle_s`."""
         self.acks.on_timer(now)
         if now < self._sweep_at:
             return
@@ -455,7 +486,10 @@ class Receiver:
         self._limit_resumable_blobs()
 
     def _limit_resumable_blobs(self) -> None:
-        """Nodes that never return must not fill the memory. Large blobs are limited by `_refusal_reason` instead."""
+        """Keep nodes that never return from filling the memory.
+
+        Large blobs are limited by `_refusal_reason` instead.
+        """
         free_bytes = MAX_RESUMABLE_BYTES
         for source in reversed(self._sources.values()):
             free_bytes -= source.resumable_blobs.small_bytes
@@ -463,7 +497,7 @@ class Receiver:
                 source.resumable_blobs.clear()
 
     def digests(self) -> set[str]:
-        """Blobs received for letters that are not complete yet."""
+        """Return the digests of the blobs that have been received for pending messages."""
         stream_states = [
             stream_state
             for source in self._sources.values()
@@ -483,7 +517,10 @@ class Receiver:
         self._counters[name] = self._counters.get(name, 0) + 1
 
     def _get_or_add_source(self, node: str, incarnation: int) -> IncomingPeer:
-        """The peer's entry, a new one for a newer incarnation. WireError for an older incarnation."""
+        """Return the state for a sender, which starts afresh for a newer incarnation.
+
+        Raises WireError for an older one.
+        """
         source = self._sources.get(node)
         if source is not None and source.incarnation == incarnation:
             return source
@@ -503,7 +540,10 @@ class Receiver:
             source.drop_message(stream, seq)
 
     def _refusal_reason(self, source: IncomingPeer, offer: Offer, is_new: bool) -> str | None:
-        """As IncomingPeer.refusal_reason. Large blobs that will be stored are limited by the disk instead."""
+        """Apply `IncomingPeer.refusal_reason`, and check that there is space for the large blobs.
+
+        Large blobs that will be stored on disk do not count against `peer_bytes`, because the disk limits them.
+        """
         if self._space is None or not (large := [entry for entry in offer.manifest if is_large(entry.size)]):
             return source.refusal_reason(offer, is_new, self.limits.peer_bytes)
         purpose = self._purpose_of(source.address.node, offer)
@@ -521,7 +561,7 @@ class Receiver:
         )
         if not size or self._space.has_capacity(size, purpose):
             return None
-        # Peers that are away must not keep the room from one that is here.
+        # The interrupted transfers of absent peers must not take the space that an active peer needs.
         freed = [other.resumable_blobs.clear() for other in self._sources.values() if other is not source]
         if not any(entry.digest in source.resumable_blobs for entry in large):
             freed.append(source.resumable_blobs.clear())
@@ -538,7 +578,7 @@ class Receiver:
     def _expect_blob(
         self, now: float, source: IncomingPeer, offer: Offer, pending: PendingMessage, entry: ManifestEntry
     ) -> None:
-        """Take a blob that a letter names from the table or the leftovers, or wait for the chunks that are missing."""
+        """Take a message's blob from the blob table or an interrupted transfer, or wait for its missing chunks."""
         resumable = source.resumable_blobs.take(entry.digest, entry.size)
         available = None if entry.digest.startswith(OVERFLOW_PREFIX) else self._blobs.get(entry.digest)
         if available is None and isinstance(resumable, memoryview):
@@ -583,7 +623,7 @@ class Receiver:
         self._share_blob(source, assembly.digest, content)
 
     def _share_blob(self, source: IncomingPeer, digest: str, content: memoryview) -> None:
-        """Give a blob that came from `source` to all letters that wait for it: its own first, then those of other peers."""
+        """Give a complete blob to all messages that wait for it, starting with those of `source`."""
         for other in (source, *self._blob_index.by_digest.get(digest, ())) if is_hash(digest) else (source,):
             assembly = other.by_digest.get(digest)
             if assembly is not None and assembly.size == len(content):
@@ -599,14 +639,14 @@ class Receiver:
             stream_state = source.streams[stream]
             pending = stream_state.pending.get(seq)
             if pending is not None:
-                pending.held_bytes, size = pending.held_bytes + size, 0  # the first of them answers for the bytes
+                pending.held_bytes, size = pending.held_bytes + size, 0  # only the first message is charged
                 pending.received_blobs[assembly.digest] = content
                 pending.missing_digests.pop(assembly.digest, None)
                 if not pending.missing_digests:
                     self._deliver(source, stream, seq)
 
     def _refuse_invalid(self, source: IncomingPeer, message: ReceivedMessage, reason: str) -> None:
-        """Refuse a letter that has all its blobs, and is none."""
+        """Refuse a message that has all its blobs but has turned out to be invalid."""
         _, stream, seq = message.id
         self._reject(source.address.node, reason)
         source.streams[stream].refused[seq] = Refusal(message.view, reason)
@@ -614,6 +654,7 @@ class Receiver:
         source.ack_due = True
 
     def _deliver(self, source: IncomingPeer, stream: str, seq: int) -> None:
+        """Put the blobs of a complete message into the blob table, park it, and hand it to the host."""
         stream_state = source.streams[stream]
         pending = stream_state.pending.pop(seq)
         message = pending.message
@@ -632,12 +673,11 @@ class Receiver:
             message = structs.replace(
                 message, content=MessageContent(content.sender, content.to, overflow.body, blob_metas)
             )
-        for meta in (
-            message.content.blobs
-        ):  # also those that were on the disk: a Save may remove them there before the host has used them
+        # Blobs that were found on disk are put too, because a checkpoint may delete them before the host has used them.
+        for meta in message.content.blobs:
             self._blobs.put(meta.digest, pending.received_blobs[meta.digest])
             stored = self._blobs.get(meta.digest)
-            if stored is None or len(stored) != meta.size:  # its sender gave two things one name
+            if stored is None or len(stored) != meta.size:  # the sender gave two different blobs the same name
                 return self._refuse_invalid(source, message, "wrong_size")
         stream_state.parked[seq], stream_state.parked_blobs[seq] = pending.held_bytes, pending.chunked_blobs()
         self.outputs.append(MessageArrived(message))

@@ -1,6 +1,7 @@
-"""What has arrived from one peer for messages that were dropped, so that the same blobs go on where they stopped if they are offered again. Pure.
+"""Keeps what has arrived of the blobs of dropped messages, so that a transfer resumes if they are offered again.
 
-Nothing here expires, because a peer may be away for any time. Instead an entry makes way once the peer has gone on with other blobs.
+Nothing here expires with time, because a peer may be away for any length of time. An entry is evicted once the peer has
+moved on to other blobs.
 """
 
 from __future__ import annotations
@@ -12,15 +13,20 @@ from fog_common.transfer.assembly import BlobAssembly
 
 MAX_ENTRIES: Final = 256
 MAX_OVERLAP_BYTES: Final = 8 << 20
-"""An entry stays until as many bytes of other blobs have arrived as it holds, or this many. So a large model is never held twice."""
+"""An entry is evicted once as many bytes of other blobs have arrived as it holds, or this many if that is less.
+
+A large model is therefore never held twice.
+"""
 
 
 class ResumableBlobs:
+    """The partial and complete blobs from one peer that no message is waiting for."""
+
     __slots__ = ("_entries", "_next_eviction_bytes", "_received_bytes")
 
     def __init__(self) -> None:
         self._entries: dict[str, tuple[BlobAssembly | memoryview, int]] = {}
-        """Digest -> (the partial or complete blob, the value of `_received_bytes` at which it goes)."""
+        """For each digest, the blob and the value of `_received_bytes` beyond which it is evicted."""
         self._received_bytes = 0
         self._next_eviction_bytes = 0
 
@@ -29,7 +35,7 @@ class ResumableBlobs:
 
     @property
     def small_bytes(self) -> int:
-        """The full sizes of the blobs that are not large, which always lie on the heap."""
+        """The total announced size of the blobs that are not large. These are always on the heap."""
         return (
             sum(size for blob, _ in self._entries.values() if not is_large(size := _size_bytes(blob)))
             if self._entries
@@ -46,14 +52,14 @@ class ResumableBlobs:
             del self._entries[next(iter(self._entries))]
 
     def take(self, digest: str, size_bytes: int) -> BlobAssembly | memoryview | None:
-        """Remove and return what there is of a blob with this name and size."""
+        """Remove and return what has arrived of the blob with this digest and size, or None."""
         if digest not in self._entries:
             return None
         blob, _ = self._entries.pop(digest)
         return blob if size_bytes == _size_bytes(blob) else None
 
     def record_received(self, size_bytes: int) -> None:
-        """Record new bytes of another blob."""
+        """Count newly received bytes of another blob, and evict the entries that are due."""
         self._received_bytes += size_bytes
         if self._entries and self._received_bytes > self._next_eviction_bytes:
             self._entries = {
@@ -62,7 +68,7 @@ class ResumableBlobs:
             self._next_eviction_bytes = min((evict_at for _, evict_at in self._entries.values()), default=0)
 
     def clear(self) -> bool:
-        """Drop everything; returns whether there was anything."""
+        """Drop all entries, and return whether there were any."""
         entries, self._entries = self._entries, {}
         return bool(entries)
 

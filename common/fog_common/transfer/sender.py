@@ -1,4 +1,8 @@
-"""The sending half of an endpoint: letters and blobs go out as far as the windows allow, and again where receivers report losses."""
+"""The sending half of an endpoint. It sends offers and chunks as far as the windows allow, and repeats lost ones.
+
+`frames` describes offers, chunks, probes and Acks. A *flow* is one blob on its way to one peer, and a *pass* is the
+broadcast of one blob.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +21,31 @@ from fog_common.transfer.outbox import Outbox
 from fog_common.transfer.outgoing import OutgoingBlob, OutgoingMessage, PeerConnection
 
 MAX_PROBED_MESSAGES = 512
-"""Largest number of letters in one probe."""
+"""The maximum number of messages in one probe."""
 SLOW_LINK_STALL_FACTOR = 3
-"""Factor on `stall_s` for a slow link, on which Acks are seconds apart."""
+"""The factor by which `stall_s` is extended on a slow link, where Acks are seconds apart."""
 
 
 class Sender:
+    """Turns the host's messages into frames, and keeps each message until its receiver has decided on it.
+
+    All state is in the `Outbox`. A message to one peer goes through these phases:
+
+    1. Queued. It waits in the connection's `pending_offers`, or for its broadcast, until the window allows its offer.
+    2. Offered. It is in `unanswered_offers`, and its chunks follow at once unless the peer is asked first what it has.
+       If an Ack shows that the offer was lost, the message is queued again.
+    3. Known to the peer. The remaining chunks are sent, and the sender waits for the decision of the peer's host.
+    4. Finished. It was accepted, refused or cancelled, and leaves the outbox. A message that was refused for a stale
+       view stays, and is queued again when `set_header` brings a newer view.
+
+    Only an Ack frees space in a window. Silence alone never causes a retransmission. It causes a probe, with
+    exponential backoff, and the answer shows what was lost. Chunks in flight never block a connection's next offer for
+    good, because one unanswered offer is always allowed.
+
+    Nothing is stored on disk, so a crash loses the outstanding messages. If a peer restarts, which shows as a higher
+    incarnation number, all its outstanding messages and blobs are sent again.
+    """
+
     def __init__(
         self,
         incarnation: int,
@@ -55,15 +78,14 @@ class Sender:
                 flow.ask_first = flow.ask_first or (
                     flow.ref_count == 1 and self._should_ask_first(connection, flow.blob)
                 )
-            elif flow.ref_count == 1 and frames.is_hash(
-                flow.blob.digest
-            ):  # otherwise an earlier letter carries it already
+            elif flow.ref_count == 1 and frames.is_hash(flow.blob.digest):
+                # A blob that an earlier message is already sending is not held back.
                 flow.defer(now, defer_s)
         connection.pending_offers[message.id] = message
         self.outbox.ready_connections[connection.peer] = connection
 
     def _should_ask_first(self, connection: PeerConnection, blob: OutgoingBlob) -> bool:
-        """Whether a round trip is worth it, to learn whether the peer has the blob from a cast or from another node."""
+        """Whether it is worth a round trip to learn if the peer has the blob from a broadcast or another node."""
         bytes_per_s = slower_rate(self.outbox.up_bytes_per_s, connection.peer_info.down_bytes_per_s)
         return frames.is_hash(blob.digest) and (
             connection.peer_info.has_returned or 0 < bytes_per_s * WINDOW_S < blob.size
@@ -91,15 +113,14 @@ class Sender:
             outbox.add(message)
             broadcast.members[connection.peer] = message
             for flow in message.flows:
-                if flow.ref_count == 1:  # otherwise an earlier letter carries it already
+                if flow.ref_count == 1:  # otherwise an earlier message is already sending it
                     passes[flow.blob.digest].join(flow)
         for broadcast_pass in passes.values():
             if broadcast_pass.flows:
                 broadcast.passes.append(broadcast_pass)
                 if all(flow.ask_first for flow in broadcast_pass.flows.values()):
-                    broadcast_pass.next_index = (
-                        broadcast_pass.blob.chunk_count
-                    )  # all members probably hold the blob: ask first
+                    # All members probably have the blob, so skip its chunks and wait for their answers.
+                    broadcast_pass.next_index = broadcast_pass.blob.chunk_count
                 else:
                     for flow in broadcast_pass.flows.values():
                         flow.ask_first = False
@@ -124,15 +145,14 @@ class Sender:
             for message in list(connection.messages.values()):
                 if message.refused_view is not None and message.refused_view < outbox.view:
                     outbox.requeue(message)
-            if (
-                is_newer_view and self._online and connection.unanswered_offers
-            ):  # a peer whose table did not name this node was silent; it may have a newer one now
+            # A peer does not answer a node that its job table lacks, but it may have a newer table by now.
+            if is_newer_view and self._online and connection.unanswered_offers:
                 self._send_probe(
                     connection, [connection.messages[message_id] for message_id in connection.unanswered_offers]
                 )
 
     def connected(self, now: float) -> None:
-        """Probe the receivers of all offered letters, because frames on the way may be lost."""
+        """Probe the receivers of all offered messages, because frames may have been lost in the outage."""
         self._online = True
         for connection in self.outbox.connections.values():
             self._probe_now(now, connection)
@@ -151,7 +171,10 @@ class Sender:
     # -- frames and time -------------------------------------------------------------------
 
     def record_incarnation(self, node: str, incarnation: int) -> PeerConnection | None:
-        """Note the incarnation of a peer; a newer one restarts its line. None for an unknown peer; WireError for an older incarnation."""
+        """Record a peer's incarnation, and return its connection, or None if there is none.
+
+        A newer incarnation restarts the connection. An older one raises WireError.
+        """
         connection = self.outbox.connections.get(node)
         if connection is None:
             return None
@@ -167,7 +190,7 @@ class Sender:
         return connection
 
     def on_ack(self, now: float, node: str, ack: Ack) -> None:
-        """WireError for an Ack to another incarnation, or one that contradicts the outbox."""
+        """Handle an Ack. Raises WireError if it is meant for another incarnation or contradicts the outbox."""
         is_reconnect_notice = ack.sender_incarnation == 0 and ack.reconnected
         if ack.sender_incarnation != self._incarnation and not is_reconnect_notice:
             raise WireError(
@@ -204,7 +227,7 @@ class Sender:
                 outbox.next_deadline = min(outbox.next_deadline, broadcast.repair_at)
 
     def _send_probe(self, connection: PeerConnection, messages: list[OutgoingMessage]) -> None:
-        """Ask for the state of these letters, of as many as a frame has room for."""
+        """Ask for the state of these messages, or of as many of them as fit into a frame."""
         outbox = self.outbox
         messages = messages[:MAX_PROBED_MESSAGES]
         connection.begin_probe()
@@ -218,9 +241,8 @@ class Sender:
             broadcast.recheck((connection.peer,))
         for message in messages:
             if message.broadcast is not None:
-                outbox.ready_broadcasts[message.broadcast.id] = outbox.broadcasts[
-                    message.broadcast.id
-                ]  # the other members do not wait for this one
+                # The other members no longer wait for this silent one.
+                outbox.ready_broadcasts[message.broadcast.id] = outbox.broadcasts[message.broadcast.id]
 
     def _encode_probe(self, connection: PeerConnection, messages: list[OutgoingMessage]) -> bytearray:
         flows = {flow.blob.number: flow for message in messages for flow in message.flows}
@@ -254,7 +276,7 @@ class Sender:
         return self._online and bool(self.outbox.ready_connections or self.outbox.ready_broadcasts)
 
     def send_frames(self, now: float) -> None:
-        """Send as far as the windows allow: letters first, then chunks of all flows in turn."""
+        """Send as much as the windows allow. Offers go first, and then the chunks of all flows in turn."""
         while self.busy:
             self._send_ready(now)
 
@@ -273,7 +295,7 @@ class Sender:
         for connection in ready_connections.values():
             while connection.pending_offers and (
                 connection.in_flight < min(window, connection.granted_window) or not connection.unanswered_offers
-            ):  # chunks never block letters
+            ):  # one offer may always be in flight, so that chunks never block messages
                 self._send_offer(now, connection, next(iter(connection.pending_offers.values())))
             if connection.ready_flows:
                 round_robin.append(connection)
@@ -292,7 +314,7 @@ class Sender:
                 outbox.count("repaired_chunks", connection.resent_chunks)
                 connection.resent_chunks = 0
         for broadcast in ready_broadcasts.values():
-            self._schedule_repairs(now, broadcast)  # a pass has ended with losses
+            self._schedule_repairs(now, broadcast)  # a pass may have just ended with losses
 
     def _send_unicast_chunk(self, connection: PeerConnection) -> bool:
         limits = self.outbox.limits
@@ -330,7 +352,10 @@ class Sender:
         return True
 
     def _schedule_repairs(self, now: float, broadcast: OutgoingBroadcast) -> None:
-        """After a reported loss, wait a little for reports of the other members, if there are enough of them for another cast."""
+        """Plan the repair of reported losses.
+
+        If enough members remain for another broadcast, first wait for their reports.
+        """
         if broadcast.has_losses and broadcast.repair_at is None:
             if len(broadcast.members) < broadcast.rebroadcast_threshold:
                 self._plan_repairs(broadcast)
@@ -436,7 +461,7 @@ class Sender:
 
 
 def _inline_tensor_bytes(message: OutgoingMessage) -> int:
-    """Bytes of the tensors that travel inside the letter's offer. The body of a long letter is one of its parcels."""
+    """Return the bytes of the tensors that travel inside the offer. A body that overflows travels in chunks instead."""
     return (sum(blob.size for blob in message.blobs) if message.inline else 0) + (
         0 if message.has_overflow else message.content.tensor_bytes
     )

@@ -1,4 +1,8 @@
-"""Frames of nodes that this endpoint's table does not name, while a newer table may name them. They have no effect and get no answer."""
+"""Buffers frames from nodes that are not in this endpoint's job table, but may be in the next one.
+
+A node can learn of a new placement, and start sending, before its receiver does. While its frames are buffered, they
+have no effect and get no answer.
+"""
 
 from __future__ import annotations
 
@@ -10,17 +14,21 @@ from fog_common.transfer.frames import Payload
 from fog_common.wire.topics import Route
 
 FRAME_OVERHEAD_BYTES: Final = 512
-"""What a kept frame costs beside its bytes."""
+"""The memory that a buffered frame is charged in addition to its payload."""
 
 
 class UnknownSender:
-    """One such node. Its oldest chunk goes first: the newest one shows its sender, with the first Ack, that those before it are lost."""
+    """The buffered frames of one node. `messages` holds its offers and probes.
+
+    The oldest chunk is dropped first. The newest one is worth keeping, because acknowledging it shows the sender that
+    the earlier ones are lost.
+    """
 
     __slots__ = ("chunks", "messages", "size_bytes", "view")
 
     def __init__(self) -> None:
         self.view = 0
-        """Newest view of which its frames tell."""
+        """The newest view that any of its frames mentions."""
         self.messages: deque[tuple[Route, Payload]] = deque()
         self.chunks: deque[tuple[Route, Payload]] = deque()
         self.size_bytes = 0
@@ -30,21 +38,27 @@ class UnknownSender:
         self.size_bytes += len(payload) + FRAME_OVERHEAD_BYTES
 
     def drop_frame(self) -> int:
-        """Drop a frame; returns the bytes that are free now."""
+        """Drop one frame, and return the number of bytes freed."""
         _, payload = (self.chunks if len(self.chunks) > 1 or not self.messages else self.messages).popleft()
         self.size_bytes -= len(payload) + FRAME_OVERHEAD_BYTES
         return len(payload) + FRAME_OVERHEAD_BYTES
 
 
 class UnknownSenderBuffer:
-    """A node may fill a quarter of the room. When all is full, the node with the most bytes loses frames."""
+    """The buffered frames of all unknown senders.
+
+    One node may fill a quarter of the buffer. When the buffer is full, a node with more than its share loses frames.
+    """
 
     def __init__(self) -> None:
         self._nodes: dict[str, UnknownSender] = {}
         self.size_bytes = 0
 
     def keep(self, route: Route, payload: Payload, view: int | None, max_bytes: int) -> bool:
-        """Keep a frame; view: of an offer or a probe, None for a chunk. False for a chunk of a node that has offered nothing, and without room."""
+        """Buffer a frame. `view` is that of an offer or a probe, and None for a chunk.
+
+        Return False if the frame is too large, or if it is a chunk from a node that has offered nothing.
+        """
         sender = self._nodes.get(route.sender)
         if (view is None and sender is None) or len(payload) + FRAME_OVERHEAD_BYTES > max_bytes // 4:
             return False
@@ -72,12 +86,12 @@ class UnknownSenderBuffer:
         return iter(list(self._nodes))
 
     def take(self, node: str) -> list[tuple[Route, Payload]]:
-        """The frames of a node, letters first. They are kept no longer."""
+        """Remove and return the frames of a node, with the chunks last."""
         sender = self._nodes.pop(node)
         self.size_bytes -= sender.size_bytes
         return [*sender.messages, *sender.chunks]
 
     def drop_up_to_view(self, view: int) -> None:
-        """Drop the frames of nodes that the table of the view of which they tell does not name."""
+        """Drop the frames of the nodes that mention no view newer than `view`. No table will come that names them."""
         for node in [node for node, sender in self._nodes.items() if sender.view <= view]:
             self.take(node)
