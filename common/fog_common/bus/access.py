@@ -25,8 +25,6 @@ def payload_limit(config: BrokerConfig, packet_bytes: int | None = None) -> int:
 
 def read_password(config: BrokerConfig) -> str | None:
     """Return the password from the configuration or its file, or None. Raises ConfigError if the file is unreadable."""
-    return (
-        read_credential(config.password_file, "broker.password_file")
-        if config.password_file
-        else config.password or None
-    )
+    if config.password_file:
+        return read_credential(config.password_file, "broker.password_file")
+    return config.password or None

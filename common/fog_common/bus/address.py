@@ -54,11 +54,9 @@ def host_problem(host: str) -> str | None:
     parts = _split_address(host)
     if parts is None or parts[0] not in (*PLAIN_SCHEMES, *TLS_SCHEMES):
         return f"expected a name or an address, such as 192.168.1.10, got {without_password(host)!r}"
-    return (
-        None
-        if parts[1] == host
-        else f"expected a name or an address alone, got {host!r}; write {_format_config_keys(*parts)}"
-    )
+    if parts[1] == host:
+        return None
+    return f"expected a name or an address alone, got {host!r}; write {_format_config_keys(*parts)}"
 
 
 def _split_address(text: str) -> tuple[str, str, int] | None:
@@ -80,6 +78,9 @@ def _format_config_keys(scheme: str, host: str, port: int) -> str:
     """Format an address as keys of the `broker:` section."""
     quoted = f'"{host}"' if ":" in host else host
     port = port or (8883 if scheme in TLS_SCHEMES else 0)
-    return ", ".join(
-        [f"host: {quoted}", *([f"port: {port}"] if port else []), *(["tls_ca: FILE"] if scheme in TLS_SCHEMES else [])]
-    )
+    keys = [f"host: {quoted}"]
+    if port:
+        keys.append(f"port: {port}")
+    if scheme in TLS_SCHEMES:
+        keys.append("tls_ca: FILE")
+    return ", ".join(keys)

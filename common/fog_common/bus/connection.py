@@ -276,7 +276,9 @@ class MqttConnection:
 
     def _poll_loop(self, connack_deadline: float) -> ConnectionEnd | None:
         waker, client = self._state.waker, self._client
-        poll, polled_fd, next_check_at = select.poll(), -1, 0.0
+        poll = select.poll()
+        polled_fd = -1
+        next_check_at = 0.0
         poll.register(waker, select.POLLIN)
         while True:
             now = time.monotonic()
@@ -307,9 +309,13 @@ class MqttConnection:
             poll.modify(polled_fd, (0 if read_pause_s else select.POLLIN) | (select.POLLOUT if write_pending else 0))
             buffered = not read_pause_s and isinstance(sock, ssl.SSLSocket) and sock.pending() > 0
             awaits_full_packet = not read_pause_s and client.set_read_low_water()
-            timeout_ms: float = (
-                0 if buffered or has_sendable else POLL_TIMEOUT_MS if self.connected_at else POLL_TIMEOUT_MS // 10
-            )
+            timeout_ms: float
+            if buffered or has_sendable:
+                timeout_ms = 0
+            elif self.connected_at:
+                timeout_ms = POLL_TIMEOUT_MS
+            else:
+                timeout_ms = POLL_TIMEOUT_MS // 10
             if read_pause_s or write_pause_s:
                 timeout_ms = min(timeout_ms, *(1000 * pause_s for pause_s in (read_pause_s, write_pause_s) if pause_s))
             self._io_lock.release()
@@ -371,11 +377,9 @@ class MqttConnection:
 
     @property
     def _keepalive_s(self) -> int:
-        return (
-            min(self._requested_keepalive_s, self._options.keepalive_s)
-            if self._broker_keepalive_s is None
-            else self._broker_keepalive_s
-        )
+        if self._broker_keepalive_s is not None:
+            return self._broker_keepalive_s
+        return min(self._requested_keepalive_s, self._options.keepalive_s)
 
     def _sample_link(self, now: float, sock: Any) -> TcpInfo | None:
         state, client = self._state, self._client
@@ -465,13 +469,14 @@ class MqttConnection:
 
         Return whether more could be sent now.
         """
-        state, client, batch_bytes = self._state, self._client, 0
+        state = self._state
+        client = self._client
+        batch_bytes = 0
         throttle, now = state.up_throttle, time.monotonic()
-        while (
-            batch_bytes < self._send_ahead_bytes
-            and (queued := state.take_message(self._window - len(self._unacknowledged), not throttle.wait_s(now)))
-            is not None
-        ):
+        while batch_bytes < self._send_ahead_bytes:
+            queued = state.take_message(self._window - len(self._unacknowledged), not throttle.wait_s(now))
+            if queued is None:
+                break
             if len(queued.payload) > state.max_payload:  # queued before the broker announced its limit
                 state.drop_message(queued, f"over the broker's limit of {state.max_payload} B")
                 continue

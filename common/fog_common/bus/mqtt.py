@@ -182,13 +182,13 @@ class MqttBus:
         # Each iteration runs one connection. The next follows at once after a planned reconnection, to fall back to
         # MQTT 3.1.1, or to try another node of the cluster. Otherwise the failure is reported, and the thread waits.
         while not self.close_request.requested.is_set():
-            tcp_timeout_s = (
-                FAILOVER_TIMEOUT_S
-                if fast_failover
-                else RETRY_TIMEOUT_S
-                if no_link_count % 4 != 3 and (no_link_count or uptime_s)
-                else None
-            )
+            tcp_timeout_s: float | None
+            if fast_failover:
+                tcp_timeout_s = FAILOVER_TIMEOUT_S
+            elif no_link_count % 4 != 3 and (no_link_count or uptime_s):
+                tcp_timeout_s = RETRY_TIMEOUT_S
+            else:
+                tcp_timeout_s = None
             connection = self._connection = MqttConnection(
                 self._options, self.state, self.close_request, version, endpoints[0], tcp_timeout_s, idle_before_s
             )
@@ -223,8 +223,10 @@ class MqttBus:
                     log.info("%s; trying the next node of the broker", end.reason)
                     continue
                 end = max(failures, key=lambda each: (each.revoked, each.credentials_refused, each.kind == "refused"))
-            failures, fast_failover = [], was_connected and len(endpoints) > 1
-            uptime_s, was_connected = time.monotonic() - connection.connected_at if was_connected else 0.0, False
+            failures = []
+            fast_failover = was_connected and len(endpoints) > 1
+            uptime_s = time.monotonic() - connection.connected_at if was_connected else 0.0
+            was_connected = False
             wait_s = self._backoff.wait_s(end.kind, uptime_s)
             no_link_count = no_link_count + 1 if end.kind == "no_link" else 0
             if no_link_count <= 1 or time.monotonic() >= next_log_at:

@@ -19,7 +19,8 @@ PUBLISH: Final = 0x30
 def publish_header(topic: str, size_bytes: int, retain: bool, v5: bool) -> bytes:
     """Return the bytes that precede a payload of this size. `v5` selects MQTT 5 instead of 3.1.1."""
     topic_bytes = topic.encode()
-    header, remaining_length = [PUBLISH | retain], 2 + len(topic_bytes) + v5 + size_bytes
+    header = [PUBLISH | retain]
+    remaining_length = 2 + len(topic_bytes) + v5 + size_bytes
     while remaining_length > 127:
         header.append(remaining_length & 127 | 128)
         remaining_length >>= 7
@@ -62,11 +63,11 @@ class PacketReader:
             self.missing_bytes -= len(chunk)
             if not self.missing_bytes:
                 content, self._chunks = b"".join(self._chunks), []
-                packets.append(
-                    content
-                    if self._topic_and_retain is None
-                    else Received(self._topic_and_retain[0], content, self._topic_and_retain[1])
-                )
+                if self._topic_and_retain is None:
+                    packets.append(content)
+                else:
+                    topic, retain = self._topic_and_retain
+                    packets.append(Received(topic, content, retain))
         return packets
 
     def _parse_header(self, view: memoryview) -> int:
@@ -81,7 +82,9 @@ class PacketReader:
                 break
         else:
             raise WireError("the length of an MQTT packet has more than four bytes")
-        end, start, self._topic_and_retain = offset + 1 + length, 0, None
+        end = offset + 1 + length
+        start = 0
+        self._topic_and_retain = None
         if view[0] & ~1 == PUBLISH and length > 2:
             topic_end = offset + 3 + (view[offset + 1] << 8 | view[offset + 2])
             if offset + 3 < topic_end <= end - self._v5:

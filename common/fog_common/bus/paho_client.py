@@ -124,11 +124,11 @@ class PahoClient(PlainClient):
         """Read from the socket once and handle the complete packets. Return whether more bytes may be waiting."""
         read_size = min(self._reader.missing_bytes + READ_AHEAD_BYTES, max_bytes)
         try:
-            data = (
-                _read_tls_records(sock, read_size)
-                if isinstance(sock := self.socket(), ssl.SSLSocket)
-                else super()._sock_recv(read_size)
-            )
+            sock = self.socket()
+            if isinstance(sock, ssl.SSLSocket):
+                data = _read_tls_records(sock, read_size)
+            else:
+                data = super()._sock_recv(read_size)
             packets = self._reader.feed(data)
         except BlockingIOError:
             return False
@@ -238,9 +238,9 @@ class PahoClient(PlainClient):
 def client_class() -> type[PlainClient]:
     """Return `PahoClient`, or warn and return `PlainClient` if paho lacks a private method that the former needs."""
     probe = paho.Client(CallbackAPIVersion.VERSION2)
-    if missing := [
-        name for name in ("_sock_recv", "_sock_send", "_loop_rc_handle", "_send_pingreq") if not hasattr(probe, name)
-    ]:
+    private_methods = ("_sock_recv", "_sock_send", "_loop_rc_handle", "_send_pingreq")
+    missing = [name for name in private_methods if not hasattr(probe, name)]
+    if missing:
         log.warning(
             "this paho-mqtt has no %s, so large messages cost more CPU and thin links fail; install the version in foglearn's constraints.txt",
             missing[0],

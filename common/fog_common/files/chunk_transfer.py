@@ -116,7 +116,8 @@ class IncomingChunk:
             self.progress_at = now
         for message in (output.message for output in endpoint.take_arrivals() if isinstance(output, MessageArrived)):
             endpoint.accept(message)
-            blobs, sealed = message.content.blobs, message.content.body == _message_body(self.query, True)
+            blobs = message.content.blobs
+            sealed = message.content.body == _message_body(self.query, True)
             max_bytes = self.query.length + (MAX_ENVELOPE_OVERHEAD_BYTES if sealed else 0)
             if (
                 message.content.body == _message_body(self.query, sealed)

@@ -110,7 +110,9 @@ class FileFetch:
             DigestCheck(store, file.digest) if check_first or store.size(file.digest) is not None else None
         )
         self._chunk: IncomingChunk | None = None
-        self._chunk_bytes, self._request_id, self._stall_timeout_s = FIRST_CHUNK_BYTES, 0, STALL_TIMEOUT_S
+        self._chunk_bytes = FIRST_CHUNK_BYTES
+        self._request_id = 0
+        self._stall_timeout_s = STALL_TIMEOUT_S
         self._next_timer_at = self._next_request_at = now
         """`_next_request_at` is the time from which the rate limit allows the next request."""
         self._outbox: list[bytes] = []
@@ -137,10 +139,8 @@ class FileFetch:
             return
         self._chunk.progress_at = now
         if (chunk_s := self._target_chunk_s) > UNSTABLE_LINK_CHUNK_S:
-            self._chunk, self._chunk_bytes = (
-                None,
-                max(MIN_CHUNK_BYTES, int(self._chunk_bytes * UNSTABLE_LINK_CHUNK_S / chunk_s)),
-            )
+            self._chunk = None
+            self._chunk_bytes = max(MIN_CHUNK_BYTES, int(self._chunk_bytes * UNSTABLE_LINK_CHUNK_S / chunk_s))
             self._max_chunk_s = UNSTABLE_LINK_CHUNK_S
 
     def on_timer(self, now: float) -> None:
@@ -155,11 +155,9 @@ class FileFetch:
                 now >= self._chunk.progress_at + self._stall_timeout_s
                 or self._chunk.query.max_payload_bytes != self.max_payload_bytes
             ):
-                self._chunk_bytes, self._stall_timeout_s, self.stalled = (
-                    MIN_CHUNK_BYTES,
-                    2 * self._stall_timeout_s,
-                    True,
-                )
+                self._chunk_bytes = MIN_CHUNK_BYTES
+                self._stall_timeout_s = 2 * self._stall_timeout_s
+                self.stalled = True
                 self._advance(now)
             else:
                 self._send_query(now, self._chunk)
@@ -199,13 +197,11 @@ class FileFetch:
         """Continue after the spool has been decrypted into the partial file. `error` is the result of `open_spool`."""
         self._store.delete(spool_name(self.file.digest))
         self.stored_bytes = self._store.size(self._partial_name) or 0
-        self.awaits_unsealing, self._spooled_bytes, self.error, self.progress_at, self._next_timer_at = (
-            False,
-            0,
-            error,
-            now,
-            now,
-        )
+        self.awaits_unsealing = False
+        self._spooled_bytes = 0
+        self.error = error
+        self.progress_at = now
+        self._next_timer_at = now
 
     @property
     def _target_chunk_s(self) -> float:
@@ -215,12 +211,8 @@ class FileFetch:
         """Fit the size of the next chunk to the rate at which this one arrived."""
         bytes_per_s = size_bytes / max(seconds - self.rtt_s, seconds / 2, 1e-6)
         max_growth = 4 * self._target_chunk_s / TARGET_CHUNK_S
-        self._chunk_bytes = int(
-            max(
-                MIN_CHUNK_BYTES,
-                min(bytes_per_s * self._target_chunk_s, max_growth * self._chunk_bytes, MAX_CHUNK_BYTES),
-            )
-        )
+        wanted_bytes = min(bytes_per_s * self._target_chunk_s, max_growth * self._chunk_bytes, MAX_CHUNK_BYTES)
+        self._chunk_bytes = int(max(MIN_CHUNK_BYTES, wanted_bytes))
         self._stall_timeout_s, self.stalled = STALL_TIMEOUT_S, False
 
     def _store_chunk(self, offset: int, chunk: ReceivedChunk) -> None:
@@ -260,11 +252,9 @@ class FileFetch:
         If not, the fetch fails.
         """
         remaining_bytes = self.file.size_bytes - self.stored_bytes
-        spool_overlap_bytes = (
-            min(remaining_bytes + self._spooled_bytes, SPOOL_THRESHOLD_BYTES + MAX_CHUNK_BYTES)
-            if self._policy.spool_sealed
-            else 0
-        )
+        spool_overlap_bytes = 0
+        if self._policy.spool_sealed:
+            spool_overlap_bytes = min(remaining_bytes + self._spooled_bytes, SPOOL_THRESHOLD_BYTES + MAX_CHUNK_BYTES)
         self.error = disk_space_error(self._store, remaining_bytes + spool_overlap_bytes)
         self.disk_full = bool(self.error)
         return not self.disk_full
@@ -278,11 +268,9 @@ class FileFetch:
             self._chunk, self.awaits_unsealing = None, True
             return
         if self.stored_bytes >= self.file.size_bytes:
-            self._chunk, self._digest_check, self._next_timer_at = (
-                None,
-                DigestCheck(self._store, self._partial_name),
-                now,
-            )
+            self._chunk = None
+            self._digest_check = DigestCheck(self._store, self._partial_name)
+            self._next_timer_at = now
             return
         if now < self._next_request_at:
             self._chunk, self._next_timer_at = None, self._next_request_at
@@ -292,12 +280,10 @@ class FileFetch:
                 MIN_CHUNK_BYTES, min(self._chunk_bytes, int(self.max_bytes_per_s * self._target_chunk_s))
             )
         self._request_id = next_serial(now, self._request_id)
-        self._chunk = IncomingChunk(
-            now,
-            ChunkQuery(
-                self._request_id, self.file.digest, self.stored_bytes, self._chunk_bytes, self.max_payload_bytes
-            ),
+        query = ChunkQuery(
+            self._request_id, self.file.digest, self.stored_bytes, self._chunk_bytes, self.max_payload_bytes
         )
+        self._chunk = IncomingChunk(now, query)
         self._send_query(now, self._chunk)
 
     def _send_query(self, now: float, chunk: IncomingChunk) -> None:
@@ -305,7 +291,8 @@ class FileFetch:
         self._next_timer_at = now + min(max(RETRY_S, (now - self.progress_at) / 2), MAX_RETRY_S)
 
     def _continue_digest_check(self, now: float, check: DigestCheck) -> None:
-        matches, self.progress_at = check.step(), now
+        matches = check.step()
+        self.progress_at = now
         if matches is None:
             return
         self._digest_check = None

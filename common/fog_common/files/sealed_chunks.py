@@ -96,16 +96,18 @@ def open_spool(store: FileStore, digest: str, opener: ChunkOpener) -> str | None
 
 def _unseal_spooled_chunks(store: FileStore, digest: str, opener: ChunkOpener) -> None:
     name, partial = spool_name(digest), partial_name(digest)
-    position, size_bytes, partial_end, pending = 0, store.size(name) or 0, store.size(partial) or 0, bytearray()
+    position = 0
+    size_bytes = store.size(name) or 0
+    partial_end = store.size(partial) or 0
+    pending = bytearray()
     try:
         while position + _SPOOL_HEADER.size <= size_bytes:
             offset, length = _SPOOL_HEADER.unpack(store.read(name, position, _SPOOL_HEADER.size))
             position += _SPOOL_HEADER.size + length
             if position > size_bytes or offset > partial_end:
                 break
-            new_bytes = memoryview(opener(digest, offset, store.read(name, position - length, length)))[
-                partial_end - offset :
-            ]
+            new_bytes = memoryview(opener(digest, offset, store.read(name, position - length, length)))
+            new_bytes = new_bytes[partial_end - offset :]  # skip what the partial file already has
             pending += new_bytes
             partial_end += len(new_bytes)
             if len(pending) >= STEP_BYTES:

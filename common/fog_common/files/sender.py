@@ -82,9 +82,8 @@ class ChunkSender:
         return frames
 
     def drop_idle(self, now: float) -> None:
-        for receiver in [
-            receiver for receiver, chunk in self._chunks.items() if now >= chunk.last_received_at + IDLE_TIMEOUT_S
-        ]:
+        idle = [receiver for receiver, chunk in self._chunks.items() if now >= chunk.last_received_at + IDLE_TIMEOUT_S]
+        for receiver in idle:
             self._drop_chunk(receiver)
 
     def _start_chunk(

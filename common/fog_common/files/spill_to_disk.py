@@ -64,11 +64,9 @@ class SpillFolder:
                 that needs no file.
         """
         self.folder, self.sync_writes = folder, sync_writes
-        self._available_memory, self._prefer_memory, self._overflow_bytes = (
-            available_memory,
-            prefer_memory,
-            overflow_bytes,
-        )
+        self._available_memory = available_memory
+        self._prefer_memory = prefer_memory
+        self._overflow_bytes = overflow_bytes
         self._open_sinks: WeakSet[_SpillSink] = WeakSet()
         self.overflow_buffers: WeakSet[object] = WeakSet()
         """The memory buffers that are in use in place of a file."""
@@ -92,12 +90,8 @@ class SpillFolder:
         in_memory = purpose == "use" or (
             purpose == "wait" and self._prefer_memory and self._fits_memory(size_bytes, 0.5)
         )
-        sink = _SpillSink(
-            self,
-            size_bytes,
-            purpose,
-            None if in_memory or not self._fits_disk(size_bytes, purpose) else self._open_unnamed_file(),
-        )
+        on_disk = not in_memory and self._fits_disk(size_bytes, purpose)
+        sink = _SpillSink(self, size_bytes, purpose, self._open_unnamed_file() if on_disk else None)
         self._open_sinks.add(sink)
         return sink
 
@@ -165,11 +159,9 @@ class _SpillSink:
         self._memory[offset : offset + len(content)] = content
 
     def read(self, offset: int, length: int) -> memoryview:
-        return (
-            self._memory[offset : offset + length]
-            if self.file is None
-            else memoryview(os.pread(self.file.fileno(), length, offset))
-        )
+        if self.file is None:
+            return self._memory[offset : offset + length]
+        return memoryview(os.pread(self.file.fileno(), length, offset))
 
     def content(self) -> memoryview:
         if self.file is not None:

@@ -56,18 +56,16 @@ class FileStore(Protocol):
 def disk_space_error(store: FileStore, size_bytes: int) -> str | None:
     """Return an error message if writing `size_bytes` more would leave less than MIN_FREE_BYTES free, or else None."""
     needed, free = size_bytes + MIN_FREE_BYTES, store.free_bytes()
-    return (
-        f"{DISK_FULL}: {needed / 1000000.0:.0f} MB must be free, but only {free / 1000000.0:.0f} MB are"
-        if needed > free
-        else None
-    )
+    if needed > free:
+        return f"{DISK_FULL}: {needed / 1000000.0:.0f} MB must be free, but only {free / 1000000.0:.0f} MB are"
+    return None
 
 
 def describe_write_error(error: OSError) -> str:
     """Explain a failed write to the user."""
-    return (
-        DISK_FULL if error.errno in (errno.ENOSPC, errno.EDQUOT) else f"it cannot be written: {error.strerror or error}"
-    )
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return DISK_FULL
+    return f"it cannot be written: {error.strerror or error}"
 
 
 def partial_name(digest: str) -> str:

@@ -101,7 +101,8 @@ class Sealer:
             if key.key_id in self._known_keys:
                 return
             self._known_keys[current_key.key_id] = (current_key, old_key_valid_until)
-        self._sending_key, self._known_keys[key.key_id] = (key, _CIPHERS.index(cipher)), (key, math.inf)
+        self._sending_key = (key, _CIPHERS.index(cipher))
+        self._known_keys[key.key_id] = (key, math.inf)
         if len(self._known_keys) > MAX_KNOWN_KEYS:
             del self._known_keys[next(iter(self._known_keys))]
 
@@ -118,11 +119,9 @@ class Sealer:
         if self._sealed_bytes >= BYTES_PER_SALT:
             self.renew_salt()
         self._sealed_bytes += len(frame)
-        (key, cipher_index), (topic_suffix, target, kind), counter = (
-            self._sending_key,
-            _split_topic(topic),
-            next(self._counter),
-        )
+        key, cipher_index = self._sending_key
+        topic_suffix, target, kind = _split_topic(topic)
+        counter = next(self._counter)
         cache_key = (
             key.key_id,
             cipher_index,

@@ -58,11 +58,9 @@ def vocabulary_limit_error(words: Vocabulary) -> str | None:
     if (longest := max(map(len, all_words), default=0)) > MAX_WORD_LENGTH:
         return f"a word of {longest} characters, and a job takes at most {MAX_WORD_LENGTH}"
     size = sum(len(word.encode()) for word in all_words)
-    return (
-        f"{size} bytes of words, and a job takes at most {MAX_VOCABULARY_BYTES}"
-        if size > MAX_VOCABULARY_BYTES
-        else None
-    )
+    if size > MAX_VOCABULARY_BYTES:
+        return f"{size} bytes of words, and a job takes at most {MAX_VOCABULARY_BYTES}"
+    return None
 
 
 def check_vocabulary(schema: ExampleSummary | Inputs, words: Vocabulary) -> None:
@@ -116,10 +114,8 @@ def seal_input_vocabulary(primitives: Primitives, key: bytes, inputs: Inputs) ->
     The nonce is derived from the words, so the same words give the same job table in every process of the coordinator.
     """
     plaintext = msgspec.msgpack.encode(vocabulary_of(inputs))
-    nonce, ciphertext = (
-        blake3(plaintext, key=primitives.derive_key(key, b"nonce")).digest()[:NONCE_BYTES],
-        bytearray(len(plaintext) + TAG_BYTES),
-    )
+    nonce = blake3(plaintext, key=primitives.derive_key(key, b"nonce")).digest()[:NONCE_BYTES]
+    ciphertext = bytearray(len(plaintext) + TAG_BYTES)
     primitives.cipher(_CIPHER, key).seal_into(nonce, plaintext, b"", ciphertext)
     return replace(with_vocabulary(inputs, None), vocabulary=nonce + bytes(ciphertext))
 

@@ -43,15 +43,8 @@ def apply_ack(outbox: Outbox, now: float, connection: PeerConnection, ack: Ack) 
         if blob_state.status == frames.FROM_OTHER_SENDER:
             flow.defer_again(now)
         answered = is_newest_ack and flow.ask_first and _answers_offer(ack, flow)
-        newest_serial = _apply_blob_state(
-            now,
-            connection,
-            flow,
-            mask,
-            is_newest_ack,
-            answered,
-            connection.probe_positions.get(blob_state.number, 0) if echoed else 0,
-        )
+        probe_position = connection.probe_positions.get(blob_state.number, 0) if echoed else 0
+        newest_serial = _apply_blob_state(now, connection, flow, mask, is_newest_ack, answered, probe_position)
         # If the blob reached the peer by another path, our chunks and all frames before them may still be in flight.
         if blob_state.status != frames.DONE or blob_state.contiguous_chunks:
             acked_serial = max(acked_serial, newest_serial)
@@ -75,9 +68,10 @@ def apply_ack(outbox: Outbox, now: float, connection: PeerConnection, ack: Ack) 
         _resend_lost(outbox, connection, connection.acked_serial)
         connection.acked_serial = 0
     outbox.fit_chunks_to_link(connection)
-    for broadcast_id in {
+    broadcast_ids = {
         message.broadcast.id: None for message in connection.messages.values() if message.broadcast is not None
-    }:
+    }
+    for broadcast_id in broadcast_ids:
         outbox.ready_broadcasts[broadcast_id] = outbox.broadcasts[broadcast_id]
 
 
@@ -179,11 +173,8 @@ def _apply_message_state(
             connection.unanswered_offers.pop(message.id, None)
             if not message.offer_received:
                 message.offer_received, message.backoff_s = True, 0.0
-                outbox.set_deadline(
-                    connection,
-                    message,
-                    max([now + outbox.limits.stall_s, *(flow.deferred_until for flow in message.flows)]),
-                )
+                probe_at = max([now + outbox.limits.stall_s, *(flow.deferred_until for flow in message.flows)])
+                outbox.set_deadline(connection, message, probe_at)
         case frames.BUSY:
             connection.unanswered_offers.pop(message.id, None)
             message.offer_received = False

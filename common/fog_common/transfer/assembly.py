@@ -56,13 +56,11 @@ class BlobAssembly:
         It counts as received when allocating the buffer.
         """
         self.credit_bytes = credit_bytes
-        self.digest, self.size, self.number, self.chunk_bytes, self.chunk_count = (
-            part.digest,
-            part.size,
-            part.number,
-            part.chunk_bytes,
-            part.chunk_count,
-        )
+        self.digest = part.digest
+        self.size = part.size
+        self.number = part.number
+        self.chunk_bytes = part.chunk_bytes
+        self.chunk_count = part.chunk_count
         self.waiting_messages: dict[tuple[str, int], None] = {}
         """The (stream, sequence number) of each message that waits for this blob."""
         self.last_active_at = now
@@ -104,9 +102,9 @@ class BlobAssembly:
 
     def chunk_length(self, index: int) -> int:
         """Return the length of a chunk in bytes. Only the last one may be shorter than `chunk_bytes`."""
-        return (
-            self.chunk_bytes if index < self.chunk_count - 1 else self.size - self.chunk_bytes * (self.chunk_count - 1)
-        )
+        if index < self.chunk_count - 1:
+            return self.chunk_bytes
+        return self.size - self.chunk_bytes * (self.chunk_count - 1)
 
     def has(self, index: int) -> bool:
         return index < self.contiguous_chunks or index in self.out_of_order

@@ -190,7 +190,8 @@ class Endpoint:
         """
         if sealer is not None:
             limits = replace(limits, seal_bytes=SEAL_OVERHEAD_BYTES).for_max_payload(limits.chunk_bytes)
-        self._sealer, self._unopened = sealer, UnopenedFrames()
+        self._sealer = sealer
+        self._unopened = UnopenedFrames()
         self.me, self.fleet, self.job = me, fleet, job
         self.address_of = address_of
         self.purpose_of: Callable[[str, Offer], BlobPurpose] = _always_store
@@ -317,7 +318,8 @@ class Endpoint:
                 for message in connection.messages.values()
                 if message.offer_count > 1 and not message.offer_received
             ]
-            if size_bytes := chunked_bytes + sum(size for size in lost_frame_sizes if size > MIN_CHUNK_BYTES):
+            size_bytes = chunked_bytes + sum(size for size in lost_frame_sizes if size > MIN_CHUNK_BYTES)
+            if size_bytes:
                 outgoing.append(TransferProgress(connection.peer, True, done_bytes, size_bytes))
         return [*outgoing, *self._receiver.transfers()]
 
@@ -328,11 +330,9 @@ class Endpoint:
     def unacked_bytes(self, node: str, digests: Collection[str]) -> int:
         """Return how many bytes of these blobs are still to be acknowledged by the node."""
         connection = self._sender.outbox.connections.get(node)
-        return (
-            0
-            if connection is None
-            else sum(flow.bytes_left for digest, flow in connection.flows.items() if digest in digests)
-        )
+        if connection is None:
+            return 0
+        return sum(flow.bytes_left for digest, flow in connection.flows.items() if digest in digests)
 
     def acked_bytes(self, node: str, digests: Collection[str]) -> int:
         """Return how many bytes the node has acknowledged of these blobs.
@@ -340,11 +340,9 @@ class Endpoint:
         Only blobs that are still being sent to it count.
         """
         connection = self._sender.outbox.connections.get(node)
-        return (
-            0
-            if connection is None
-            else sum(flow.blob.size - flow.bytes_left for digest, flow in connection.flows.items() if digest in digests)
-        )
+        if connection is None:
+            return 0
+        return sum(flow.blob.size - flow.bytes_left for digest, flow in connection.flows.items() if digest in digests)
 
     def received_bytes(self, node: str) -> int:
         """Return the bytes of the chunks that have come from the node's current process."""
@@ -494,7 +492,8 @@ class Endpoint:
         ):
             return None  # the broker returns our own broadcast
         try:
-            if (frame := payload if sealer is None else self._unseal(now, route, payload, sealer)) is not None:
+            frame = payload if sealer is None else self._unseal(now, route, payload, sealer)
+            if frame is not None:
                 self._dispatch_frame(now, route, frame)
             return None
         except WireError as error:
@@ -511,9 +510,8 @@ class Endpoint:
         try:
             frame = sealer.open(now, route, payload)
         except WireError as error:
-            if (
-                is_known_sender := self._receiver.is_known_sender(route.sender)
-            ) and topics.SESSION_SEPARATOR not in route.sender:
+            is_known_sender = self._receiver.is_known_sender(route.sender)
+            if is_known_sender and topics.SESSION_SEPARATOR not in route.sender:
                 self._unopened.record_failure(now, route.sender, error.reason)
             key_may_follow = error.reason == UNKNOWN_KEY and (
                 is_known_sender or view_from_header(payload) > self._sender.outbox.view
@@ -555,9 +553,11 @@ class Endpoint:
 
     def _buffer_unknown_sender(self, route: topics.Route, payload: frames.Payload, view: int | None) -> None:
         """Keep a frame whose sender may be in a newer job table, or raise WireError. `view` is None for a chunk."""
-        if (view is not None and view <= self._sender.outbox.view) or not self._unknown_senders.keep(
+        newer_table_may_come = view is None or view > self._sender.outbox.view
+        kept = newer_table_may_come and self._unknown_senders.keep(
             route, payload, view, self.limits.unknown_sender_bytes
-        ):
+        )
+        if not kept:
             raise WireError(f"{route.sender} may send nothing here", "stranger")
 
     def _route_to(self, to: Address) -> tuple[str, str]:

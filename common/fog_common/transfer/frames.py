@@ -310,15 +310,14 @@ def check_offer(offer: Offer, sender: str, limits: TransferLimits) -> None:
     inline_count = 0
     names = set()
     for entry in offer.manifest:
-        limit = limits.max_blob_bytes + (
-            limits.max_body_bytes if offer.has_overflow and entry is offer.manifest[-1] else 0
-        )
+        is_overflow = offer.has_overflow and entry is offer.manifest[-1]
+        limit = limits.max_blob_bytes + (limits.max_body_bytes if is_overflow else 0)
         if entry.size > limit:
             raise TooLarge(entry.size, limit, "blob")
         if entry.digest in names:
             raise WireError(f"blob {entry.digest[:12]} is named twice")
         names.add(entry.digest)
-        if not (offer.has_overflow and entry is offer.manifest[-1]):
+        if not is_overflow:
             check_blob_name(entry.digest, sender)
         elif not entry.digest.startswith(OVERFLOW_PREFIX):
             raise WireError(f"the last part of a long message is named {entry.digest[:12]}")

@@ -323,11 +323,11 @@ class IncomingPeer:
                 )
             if seq in stream_state.parked or seq in stream_state.pending:
                 return MessageState(stream, seq, KNOWN)
-        return MessageState(
-            stream,
-            seq,
-            BUSY if (stream, seq) in self.busy_messages else LOST if (stream, seq) in self.lost_messages else UNKNOWN,
-        )
+        if (stream, seq) in self.busy_messages:
+            return MessageState(stream, seq, BUSY)
+        if (stream, seq) in self.lost_messages:
+            return MessageState(stream, seq, LOST)
+        return MessageState(stream, seq, UNKNOWN)
 
     def blob_state(self, number: int, max_bitmap_bytes: int) -> BlobState:
         """Return the state of a blob, with a bitmap of at most `max_bitmap_bytes`."""
@@ -335,11 +335,9 @@ class IncomingPeer:
         if assembly is not None:
             bitmap, is_complete = encode_bitmap(assembly.contiguous_chunks, assembly.out_of_order, max_bitmap_bytes)
             return BlobState(number, KNOWN if is_complete else TRUNCATED, assembly.contiguous_chunks, bitmap)
-        return (
-            BlobState(number, DONE, self.finished_blobs[number])
-            if number in self.finished_blobs
-            else BlobState(number, UNKNOWN)
-        )
+        if number in self.finished_blobs:
+            return BlobState(number, DONE, self.finished_blobs[number])
+        return BlobState(number, UNKNOWN)
 
     def _other_sender_progressed(self, number: int) -> bool:
         assembly = self.assemblies.get(number)
@@ -363,12 +361,10 @@ class IncomingPeer:
         messages = tuple(self.message_state(*message_id) for message_id in self.changed_messages)
         blobs, free_bytes = [], MAX_BITMAP_BYTES
         for number in {**self.changed_blobs, **dict.fromkeys(self.assemblies)}:
-            from_other_sender = link_is_slow and self._other_sender_progressed(number)
-            blobs.append(
-                BlobState(number, FROM_OTHER_SENDER)
-                if from_other_sender
-                else self.blob_state(number, min(free_bytes, max_bitmap_bytes))
-            )
+            if link_is_slow and self._other_sender_progressed(number):
+                blobs.append(BlobState(number, FROM_OTHER_SENDER))
+            else:
+                blobs.append(self.blob_state(number, min(free_bytes, max_bitmap_bytes)))
             free_bytes -= len(blobs[-1].bitmap)
         self.changed_messages.clear()
         self.changed_blobs.clear()

@@ -49,13 +49,11 @@ class Outbox:
         incarnation: int,
         route_to: Callable[[Address], tuple[str, str]],
     ) -> None:
-        self._blob_table, self.limits, self.counters, self.incarnation, self._route_to = (
-            blob_table,
-            limits,
-            counters,
-            incarnation,
-            route_to,
-        )
+        self._blob_table = blob_table
+        self.limits = limits
+        self.counters = counters
+        self.incarnation = incarnation
+        self._route_to = route_to
         self.outputs: list[EndpointOutput] = []
         self.view = 0
         self.lag_of: Callable[[str], int] = no_lag
@@ -345,9 +343,8 @@ class Outbox:
             if other is None or other.done or connection.probing or not (other.outstanding or other.broadcast_pass):
                 continue
             bytes_per_s = slower_rate(self.up_bytes_per_s, connection.peer_info.down_bytes_per_s)
-            if flow.blob.chunk_bytes <= RECHUNK_FACTOR * frame_bytes(
-                bytes_per_s, self.limits.chunk_bytes, flow.blob.size
-            ):
+            fitting_bytes = frame_bytes(bytes_per_s, self.limits.chunk_bytes, flow.blob.size)
+            if flow.blob.chunk_bytes <= RECHUNK_FACTOR * fitting_bytes:
                 return True
         return False
 
@@ -360,9 +357,8 @@ class Outbox:
         shared = flow.broadcast_pass is not None and len(flow.broadcast_pass.flows) > 1
         if not (shared and self.up_bytes_per_s):
             return False
-        return flow.blob.chunk_bytes <= WINDOW_S * slower_rate(
-            self.up_bytes_per_s, flow.connection.peer_info.down_bytes_per_s
-        )
+        bytes_per_s = slower_rate(self.up_bytes_per_s, flow.connection.peer_info.down_bytes_per_s)
+        return flow.blob.chunk_bytes <= WINDOW_S * bytes_per_s
 
     def _rechunk(self, blob: OutgoingBlob, chunk_bytes: int) -> None:
         """Change a blob's chunk size for all its receivers, and offer their messages again.
@@ -425,19 +421,17 @@ class Outbox:
             for message in connection.messages.values()
             if message.broadcast is None
         ]
-        for group in [[message] for message in unicasts] + [
-            list(broadcast.members.values()) for broadcast in self.broadcasts.values()
-        ]:
+        groups = [[message] for message in unicasts]
+        groups += [list(broadcast.members.values()) for broadcast in self.broadcasts.values()]
+        for group in groups:
             self._refit(group)
 
     def _refit(self, group: list[OutgoingMessage]) -> None:
         """Repack one message for smaller limits. `group` holds its `OutgoingMessage` for each receiver."""
-        content, old_blobs, blobs, has_overflow = (
-            group[0].content,
-            group[0].blobs,
-            group[0].blobs,
-            group[0].has_overflow,
-        )
+        content = group[0].content
+        old_blobs = group[0].blobs
+        blobs = group[0].blobs
+        has_overflow = group[0].has_overflow
         new_overflow: tuple[OutgoingBlob, ...] = ()
         overflow_digests = self._overflow_digests(content)
         if overflow_digests is not None and (
@@ -447,14 +441,8 @@ class Outbox:
             if has_overflow:
                 contents |= dict(frames.decode_overflow(old_blobs[-1].content, self.limits.max_body_bytes).blobs)
             new_overflow = (self._build_overflow(content, overflow_digests, contents),)
-            blobs = (
-                tuple(
-                    blob
-                    for blob in (old_blobs[:-1] if has_overflow else old_blobs)
-                    if blob.digest not in overflow_digests
-                )
-                + new_overflow
-            )
+            named_blobs = old_blobs[:-1] if has_overflow else old_blobs
+            blobs = tuple(blob for blob in named_blobs if blob.digest not in overflow_digests) + new_overflow
             has_overflow = True
         inline = group[0].inline and self.fits_inline(content, blobs, has_overflow)
         for message in group:
@@ -469,11 +457,9 @@ class Outbox:
                     flow.connection.drop_flow(flow)
             self._offer_again(message)
             if message.broadcast is not None:
-                message.broadcast.blobs, message.broadcast.has_overflow, message.broadcast.inline = (
-                    blobs,
-                    has_overflow,
-                    inline,
-                )
+                message.broadcast.blobs = blobs
+                message.broadcast.has_overflow = has_overflow
+                message.broadcast.inline = inline
         self.release(blob for blob in old_blobs if blob not in blobs)
 
     def _overflow_digests(self, content: MessageContent) -> set[str] | None:

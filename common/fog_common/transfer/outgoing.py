@@ -95,7 +95,10 @@ class OutgoingBlob:
     )
 
     def __init__(self, digest: str, content: memoryview, number: int, chunk_bytes: int) -> None:
-        self.digest, self.content, self.size, self.ref_count = digest, content, len(content), 0
+        self.digest = digest
+        self.content = content
+        self.size = len(content)
+        self.ref_count = 0
         self.set_chunking(number, chunk_bytes)
 
     def set_chunking(self, number: int, chunk_bytes: int) -> None:
@@ -232,11 +235,11 @@ class BlobFlow:
         """
         contiguous_chunks = (~self.received_mask & (self.received_mask + 1)).bit_length() - 1
         self.restart(ask_first=not was_done)
-        self.received_mask = (
-            self.blob.full_mask
-            if was_done
-            else (1 << (contiguous_chunks * old_chunk_bytes // self.blob.chunk_bytes)) - 1
-        )
+        if was_done:
+            self.received_mask = self.blob.full_mask
+        else:
+            kept_chunks = contiguous_chunks * old_chunk_bytes // self.blob.chunk_bytes
+            self.received_mask = (1 << kept_chunks) - 1
 
     def mark_nothing_received(self) -> None:
         """Record that the peer has nothing of a blob that is being broadcast."""
@@ -358,14 +361,12 @@ class OutgoingMessage:
         content: MessageContent,
         blobs: tuple[OutgoingBlob, ...],
     ) -> None:
-        self.connection, self.stream, self.id, self.key, self.content, self.blobs = (
-            connection,
-            stream,
-            id_,
-            key,
-            content,
-            blobs,
-        )
+        self.connection = connection
+        self.stream = stream
+        self.id = id_
+        self.key = key
+        self.content = content
+        self.blobs = blobs
         self.has_overflow = False
         """Whether the last blob is a `frames.Overflow`, which holds what did not fit into the offer."""
         self.broadcast: BroadcastLike | None = None
@@ -383,11 +384,10 @@ class OutgoingMessage:
     @property
     def frame_bytes(self) -> int:
         """The bytes of the body and of the blobs that travel inside the offer."""
-        return (
-            0
-            if self.has_overflow
-            else len(self.content.body) + (sum(blob.size for blob in self.blobs) if self.inline else 0)
-        )
+        if self.has_overflow:
+            return 0
+        inline_bytes = sum(blob.size for blob in self.blobs) if self.inline else 0
+        return len(self.content.body) + inline_bytes
 
 
 class PeerConnection:

@@ -76,7 +76,8 @@ class AckScheduler:
     def delay(self, source: IncomingPeer, deadline: float) -> None:
         """Let the peer's Ack wait for half a window of frames, but no longer than until `deadline`."""
         source.ack_due = source.window_half_full
-        self._delayed[source.address.node], self.delayed_until = source, min(self.delayed_until, deadline)
+        self._delayed[source.address.node] = source
+        self.delayed_until = min(self.delayed_until, deadline)
 
     def forget(self, node: str) -> None:
         self.changed_peers.pop(node, None)
@@ -95,17 +96,15 @@ class AckScheduler:
 
     def take(self, limits: TransferLimits, sender_count: int) -> list[PublishFrame]:
         """Return the Acks that are due. The inbox is divided among the `sender_count` peers that are sending blobs."""
-        due, self.changed_peers = [source for source in self.changed_peers.values() if source.ack_due], {}
+        due = [source for source in self.changed_peers.values() if source.ack_due]
+        self.changed_peers = {}
         acks: list[PublishFrame] = []
         for source in due:
             self._delayed.pop(source.address.node, None)
-            source.last_grants = (
-                source.last_grants[1],
-                max(2, min(limits.window_chunks, limits.inbox_messages // max(1, sender_count))),
-            )
-            acks += self._encode_acks(
-                source, *source.take_ack_states(limits.chunk_bytes // 4, self.down_bytes_per_s > 0), limits, False
-            )
+            inbox_share = limits.inbox_messages // max(1, sender_count)
+            source.last_grants = (source.last_grants[1], max(2, min(limits.window_chunks, inbox_share)))
+            messages, blobs = source.take_ack_states(limits.chunk_bytes // 4, self.down_bytes_per_s > 0)
+            acks += self._encode_acks(source, messages, blobs, limits, more=False)
             source.reconnected = False
         if not self._delayed:
             self.delayed_until = math.inf
@@ -251,22 +250,15 @@ class Receiver:
                 pending_messages = [
                     pending for stream_state in source.streams.values() for pending in stream_state.pending.values()
                 ]
-                complete_bytes = sum(
-                    {
-                        digest: len(blob)
-                        for pending in pending_messages
-                        for digest, blob in pending.chunked_blobs().items()
-                    }.values()
-                )
+                complete_sizes = {
+                    digest: len(blob)
+                    for pending in pending_messages
+                    for digest, blob in pending.chunked_blobs().items()
+                }
+                complete_bytes = sum(complete_sizes.values())
                 done_bytes = complete_bytes + sum(assembly.received_bytes for assembly in source.assemblies.values())
-                transfers.append(
-                    TransferProgress(
-                        node,
-                        False,
-                        done_bytes,
-                        complete_bytes + sum(assembly.size for assembly in source.assemblies.values()),
-                    )
-                )
+                size_bytes = complete_bytes + sum(assembly.size for assembly in source.assemblies.values())
+                transfers.append(TransferProgress(node, False, done_bytes, size_bytes))
         return transfers
 
     # -- frames ----------------------------------------------------------------------------
@@ -409,23 +401,28 @@ class Receiver:
     def accept(self, message: ReceivedMessage, deadline: float | None = None) -> None:
         """Accept a parked message. If `deadline` is given, the Ack may wait until then."""
         if (parked := self._find_parked(message)) is not None:
-            parked[1].accepted.add(message.id[2])
-            self._ack_decision(*parked, message)
+            source, stream_state = parked
+            stream_state.accepted.add(message.id[2])
+            self._ack_decision(source, stream_state, message)
             if deadline is not None:
-                self.acks.delay(parked[0], deadline)
+                self.acks.delay(source, deadline)
 
     def refuse(self, message: ReceivedMessage, reason: str, keep_blobs: bool) -> None:
         if (parked := self._find_parked(message)) is not None:
+            source, stream_state = parked
+            _, _, seq = message.id
             if keep_blobs:
-                for digest, content in parked[1].parked_blobs[message.id[2]].items():
-                    parked[0].resumable_blobs.keep(digest, content)
-            parked[1].refused[message.id[2]] = Refusal(message.view, printable(reason, MAX_REASON_LENGTH))
-            self._ack_decision(*parked, message)
+                for digest, content in stream_state.parked_blobs[seq].items():
+                    source.resumable_blobs.keep(digest, content)
+            stream_state.refused[seq] = Refusal(message.view, printable(reason, MAX_REASON_LENGTH))
+            self._ack_decision(source, stream_state, message)
 
     def postpone(self, message: ReceivedMessage) -> None:
         if (parked := self._find_parked(message)) is not None:
-            parked[0].busy_messages[message.id[1], message.id[2]] = None
-            self._ack_decision(*parked, message)
+            source, stream_state = parked
+            _, stream, seq = message.id
+            source.busy_messages[stream, seq] = None
+            self._ack_decision(source, stream_state, message)
 
     def _find_parked(self, message: ReceivedMessage) -> tuple[IncomingPeer, StreamState] | None:
         source = self._sources.get(message.node)
@@ -446,13 +443,8 @@ class Receiver:
         """Send an Ack to every peer that is due one."""
         while self._reconnect_notices:
             topic, plane = self._route_to(self._reconnect_notices.pop())
-            self.outputs.append(
-                PublishFrame(
-                    topic,
-                    frames.encode(Ack(self._incarnation, 0, 0, 0, 0, reconnected=True), self.limits.sealed),
-                    plane,
-                )
-            )
+            notice = Ack(self._incarnation, 0, 0, 0, 0, reconnected=True)
+            self.outputs.append(PublishFrame(topic, frames.encode(notice, self.limits.sealed), plane))
         if self.acks.changed_peers:
             self.outputs += self.acks.take(self.limits, len(self._blob_index.sources))
 
@@ -468,16 +460,10 @@ class Receiver:
         for source in self._sources.values():
             for stream, stream_state in source.streams.items():
                 for seq, pending in list(stream_state.pending.items()):
-                    last_active_at = max(
-                        [
-                            pending.last_active_at,
-                            *(
-                                source.by_digest[digest].last_active_at
-                                for digest in pending.missing_digests
-                                if digest in source.by_digest
-                            ),
-                        ]
-                    )
+                    last_active_at = pending.last_active_at
+                    for digest in pending.missing_digests:
+                        if digest in source.by_digest:
+                            last_active_at = max(last_active_at, source.by_digest[digest].last_active_at)
                     if last_active_at + self.limits.idle_s <= now:
                         self._count("idle_dropped")
                         source.drop_message(stream, seq)
@@ -547,11 +533,9 @@ class Receiver:
         if self._space is None or not (large := [entry for entry in offer.manifest if is_large(entry.size)]):
             return source.refusal_reason(offer, is_new, self.limits.peer_bytes)
         purpose = self._purpose_of(source.address.node, offer)
-        stored_bytes = (
-            sum(entry.size for entry in large if not entry.digest.startswith(OVERFLOW_PREFIX))
-            if purpose == "store"
-            else 0
-        )
+        stored_bytes = 0
+        if purpose == "store":
+            stored_bytes = sum(entry.size for entry in large if not entry.digest.startswith(OVERFLOW_PREFIX))
         if reason := source.refusal_reason(offer, is_new, self.limits.peer_bytes + stored_bytes):
             return reason
         size = sum(
@@ -617,14 +601,17 @@ class Receiver:
                     source.changed_messages[stream, seq] = None
                     source.drop_message(stream, seq)
             return
-        content, source.credit_bytes = assembly.content(), assembly.size
+        content = assembly.content()
+        source.credit_bytes = assembly.size
         if not assembly.digest.startswith(OVERFLOW_PREFIX):
             self._blobs.put(assembly.digest, content)
         self._share_blob(source, assembly.digest, content)
 
     def _share_blob(self, source: IncomingPeer, digest: str, content: memoryview) -> None:
         """Give a complete blob to all messages that wait for it, starting with those of `source`."""
-        for other in (source, *self._blob_index.by_digest.get(digest, ())) if is_hash(digest) else (source,):
+        # Only a hash proves that other peers mean the same bytes.
+        peers = (source, *self._blob_index.by_digest.get(digest, ())) if is_hash(digest) else (source,)
+        for other in peers:
             assembly = other.by_digest.get(digest)
             if assembly is not None and assembly.size == len(content):
                 other.ack_due = True
@@ -639,7 +626,8 @@ class Receiver:
             stream_state = source.streams[stream]
             pending = stream_state.pending.get(seq)
             if pending is not None:
-                pending.held_bytes, size = pending.held_bytes + size, 0  # only the first message is charged
+                pending.held_bytes += size
+                size = 0  # only the first message is charged for the bytes
                 pending.received_blobs[assembly.digest] = content
                 pending.missing_digests.pop(assembly.digest, None)
                 if not pending.missing_digests:
@@ -667,7 +655,8 @@ class Receiver:
                     frames.check_blob_name(name, message.node)
             except WireError as error:
                 return self._refuse_invalid(source, message, error.reason)
-            content, overflow_blobs = message.content, {name: memoryview(bytes(blob)) for name, blob in overflow.blobs}
+            content = message.content
+            overflow_blobs = {name: memoryview(bytes(blob)) for name, blob in overflow.blobs}
             pending.received_blobs |= overflow_blobs
             blob_metas = (*content.blobs, *(BlobMeta(name, len(blob)) for name, blob in overflow_blobs.items()))
             message = structs.replace(

@@ -36,11 +36,10 @@ class ResumableBlobs:
     @property
     def small_bytes(self) -> int:
         """The total announced size of the blobs that are not large. These are always on the heap."""
-        return (
-            sum(size for blob, _ in self._entries.values() if not is_large(size := _size_bytes(blob)))
-            if self._entries
-            else 0
-        )
+        if not self._entries:
+            return 0
+        sizes = (_size_bytes(blob) for blob, _ in self._entries.values())
+        return sum(size for size in sizes if not is_large(size))
 
     def keep(self, digest: str, blob: BlobAssembly | memoryview) -> None:
         held_bytes = blob.received_bytes if isinstance(blob, BlobAssembly) else len(blob)

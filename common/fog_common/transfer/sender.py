@@ -66,10 +66,9 @@ class Sender:
         message = OutgoingMessage(
             connection, connection.stream, ("", connection.stream.next_seq()), key, content, blobs
         )
-        message.has_overflow, message.inline = (
-            has_overflow,
-            defer_s <= 0.0
-            and self.outbox.fits_inline(content, blobs, has_overflow, connection.peer_info.down_bytes_per_s),
+        message.has_overflow = has_overflow
+        message.inline = defer_s <= 0.0 and self.outbox.fits_inline(
+            content, blobs, has_overflow, connection.peer_info.down_bytes_per_s
         )
         self.outbox.add(message)
         for flow in message.flows:
@@ -101,10 +100,8 @@ class Sender:
         stream = outbox.stream(stream_name)
         broadcast = OutgoingBroadcast((stream_name, stream.next_seq()), stream, topic, blobs, content.use, len(members))
         slowest = min(filter(None, (outbox.connection_to(to).peer_info.down_bytes_per_s for to in members)), default=0)
-        broadcast.has_overflow, broadcast.inline = (
-            has_overflow,
-            outbox.fits_inline(content, blobs, has_overflow, slowest),
-        )
+        broadcast.has_overflow = has_overflow
+        broadcast.inline = outbox.fits_inline(content, blobs, has_overflow, slowest)
         passes = {blob.digest: BroadcastPass(broadcast, blob) for blob in blobs if blob.size and not broadcast.inline}
         for to in members:
             connection = outbox.connection_to(to)
@@ -199,8 +196,9 @@ class Sender:
             )
         connection = self.record_incarnation(node, ack.incarnation)
         if connection is not None:
-            for flow in connection.flows.values() if ack.reconnected else ():
-                flow.defer_again(now)
+            if ack.reconnected:
+                for flow in connection.flows.values():
+                    flow.defer_again(now)
             if not is_reconnect_notice:
                 ack_handling.apply_ack(self.outbox, now, connection, ack)
             connection.peer_info.has_returned |= ack.reconnected
@@ -255,18 +253,16 @@ class Sender:
         bases = tuple({message.id[0]: message.stream.base for message in messages}.items())
         message_ids = tuple(message.id for message in messages)
         limits = self.outbox.limits
-        return frames.encode(
-            StateProbe(
-                self._incarnation,
-                self.outbox.view,
-                connection.last_probe,
-                bases,
-                message_ids,
-                blob_numbers,
-                limits.window_chunks,
-            ),
-            limits.sealed,
+        probe = StateProbe(
+            self._incarnation,
+            self.outbox.view,
+            connection.last_probe,
+            bases,
+            message_ids,
+            blob_numbers,
+            limits.window_chunks,
         )
+        return frames.encode(probe, limits.sealed)
 
     # -- out -------------------------------------------------------------------------------
 
@@ -299,15 +295,17 @@ class Sender:
                 self._send_offer(now, connection, next(iter(connection.pending_offers.values())))
             if connection.ready_flows:
                 round_robin.append(connection)
-        round_robin.extend(
-            broadcast_pass
-            for broadcast in ready_broadcasts.values()
-            if not broadcast.offer_due
-            for broadcast_pass in broadcast.passes
-        )
+        for broadcast in ready_broadcasts.values():
+            if not broadcast.offer_due:
+                round_robin.extend(broadcast.passes)
+        # Connections and broadcast passes take turns to send one chunk each, until none of them can send any more.
         while round_robin:
             item = round_robin.popleft()
-            if self._send_unicast_chunk(item) if isinstance(item, PeerConnection) else self._send_broadcast_chunk(item):
+            if isinstance(item, PeerConnection):
+                sent = self._send_unicast_chunk(item)
+            else:
+                sent = self._send_broadcast_chunk(item)
+            if sent:
                 round_robin.append(item)
         for connection in ready_connections.values():
             if connection.resent_chunks:
@@ -319,11 +317,12 @@ class Sender:
     def _send_unicast_chunk(self, connection: PeerConnection) -> bool:
         limits = self.outbox.limits
         window = connection.chunk_window(self.outbox.up_bytes_per_s, limits.window_chunks)
-        if (
-            connection.in_flight >= min(limits.window_chunks, connection.granted_window)
-            or connection.chunks_in_flight >= window
-            or (found := connection.next_chunk()) is None
-        ):
+        if connection.in_flight >= min(limits.window_chunks, connection.granted_window):
+            return False
+        if connection.chunks_in_flight >= window:
+            return False
+        found = connection.next_chunk()
+        if found is None:
             return False
         flow, index = found
         flow.record_sent(index)
@@ -394,7 +393,9 @@ class Sender:
         connection.serial += 1
         connection.unanswered_offers.pop(message.id, None)
         connection.unanswered_offers[message.id] = connection.serial
-        message.refused_view, message.offered_view, message.offered_serial = None, self.outbox.view, connection.serial
+        message.refused_view = None
+        message.offered_view = self.outbox.view
+        message.offered_serial = connection.serial
         message.offer_count += 1
         message.backoff_s = max(message.backoff_s, self.outbox.limits.stall_s)
         self.outbox.set_deadline(connection, message, now + message.backoff_s)
@@ -462,6 +463,6 @@ class Sender:
 
 def _inline_tensor_bytes(message: OutgoingMessage) -> int:
     """Return the bytes of the tensors that travel inside the offer. A body that overflows travels in chunks instead."""
-    return (sum(blob.size for blob in message.blobs) if message.inline else 0) + (
-        0 if message.has_overflow else message.content.tensor_bytes
-    )
+    blob_bytes = sum(blob.size for blob in message.blobs) if message.inline else 0
+    body_bytes = 0 if message.has_overflow else message.content.tensor_bytes
+    return blob_bytes + body_bytes
