@@ -1,4 +1,7 @@
-"""Methods, models and data, and `load`, which opens a job's result. Importing this imports no torch. Read `core/method.py` first."""
+"""foglearn's learning methods, models and data sets, and `load`, which opens a job's result.
+
+Importing this package does not import torch. Read `core/method.py` first.
+"""
 
 from __future__ import annotations
 
@@ -32,29 +35,34 @@ def load(
     datasets: Mapping[str, str | Path] | None = None,
     weights: Mapping[str, str | Path] | None = None,
 ) -> LoadedModel | Any:
-    """Open the result of a job. `trained_on`, `scale` and `model` supply what a result of format version 1 never stored.
+    """Open the result of a job.
+
+    `trained_on`, `scale` and `model` supply details that results of format version 1 did not store.
 
     Args:
-        path: JOB.safetensors.
-        node: The node whose personalised model or whose scale is wanted.
-        allow_models: Custom modules or installed Learners that the file may run: "pkg.mod", "pkg.mod:Factory" or "FILE.py".
-        trained_on: The job's data set, from which scale, shape, columns and classes follow: a known name such as "digits", "NAME=PATH",
-            or the path alone if the result stores the name.
-        scale: In place of `trained_on`: "none", or {"shift": [..], "divide": [..]}.
+        path: The result file, JOB.safetensors.
+        node: The node whose personalised model or input scaling to use.
+        allow_models: Custom modules or installed Learners that the file may run: "pkg.mod", "pkg.mod:Factory" or
+            "FILE.py".
+        trained_on: The job's data set, from which the scaling, shape, columns and classes are derived. It is a known
+            name such as "digits", "NAME=PATH", or just the path if the result stores the name.
+        scale: The input scaling, in place of `trained_on`: "none", or {"shift": [..], "divide": [..]}.
         model: The job file's `model` section, or keys to add to it, such as `input_shape`.
-        project: For the result of a Learner: the folder with its code, which then runs in this process.
-        datasets: The places that the Learner's `context.data(NAME)` gives here, by name. Others are looked up in $FOGLEARN_DATA.
-        weights: The same for `context.weights(NAME)`, and for the `model.weights` of a result that lacks its frozen base.
+        project: For the result of a Learner, the folder with its code, which then runs in this process.
+        datasets: The paths that the Learner's `context.data(NAME)` returns, by name. Other names are looked up in
+            $FOGLEARN_DATA.
+        weights: The same for `context.weights(NAME)`, and for the `model.weights` of a result that lacks its frozen
+            base model.
 
     Returns:
-        A torch module in evaluation mode that takes rows as they are stored. The result of a Learner gives a dict of numpy arrays, which
-        needs neither torch nor its code; with `project`, or if `allow_models` names the Learner, it gives `Learner.module` of these arrays,
-        unless the Learner has no module.
+        A torch module in evaluation mode that takes rows as they are stored. The result of a Learner gives a dict of
+            numpy arrays, which needs neither torch nor the Learner's code. With `project`, or if `allow_models` names
+            the Learner, it gives `Learner.module` of these arrays, unless the Learner has no module.
 
     Raises:
-        ConfigError: The file is no result, has an unknown format version, or lacks something that was not supplied; or the Learner
-            cannot be built here, or has another frozen base than in the job.
-        Refused: Its module is not allowed.
+        ConfigError: The file is not a result, has an unknown format version, or lacks something that was not supplied.
+            It is also raised if the Learner cannot be built here, or has a different frozen base than in the job.
+        Refused: The result's module is not allowed.
     """
     from fog_learning.serving.results.result_file import SuppliedDetails, assumptions, read_learner_card
 

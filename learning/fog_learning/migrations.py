@@ -1,10 +1,16 @@
-"""Conversion of checkpoints of earlier format versions to the state machines of today.
+"""Converts checkpoints of earlier format versions to the current state machines.
 
-Versions 2 and 3 have today's fields, except in compressed jobs of `fog` and of asynchronous rounds, whose tasks each had their own form of a channel.
+Versions 2 and 3 have the current fields, except in compressed jobs of the method `fog` and of asynchronous rounds.
+There, each kind of task stored its compression channel in a different form, under the key "coding".
 
-Version 1 had five methods, whose roots kept the job's history in their state. Its checkpoints are converted by
-building the task anew and giving it what had been learned: weights, optimiser state, local blocks, closed rounds. The round that was open is
-called again, so its messages are dropped. Every trainer repeats a round from the state with which it first began it.
+Version 1 had five methods, whose roots (the tasks that close rounds) kept the job's history in their state. Such a
+checkpoint is converted by building a new task and copying in what had been learned: the weights, the optimiser state,
+the local blocks and the closed rounds. The round that was open is started again, so its messages are dropped. Every
+trainer repeats a round from the state with which it first began it.
+
+The strings in this module are field names as they were stored, so they keep the older vocabulary. For example,
+"unrated" holds rounds that await evaluation, and "own" and "grown" are a trainer's local state before and after round
+"at". The `field(name=...)` declarations of each machine give the current names.
 """
 
 from __future__ import annotations
@@ -51,7 +57,7 @@ class _V1Checkpoint(Struct):
     remaining_commands: list[Command] = field(name="rest")
     spooled_sends: list[Send] = field(name="kept")
     closed_rounds: list[RoundRecord] = field(default_factory=list, name="closed")
-    """Rounds that leave the state for the record."""
+    """The rounds that move out of the machine's state into the checkpoint record."""
 
     def copy_fields(self, target: Struct, *names: str) -> None:
         """Set fields of the target to the stored values. `names` are the stored names, which may differ from the attributes."""
@@ -67,7 +73,11 @@ class _V1Checkpoint(Struct):
         awaiting_evaluation: Iterable[Any],
         never_evaluated: Iterable[Any] = (),
     ) -> None:
-        """Move the history into a ledger that stands at round `round_number`. unrated: rounds whose evaluation is still to come; lost: those that get none."""
+        """Move the stored history into a round log whose current round is `round_number`.
+
+        `awaiting_evaluation` holds the records of rounds that are still to be evaluated, and `never_evaluated` those of
+        rounds that will not be.
+        """
         history = sorted(
             msgspec.convert([*self.state["history"], *never_evaluated], list[RoundRecord]),
             key=lambda record: record.round,
@@ -144,7 +154,7 @@ def _convert_aggregator(aggregator: Aggregator, old: _V1Checkpoint) -> None:
 
 
 def _keep_child_heads(head: ClusterHead, old: _V1Checkpoint) -> None:
-    """Keep the members that head clusters, so that the next round waits for one that starts after this task."""
+    """Keep the children that are cluster heads, so that the next round waits for one that starts after this task."""
     head.children = {
         name: Child("", is_head=True) for name in old.state["head"]["children"] if name.startswith("aggregator-")
     }
@@ -179,7 +189,7 @@ def _convert_peer(peer: GossipPeer, old: _V1Checkpoint) -> None:
 
 
 def _without_sketch(report: RoundReport) -> RoundReport:
-    """Version 1 sketched a model times its mass, which today's observer would take for disagreement."""
+    """Drop the model's sketch. Version 1 scaled it by the peer's mass, which the observer would take for disagreement."""
     return replace(report, sketch=None)
 
 
@@ -196,18 +206,18 @@ _V1_CONVERTERS: Final[
     Observer: (lambda state: "history" in state, _convert_observer),
     GossipPeer: (lambda state: "meetings" in state, _convert_peer),
 }
-"""Machine -> (whether its stored fields are those of version 1, their conversion)."""
+"""For each machine, a test of whether its stored fields are of version 1, and the function that converts them."""
 
 
 def _stored_server_channel(job: JobFile, old: dict[str, Any], **extra_fields: Any) -> dict[str, Any]:
-    """The stored form of a server's channel that goes on from the reference model and the trail in `old`. others: further stored fields."""
+    """Return the stored form of a server's channel that continues from the reference model and change log in `old`."""
     fresh_fields = _to_stored_fields(CompressedServerChannel.from_job(job))
     references = {} if old["reference"] is None else {str(msgspec.convert(old["down"], Scheme)): old["reference"]}
     return {**fresh_fields, "references": references, "trail": old["trail"], **extra_fields}
 
 
 def _stored_client_channel(job: JobFile, slot: int, **stored: Any) -> dict[str, Any]:
-    """The stored form of a client's channel with these stored fields."""
+    """Return the stored form of a new client channel, with the fields in `stored` replaced."""
     return {**_to_stored_fields(CompressedClientChannel.from_job(job, slot)), **stored}
 
 
@@ -229,7 +239,7 @@ def _convert_buffer_trainer(state: dict[str, Any], job: JobFile) -> None:
 
 
 def _convert_fog_channels(state: dict[str, Any], job: JobFile) -> None:
-    """Convert any machine of fog."""
+    """Convert the channel of a root, an aggregator or a leaf trainer of the method `fog`."""
     old = state["coding"]
     if member_coding := state.get("head", {}).get("intake", {}).get("coding"):
         member_coding["allowed"] = [member_coding["up"]]
@@ -246,9 +256,8 @@ def _convert_fog_channels(state: dict[str, Any], job: JobFile) -> None:
         state["residual"] = {**old["residual"], "learner": old.get("learner", False)}
     else:
         channel["residual"] = old["residual"]
-        if model := (state["doing"] or {}).get(
-            "model"
-        ):  # the op that encodes a full residual may stand behind the checkpoint
+        # The commands that follow the checkpoint may include an op that encodes only the residual.
+        if model := (state["doing"] or {}).get("model"):
             base, last_sent = msgspec.convert(model, ModelDelivery), (old["residual"]["sent"] or [{}])[-1]
             channel |= {
                 "base": (base.digest, base.full_model, base.last_change),
@@ -265,7 +274,7 @@ _V3_CONVERTERS: Final[dict[type[Machine], Callable[[dict[str, Any], JobFile], No
     Aggregator: _convert_fog_channels,
     LeafTrainer: _convert_fog_channels,
 }
-"""Machine -> the conversion, in place, of its stored fields of version 2 or 3 if they have a `coding`."""
+"""For each machine, the function that converts its fields of version 2 or 3 in place, if it uses compression."""
 
 
 def _convert_channel_state(
@@ -288,10 +297,10 @@ def _convert_channel_state(
 
 
 def convert_checkpoint(record: CheckpointRecord, job: JobFile, codebook: MethodCodec) -> CheckpointRecord:
-    """Convert a checkpoint to the present format. The result names no blob that the stored record does not.
+    """Convert a checkpoint to the current format. The result refers to no blob that the stored record does not.
 
     Raises:
-        WireError: The record has the fields of no known version.
+        WireError: The record's fields match no known version.
     """
     if record.format >= codebook.format or record.label < 0:
         return record
@@ -327,7 +336,7 @@ def convert_checkpoint(record: CheckpointRecord, job: JobFile, codebook: MethodC
 
 
 def _peer_from_state(record: CheckpointRecord, state: dict[str, Any]) -> Peer:
-    """The task's place in the job, from its state: the table of a node that holds only a replica need not have it."""
+    """Derive the task's place in the job from its state. A node that only holds a replica may not know it otherwise."""
     parent = state["member"]["head"] if "member" in state else ""
     layer = int(record.task.split("-")[1]) if record.role == "aggregator" else 0  # aggregator-LAYER-NUMBER
     return Peer(record.task, record.role, state.get("slot", -1), "", "", "", parent=parent, layer=layer)

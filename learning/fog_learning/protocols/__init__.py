@@ -1,4 +1,5 @@
-"""State machines that several methods share. A protocol decides who is called, which updates count, and how to recover.
+"""State machines that several methods share.
 
-Read `star/descriptor.py` first.
+A protocol decides which nodes are asked to train, which updates count, and how to recover from a crash. Read
+`star/descriptor.py` first.
 """

@@ -1,4 +1,5 @@
 """Asynchronous rounds, which close when a buffer of updates is full (FedBuff).
 
-Read `descriptor.py` first, which describes the protocol. `server.py` and `trainer.py` are its two sides, `channel.py` compresses, and `ops.py` has the arithmetic.
+Read `descriptor.py` first, which describes the protocol. `server.py` and `trainer.py` are its two sides, `channel.py`
+handles compression, and `ops.py` has the arithmetic.
 """

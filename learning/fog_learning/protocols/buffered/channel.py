@@ -1,4 +1,9 @@
-"""Both ends of the channel of asynchronous rounds, plain or compressed (ADR 82). The plain forms' docstrings describe the interfaces. Pure."""
+"""Both ends of the channel that carries models and updates in asynchronous rounds (ADR 82).
+
+A channel is plain or compressed, and the docstrings of the plain classes describe the interface. A *call* asks a
+trainer for the update of its next *local round*, which each trainer counts separately. A *receipt* tells a trainer
+which of its updates have counted. Nothing here does I/O.
+"""
 
 from __future__ import annotations
 
@@ -26,46 +31,46 @@ from fog_learning.protocols.buffered.messages import (
 
 
 class PlainBufferServerChannel(PlainServerChannel):
-    """Calls carry whole models, and updates are their plain changes."""
+    """The server's channel that sends full models and receives uncompressed changes."""
 
     __slots__ = ()
 
     @property
     def up_scheme_name(self) -> str | None:
-        """The name of the updates' codec, for the op `advance`."""
+        """The name of the updates' compression scheme, which the op `advance` needs."""
         return None
 
     def call(
         self, slot: int, local_round: int, bases: ModelVersions, weights: Ref
     ) -> LocalRoundCall | CodedLocalRoundCall:
-        """Return the call for a trainer's turn. weights: those of the last base."""
+        """Return the call for a trainer's local round. `weights` is the model of the last version in `bases`."""
         return LocalRoundCall(local_round, bases, weights)
 
     def evaluation_model(self, weights: Ref, held_digest: int) -> ModelDelivery:
-        """Return the way to these weights, for trainers that have evaluated the model with the digest `holds`."""
+        """Return what trainers need to reconstruct `weights`, if they last evaluated the model with `held_digest`."""
         return ModelDelivery(0, full_model=weights)
 
     def request_full_model(self, slot: int) -> bool:
-        """Take a FullModelRequest, and return whether to call that trainer again."""
+        """Handle a FullModelRequest, and return whether to call that trainer again."""
         return False
 
     def record_answer(self, slot: int, update: LocalRoundUpdate) -> None:
-        """Note the update of a trainer's turn, whether it will count or not."""
+        """Record that a trainer's update has arrived, whether or not it will count."""
 
     def check_update_op(self, update: LocalRoundUpdate, template: Ref, tag: Tag) -> RunOp:
         """Return the op that fails unless the update fits the server's weights."""
         return RunOp("vet", {"add": update.change, "like": template}, tag)
 
     def count_update(self, slot: int, update: LocalRoundUpdate) -> None:
-        """Note that the update counts, for the receipt in the trainer's next call."""
+        """Record that the update counts, for the receipt in the trainer's next call."""
 
     def order_commands(self, commands: list[Command]) -> list[Command]:
-        """Return the commands of one step in the order that the channel's replicas need (`rebuilds`)."""
+        """Return the commands of one step in the order that keeps models out of replicas (see `rebuilds_models`)."""
         return commands
 
 
 class CompressedBufferServerChannel(CompressedServerChannel, PlainBufferServerChannel):
-    """Each call carries the changes since the model of the trainer's last update, and a receipt."""
+    """The server's channel that sends a trainer the changes since the model of its last update, and a receipt."""
 
     @property
     def up_scheme_name(self) -> str:
@@ -83,7 +88,7 @@ class CompressedBufferServerChannel(CompressedServerChannel, PlainBufferServerCh
         return self.main_reference.delivery_since(held_digest)
 
     def request_full_model(self, slot: int) -> bool:
-        """The trainer gets the whole model, once for each update."""
+        """Arrange for the trainer to get the full model, at most once for each update."""
         held_digest = self.held_digests.get(slot, self.broadcast_digest)
         self.held_digests[slot] = 0
         return held_digest != 0
@@ -99,42 +104,48 @@ class CompressedBufferServerChannel(CompressedServerChannel, PlainBufferServerCh
         self.receipts.count_update(slot, update.local_round, update.update_id.fingerprint if update.update_id else 0)
 
     def order_commands(self, commands: list[Command]) -> list[Command]:
-        """The step that closes a round may also begin its evaluation and the next round's op, and neither may stand behind the Save."""
+        """Put the ops first, because commands that follow SaveCheckpoint are stored with the models that they name.
+
+        The step that closes a round may also start its evaluation and the next round's aggregation.
+        """
         ops = [command for command in commands if isinstance(command, RunOp)]
         others = [command for command in commands if not isinstance(command, RunOp)]
         return [*ops, *others]
 
 
 class PlainBufferTrainerChannel(PlainClientChannel):
-    """Trains on the model of the call, and sends the change as it is."""
+    """The trainer's channel that receives full models and sends uncompressed changes."""
 
     __slots__ = ()
 
     has_state = False
-    """The trainer must write a checkpoint before each update leaves."""
+    """Whether the trainer must save a checkpoint before it sends each update."""
 
     def receive(self, call: LocalRoundCall | CodedLocalRoundCall) -> ModelDelivery | UnsetType:
-        """Take a call, and return the name by which `fetch` and `encode` know its model, if that is not the weights."""
+        """Record a call, and return how `fetch` and `encode` identify its model. UNSET means by the weights themselves."""
         return UNSET
 
     def on_fetched(self, event: OpCompleted) -> None:
-        """Take the end of an op of `fetch`."""
+        """Handle the result of an op that `fetch` returned."""
 
     def on_fetch_failed(self, model: CallModel) -> bool:
-        """Note that such an op has failed, and return whether a whole model would help."""
+        """Record that an op from `fetch` has failed, and return whether a full model would help."""
         return False
 
     def prepare_update(self, update: LocalRoundUpdate, event: OpCompleted, now: float) -> LocalRoundUpdate:
-        """Take the end of the op that has made an update, and return the update with what the channel adds."""
+        """Handle the result of the op that made an update, and return the update with the channel's fields added."""
         return update
 
     def remembers_update(self, update: LocalRoundUpdate) -> bool:
-        """Whether a repeated call must get this very update. A second one would take its values from the residual twice."""
+        """Whether a repeated call must get this same update.
+
+        Computing it again would take its values out of the error-feedback residual twice.
+        """
         return False
 
 
 class CompressedBufferTrainerChannel(CompressedClientChannel, PlainBufferTrainerChannel):
-    """Makes each call's model from the server's changes, and stamps its updates."""
+    """The trainer's channel that reconstructs each model from the server's changes, and gives each update an ID."""
 
     has_state = True
 
@@ -165,7 +176,7 @@ class ServerWithChannel(Machine, kw_only=True):
         return self.compressed or _PLAIN_SERVER
 
     def state_for_replica(self) -> Self | None:
-        """Return the state without the channel's models; None unless the channel rebuilds them."""
+        """Return the state without the channel's models, or None if the channel could not rebuild them."""
         return None if self.compressed is None else replace(self, compressed=self.compressed.state_for_replica())
 
 

@@ -1,4 +1,8 @@
-"""Demands and bytes of asynchronous rounds: a cycle is a round (fog_learning.core.costs.demands)."""
+"""Estimates of the computation, memory and traffic that asynchronous rounds need.
+
+They start from the estimates for a synchronous star, and use the cost model of `fog_learning.core.costs.demands` with
+one round as its cycle.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +26,14 @@ from fog_learning.protocols.star import traffic as star_traffic
 
 
 def _equivalent_synchronous_job(job: JobFile, buffer_size: int) -> JobFile:
-    """The synchronous job without compression whose rounds do the same work: so many nodes get a model each, and send an update."""
+    """Return an uncompressed synchronous job that does the same work, by sampling `buffer_size` nodes a round."""
     return replace(job, rounds=None, compression=None, participation=Participation(count=buffer_size))
 
 
 def _model_bytes(
     job: JobFile, plan: StarSettings, spec: ModelSpec, buffer_size: int
 ) -> tuple[float, tuple[float, float] | None]:
-    """Bytes of the averaged blocks: whole, and (up, down) as compressed changes."""
+    """Return the full size of the averaged blocks, and their compressed (up, down) sizes if the job compresses."""
     return float(shared_parameter_count(spec, plan.layers) * value_bytes(job)), link_bytes(
         job, spec, buffer_size, plan.layers
     )
@@ -38,7 +42,10 @@ def _model_bytes(
 def _bytes_per_update(
     job: JobFile, plan: StarSettings, spec: ModelSpec, buffer_size: int, slots: int
 ) -> tuple[float, float]:
-    """Bytes (up, down) of one update. With compression a trainer gets the changes of all rounds since its last turn, or the model if that is less."""
+    """Return the (up, down) bytes of one update.
+
+    With compression a trainer gets the changes of all rounds since it last trained, or the model if that is smaller.
+    """
     full_bytes, coded_bytes = _model_bytes(job, plan, spec, buffer_size)
     return (
         (full_bytes, full_bytes)
@@ -48,7 +55,10 @@ def _bytes_per_update(
 
 
 def _bytes_per_evaluation(job: JobFile, plan: StarSettings, spec: ModelSpec, buffer_size: int) -> float:
-    """Bytes that one trainer gets for one federated evaluation: the model, or the changes since the evaluation before if that is less."""
+    """Return the bytes that one trainer receives for one federated evaluation.
+
+    That is the model, or the changes since the previous evaluation if they are smaller.
+    """
     full_bytes, coded_bytes = _model_bytes(job, plan, spec, buffer_size)
     if job.evaluation.where != "federated":
         return 0.0
@@ -62,7 +72,10 @@ def _bytes_per_evaluation(job: JobFile, plan: StarSettings, spec: ModelSpec, buf
 def requirements(
     synchronous: Method, job: JobFile, plan: StarSettings, spec: ModelSpec, slots: int, test_examples: int
 ) -> tuple[Requirements, ...]:
-    """The only way to run the job. slots: number of trainers, each of which may have an update at the server."""
+    """Return the requirements of the job. The tuple has one item, because the job can only run in one way.
+
+    `slots` is the number of trainers, each of which may have an update waiting at the server.
+    """
     assert job.rounds is not None
     assert synchronous.demands is not None
     buffer_size, compresses = max(1, min(job.rounds.buffer, slots - job.held_out)), job.compression is not None
@@ -94,9 +107,8 @@ def requirements(
             torch_free=not job.evaluation.at_root,
         ),
     }
-    if model_bytes := large_model_bytes(
-        job, spec
-    ):  # its trainers hold the call and their last change, and waiting updates lie in files
+    # With a large model, trainers hold the call and their last change, and waiting updates are kept in files.
+    if model_bytes := large_model_bytes(job, spec):
         held_copies = buffer_size * (compresses + (not job.averaging.is_streaming))
         extra_copies = {"trainer": 2, "server": held_copies - 2 * (not held_copies)}
         memory = {
@@ -104,9 +116,8 @@ def requirements(
             + (copies + evaluation_copies + compresses * COMPRESSION_MODEL_COPIES) * model_bytes // 1000 * 1000
             for role, copies in extra_copies.items()
         }
-    evaluation_bytes = (
-        slots / buffer_size * _bytes_per_evaluation(job, plan, spec, buffer_size) / job.evaluation.every
-    )  # a round's share, as if it went to its trainers
+    # Spread the evaluations' bytes over the rounds, as if they went to each round's trainers.
+    evaluation_bytes = slots / buffer_size * _bytes_per_evaluation(job, plan, spec, buffer_size) / job.evaluation.every
     cycle = (
         replace(trainer, bytes=up_bytes, saves=max(trainer.saves, compresses)),
         replace(server, bytes=down_bytes + evaluation_bytes),
@@ -128,9 +139,10 @@ def requirements(
 def traffic(
     job: JobFile, plan: StarSettings, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None
 ) -> TrafficEstimate | None:
-    """A model down and a change up for each counted update, and a model for each training that the last round has left running.
+    """Estimate the traffic of a job from the records of its closed rounds.
 
-    A federated evaluation sends a model to each trainer, the first time whole.
+    Each counted update costs a model down and a change up, and each training that was still running after the last
+    round costs a model. A federated evaluation sends a model to each trainer, which is uncompressed the first time.
     """
     assert job.rounds is not None
     if (

@@ -1,24 +1,31 @@
-"""Buffered asynchronous aggregation (FedBuff, Nguyen et al. 2022): a star whose rounds close with `rounds.buffer` updates of any nodes (ADR 42).
+"""Buffered asynchronous aggregation (FedBuff, Nguyen et al. 2022; ADR 42).
 
-The server invites each trainer to one *turn* at a time, with its newest model. The trainer answers with the change that its training made. A round
-takes the first updates of the buffer, and adds server_lr · Σ n (1 + s)^-½ change / Σ n to the model; s counts the rounds that have closed since the
-update's base. The trainers of these updates are invited again behind the round's checkpoint, so a round never holds two updates of one slot.
+This is a star whose rounds close as soon as any nodes have sent `rounds.buffer` updates. The server *calls* each
+trainer for one *local round* at a time, by sending its newest model. The trainer answers with the change that its
+training made. A round takes the first updates in the buffer, and adds server_lr · Σ n (1 + s)^-½ change / Σ n to the
+model. Here n is an update's number of examples, and s is the number of rounds that have closed since its *base*, the
+model that it began from. The trainers of these updates are called again only after the round's checkpoint, so a round
+never holds two updates from one slot (one trainer's share of the data).
 
-An update is named by (slot, turn). It counts if its turn is open and its base is one that the server gave for that turn. Its arrival ends the turn,
-whether it is counted or refused. A new instance of either side leads to the same invitation again.
+An update is identified by its slot and local round. It counts if that local round is open and its base is one that the
+server sent for it. Its arrival ends the local round, whether it is counted or refused. If either side restarts, the
+server repeats the call.
 
-With `participation` only so many trainers have an invitation at a time, and a place that becomes free goes to an idle one (`sampling.py`).
-A federated evaluation has calls of its own, for which no round waits (`evaluation.py`).
-A server optimiser or the job's strategy takes the result of `advance` as the round's mean, and makes the next model of it (strategies/commands.py).
+With `participation`, only a limited number of trainers are called at a time, and a vacancy goes to an idle one
+(`sampling.py`). Federated evaluation has separate calls, for which no round waits (`evaluation.py`). A server optimiser
+or a custom strategy treats the result of `advance` as the round's mean, and computes the next model from it
+(`strategies/commands.py`).
 
-| op         | inputs                 | numbers in                                    | outputs          | numbers out   |
-|------------|------------------------|-----------------------------------------------|------------------|---------------|
-| difference | trained, base          |                                               | change           |               |
-| advance    | weights, add0, add1 …  | rule, byzantine, clip, updates, n0, factor0 … | weights, add0? … | bytes, median |
+| op         | inputs                | params                                        | outputs          | metrics       |
+|------------|-----------------------|-----------------------------------------------|------------------|---------------|
+| difference | trained, base         |                                               | change           |               |
+| advance    | weights, add0, add1 … | rule, byzantine, clip, updates, n0, factor0 … | weights, add0? … | bytes, median
+|
 
-The other ops are those of fog_learning.protocols.star.descriptor; `train` gets the turn as its round. A trainer runs the `TrainerOps`
-of the method's synchronous one, so a personalised state grows turn by turn on its node.
-With compression `code_update` takes the place of `difference`, and `expand_update` that of `vet` (fog_learning.compression.channel).
+The other ops are those of `fog_learning.protocols.star.descriptor`, and `train` gets the local round as its round. A
+trainer runs the same `TrainerOps` as in the method's synchronous form, so a personalised state develops on its node
+from one local round to the next. With compression, `code_update` replaces `difference`, and `expand_update` replaces
+`vet`, the op that validates an update (`fog_learning.compression.channel`).
 """
 
 from __future__ import annotations
@@ -63,13 +70,16 @@ from fog_learning.strategies.commands import ServerStrategy
 
 
 def with_asynchronous_variant(method: Method, *ops: Op) -> Method:
-    """Return the descriptor of a star that also takes the section `rounds`. ops: those that the method adds to the star's."""
+    """Return a star method's descriptor, extended to run asynchronously for jobs with the section `rounds`.
+
+    `ops` are the ops that the method needs beyond those of the star.
+    """
     variant = asynchronous_variant(method, *ops_named("evaluate_adapted"), *ops)
     return replace(method, variant=lambda job: None if job.rounds is None else variant)
 
 
 def asynchronous_variant(method: Method, *ops: Op) -> Method:
-    """The descriptor of a star for its jobs with the section `rounds`."""
+    """Return the descriptor that a star method uses for jobs with the section `rounds`."""
     return replace(
         method,
         source="Nguyen et al. 2022, Algorithm 1",
@@ -105,6 +115,7 @@ def asynchronous_variant(method: Method, *ops: Op) -> Method:
 
 
 def build(synchronous: Method, job: JobFile, plan: StarSettings, peer: Peer) -> Machine:
+    """Build the state machine for one task. A trainer takes its ops from the `synchronous` method's trainer."""
     if peer.role == EVALUATOR:
         return Evaluator()
     layers = ",".join(plan.layers)
@@ -144,6 +155,6 @@ def build_server(job: JobFile, plan: OptimizerSettings, peer: Peer) -> BufferSer
 
 
 def check(synchronous: Method, job: JobFile, plan: StarSettings) -> None:
-    """ConfigError for keys that asynchronous rounds cannot honour."""
+    """Raise ConfigError for job keys that asynchronous rounds cannot honour."""
     check_asynchronous_star(job, plan)
     synchronous.check(job, plan)

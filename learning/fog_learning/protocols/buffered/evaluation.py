@@ -1,8 +1,11 @@
-"""Federated evaluation beside asynchronous rounds, both sides. Pure.
+"""Federated evaluation during asynchronous rounds, for both the server and the trainers.
 
-The trainers never hold the same model, so the server sends the model of an evaluated round to all of them, and pools their answers. No round waits
-for that. With compression the model is the reference, and travels as the changes since the evaluation before.
-A trainer adds its personalised state as it is when the call comes. The last evaluation includes `adaptation`, and the slots that this holds out.
+The trainers never hold the same model, so the server sends the model of an evaluated round to all of them, and pools
+their answers. No round waits for that. With compression the server's reference model is evaluated, and is sent as the
+changes since the previous evaluation.
+
+A trainer evaluates with the personalised state that it has when the request (a *call*) arrives. The last evaluation
+includes `adaptation`, and the slots (shares of the data) that it held out from training.
 """
 
 from __future__ import annotations
@@ -39,34 +42,38 @@ from fog_learning.protocols.rounds.adapted_metrics import adaptation_metrics, ad
 from fog_learning.protocols.star.trainer import FEDAVG_OPS, TrainerOps
 
 MAX_OPEN_EVALUATIONS: Final = 8
-"""Evaluations that wait for answers; each keeps a model in memory and in the server's checkpoint."""
+"""How many evaluations may wait for answers. Each keeps a model in memory and in the server's checkpoint."""
 
 
 class OpenEvaluation(Struct, omit_defaults=True):
+    """An evaluation of one model that still waits for answers."""
+
     call: EvaluationCall
     weights: Ref
     started_at: float = field(name="since")
     metrics_by_slot: dict[int, Metrics] = field(default_factory=dict, name="parts")
-    """By slot; {} for a trainer that has failed."""
+    """The answers so far. A trainer that has failed has empty metrics."""
     sent_full_model: dict[int, bool] = field(default_factory=dict, name="behind")
-    """Slots that were sent the whole model in place of the changes."""
+    """The slots that were sent the full model in place of the changes."""
     last_error: str = field(default="", name="why")
-    """The last failure."""
     held_out: int = 0
-    """So many first slots take no part."""
+    """Slots below this number take no part."""
 
     def participating_slots(self, slots: Iterable[int]) -> list[int]:
         return [slot for slot in slots if slot >= self.held_out]
 
 
 class ServerEvaluations(Struct):
-    """An evaluation ends when all live trainers have answered, after `evaluation.wait_s`, or when it is one too many. They end in order."""
+    """The server's open evaluations, which end in the order in which they began.
+
+    One ends when all live trainers have answered, after `evaluation.wait_s`, or when too many are open.
+    """
 
     pending: list[OpenEvaluation] = field(default_factory=list, name="open")
     digest: int = 0
-    """Of the model of the newest call."""
+    """The digest of the model in the newest call."""
     status_note: str = field(default="", name="note")
-    """For a person: the last round that not all trainers have evaluated, and why."""
+    """Tells the user the last round that some trainers did not evaluate, and why."""
     adaptation: Adaptation | UnsetType = UNSET
 
     @classmethod
@@ -87,7 +94,7 @@ class ServerEvaluations(Struct):
         ]
 
     def ask_again(self, tasks: Mapping[int, str]) -> list[Command]:
-        """Repeat the unanswered calls of these slots, because they or the server are a new instance."""
+        """Repeat the unanswered calls to these trainers, because they or the server have restarted."""
         calls: list[Command] = []
         for evaluation in self.pending:
             for slot in evaluation.participating_slots(sorted(tasks.keys() - evaluation.metrics_by_slot.keys())):
@@ -156,7 +163,10 @@ class ServerEvaluations(Struct):
         return results
 
     def waiting(self, round_log: RoundLog, tasks: Mapping[int, str]) -> Waiting | None:
-        """The wait for answers once the last round is closed; None before it. tasks: the live trainers by slot."""
+        """Describe the wait for answers after the last round has closed. Return None before that.
+
+        `tasks` holds the live trainers, by slot.
+        """
         if round_log.over or not self.pending or round_log.record(round_log.rounds) is None:
             return None
         oldest = self.pending[0]
@@ -177,16 +187,19 @@ class ServerEvaluations(Struct):
 
 
 class TrainerEvaluations(Struct, omit_defaults=True):
-    """Each call becomes an op at once, so that a slow trainer answers all of them between two trainings."""
+    """The evaluations that a trainer is running.
+
+    Each call becomes an op at once, so that a slow trainer answers all of them between two trainings.
+    """
 
     slot: int
     running: list[EvaluationCall] = field(default_factory=list)
     follower: ModelFollower = field(default_factory=ModelFollower)
-    """With compression: the evaluated models, which are others than those that the trainer trains from."""
+    """Reconstructs the evaluated models from compressed changes. They differ from the models that are trained from."""
     ops: TrainerOps | UnsetType = UNSET
     adaptation: Adaptation | UnsetType = UNSET
     last_round: int = field(default=0, name="last")
-    """The job's last round, if it has personalised models or adapts."""
+    """The job's last round if its evaluation is special (personalised, adapted or private), and otherwise 0."""
     adapted_metrics: Metrics = field(default_factory=dict, name="adapted")
     """The scores of `adaptation`, whose ops run just before that of the last evaluation."""
 
@@ -202,7 +215,7 @@ class TrainerEvaluations(Struct, omit_defaults=True):
         )
 
     def step(self, event: Event, state: Ref | None) -> list[Command]:
-        """Take any event of the trainer. state: its personalised state, or a Learner's `round.state`."""
+        """Handle any event of the trainer. `state` is its personalised state, or a Learner's `round.state`."""
         match event:
             case Restored():  # the server asks a new instance again
                 self.running, self.adapted_metrics = [], {}

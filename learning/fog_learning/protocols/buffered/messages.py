@@ -1,4 +1,8 @@
-"""Messages of asynchronous rounds (protocol: fog_learning.protocols.buffered.descriptor)."""
+"""Messages of asynchronous rounds, whose protocol is described in `fog_learning.protocols.buffered.descriptor`.
+
+A *local round* ("turn" on the wire) is one training of one trainer, and each trainer counts its own. Its *base* is the
+server's model from which it begins.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,11 @@ MAX_BASES: Final = 4
 
 
 class ModelVersion(Struct, frozen=True, array_like=True):
-    """The name of a model of the server. version: rounds closed; branch: digest of their updates, since a round may be closed again."""
+    """Identifies one of the server's models.
+
+    `version` is the number of closed rounds. `branch` is a hash of their updates, which is needed because a round may
+    be closed again with other updates after a rollback.
+    """
 
     version: Round
     branch: ShortStr
@@ -25,9 +33,10 @@ ModelVersions = Annotated[tuple[ModelVersion, ...], Meta(min_length=1, max_lengt
 
 
 class LocalRoundCall(Struct, frozen=True, tag="TurnCall"):
-    """Server -> trainer: the update of this turn is wanted. A trainer ignores an older one, and answers one that comes again once more.
+    """The server's request for the update of a local round.
 
-    bases: models from which the update may be made, the oldest first; model: the last of them.
+    `bases` lists the models from which the update may be trained, oldest first, and `model` is the last of them. A
+    trainer ignores an outdated call, and answers a repeated one again.
     """
 
     local_round: Round = field(name="turn")
@@ -36,7 +45,10 @@ class LocalRoundCall(Struct, frozen=True, tag="TurnCall"):
 
 
 class CodedLocalRoundCall(CatchUpMessage, frozen=True, tag="CodedTurnCall"):
-    """As LocalRoundCall, in a job that compresses. model: the way to the reference model of the last base; receipt: of the trainer's earlier turns."""
+    """The form of LocalRoundCall in a job with compression.
+
+    `model` lets the trainer reconstruct the last base. `receipt` says which of its earlier updates have counted.
+    """
 
     local_round: Round = field(name="turn")
     bases: ModelVersions
@@ -49,13 +61,16 @@ class CodedLocalRoundCall(CatchUpMessage, frozen=True, tag="CodedTurnCall"):
 
 
 class FullModelRequest(Struct, frozen=True, tag="TurnBehind"):
-    """Trainer -> server: the changes of a call lead from no model here. The server answers once for each update, with the whole model."""
+    """A trainer's report that a call's changes apply to no model that it holds.
+
+    The server answers with the full model, at most once for each update.
+    """
 
     local_round: Round = field(name="turn")
 
 
 class LocalRoundUpdate(Struct, frozen=True, tag="TurnUpdate", omit_defaults=True):
-    """Trainer -> server: the update of a turn, as the change of its base. Only the first one of an open turn counts."""
+    """A trainer's update, as the change from its base. Only the first one for an open local round counts."""
 
     local_round: Round = field(name="turn")
     base: ModelVersion
@@ -63,37 +78,44 @@ class LocalRoundUpdate(Struct, frozen=True, tag="TurnUpdate", omit_defaults=True
     examples: NonNegativeInt
     loss: AnyFloat | UnsetType = UNSET
     digest: NonNegativeInt = 0
-    """With compression: that of the base's reference model."""
+    """With compression, the digest of the base as the trainer reconstructed it."""
     update_id: UpdateId | None = field(default=None, name="stamp")
     metrics: Metrics | UnsetType = UNSET
-    """A Learner's `train_NAME`."""
+    """The further training metrics of a Learner (user code), named `train_NAME`."""
 
     @property
     def all_metrics(self) -> Metrics:
-        """The loss and the metrics, as far as there are any."""
+        """The loss, if there is one, together with the other metrics."""
         return {**(self.metrics or {}), **({} if self.loss is UNSET else {"loss": self.loss})}
 
 
 class LocalRoundFailed(Struct, frozen=True, tag="TurnTrouble"):
-    """Trainer -> server: the training of an open turn failed. why: the reason, for a person."""
+    """A trainer's report that the training of an open local round failed. `reason` is shown to the user."""
 
     local_round: Round = field(name="turn")
     reason: Text = field(name="why")
 
 
 class EvaluationCall(Struct, frozen=True, tag="EvaluationCall"):
-    """Server -> trainer: evaluate this model on the held-out rows. Without compression the model comes whole, with the digest 0."""
+    """The server's request to evaluate a model on the trainer's held-out rows.
+
+    Without compression the full model is sent, with the digest 0.
+    """
 
     base: ModelVersion
     model: ModelDelivery
 
 
 class EvaluationAnswer(Struct, frozen=True, tag="EvaluationAnswer", omit_defaults=True):
-    """Trainer -> server. base, digest: those of the call; part: as in `core.evaluation_sums`; why: the reason if there is none, for a person."""
+    """A trainer's answer to the EvaluationCall with this `base` and `digest`.
+
+    `metrics` has the form of `core.evaluation_sums`. If it is empty, `reason` tells the user why.
+    """
 
     base: ModelVersion
     digest: NonNegativeInt
     metrics: Metrics = field(default={}, name="part")
     reason: Text = field(default="", name="why")
     needs_full_model: bool = field(default=False, name="behind")
-    """The changes of the call lead from no model here. The server answers once, with the whole model."""
+    """Whether the call's changes apply to no model that the trainer holds. The server then sends the full model, once.
+    """

@@ -1,6 +1,8 @@
-"""Ops of asynchronous rounds: a trainer's change of a model, and the model after a buffer of changes (Nguyen et al. 2022, Algorithms 1 and 2).
+"""The arithmetic of asynchronous rounds (Nguyen et al. 2022, Algorithms 1 and 2).
 
-Tensors that no gradient changes (running statistics, counters) travel as they are and are averaged: old differences could make a variance negative.
+`difference` computes a trainer's change to a model, and `advance` applies a buffer of such changes. Tensors that no
+gradient changes, such as running statistics and counters, are sent as values and averaged, because stale differences
+could make a variance negative.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from fog_learning.strategies.update_checks import is_finite
 
 
 def difference(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """change: trained - base, with the names, shapes and dtypes of the model."""
+    """Return the output `change`, which is `trained` - `base` with the model's names, shapes and dtypes."""
     trained, base = inputs["trained"], inputs["base"]
     change = Arrays.packed({name: (tensor.dtype, tensor.shape) for name, tensor in trained.items()})
     for name, tensor in trained.items():
@@ -35,11 +37,15 @@ def difference(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
 
 
 def advance(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights: one model, by the rule, of the models weights + factor{i} · add{i}, for `updates` changes that fit (`vet`).
+    """Return the next `weights`, by aggregating the models weights + factor{i} · add{i}.
 
-    With the rule mean this is weights + Σ n{i} · factor{i} · add{i} / Σ n{i}, added in float64 in the order of i. Other rules and their numbers are
-    those of `combine`. allowed: the scheme by which the changes are coded, if they are. OpError if the result is not finite.
-    With the rule each these models are outputs too, as add{i}, for the job's strategy.
+    The param `updates` is the number of changes add{i}, which the op `vet` has already validated. With the rule "mean"
+    the result is weights + Σ n{i} · factor{i} · add{i} / Σ n{i}, summed in float64 in the order of i. Other rules and
+    their params are those of `combine`. The rule "each" also returns the single models as add{i}, for a custom
+    strategy. If the changes are compressed, the param `allowed` names their scheme.
+
+    Raises:
+        OpError: The result is not finite.
     """
     old_weights, count = inputs["weights"], int(params["updates"])
     changes, factors = [inputs[f"add{i}"] for i in range(count)], [float(params[f"factor{i}"]) for i in range(count)]
@@ -65,7 +71,7 @@ def advance(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Ar
 def _apply_changes(
     backend: ArrayBackend, old_weights: Arrays, changes: list[Arrays], shares: list[float], factors: list[float]
 ) -> Arrays:
-    """old + Σ share · factor · change; of untrained tensors Σ share · change."""
+    """Return old_weights + Σ share · factor · change, or Σ share · change for tensors that are not trained."""
     new_weights = Arrays.packed({name: (tensor.dtype, tensor.shape) for name, tensor in old_weights.items()})
     for name, tensor in old_weights.items():
         is_trained = name not in backend.untrained_tensors

@@ -1,4 +1,7 @@
-"""Client sampling in asynchronous rounds: `participation` is the number of nodes that train at a time (FedBuff's concurrency). Pure."""
+"""Client sampling in asynchronous rounds.
+
+Here `participation` is the number of nodes that train at the same time, which FedBuff calls the concurrency.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +14,18 @@ from fog_learning.job.sections import JobFile
 
 
 class ConcurrencySampler(Struct):
-    """Gives each free place to an idle slot. The job's rule ranks the slots as in synchronous rounds, with the number of the draw as its round."""
+    """Chooses idle slots (trainers' shares of the data) to train whenever fewer than the wanted number do.
+
+    The job's sampling rule ranks the slots as in synchronous rounds, with the number of the draw as the round.
+    """
 
     participation: Participation = field(name="rules")
     seed: int
     draw_count: int = field(default=0, name="draws")
     standings: dict[int, SlotSamplingStats] = field(default_factory=dict)
-    """Of all slots so far, if the rule reads them."""
+    """The sampling statistics of all slots so far, if the rule uses them."""
     drawn_at: dict[int, float] = field(default_factory=dict)
-    """Slot -> job time at which it was drawn, until it answers. Only for a rule that reads times."""
+    """The job time at which each slot was drawn, until it answers. It is only kept if the rule uses response times."""
 
     @classmethod
     def from_job(cls, job: JobFile) -> ConcurrencySampler | UnsetType:
@@ -27,7 +33,7 @@ class ConcurrencySampler(Struct):
         return UNSET if job.participation is None else cls(job.participation, job.seed)
 
     def draw(self, idle_slots: Collection[int], training_count: int, live_count: int, now: float) -> list[int]:
-        """Choose idle slots for the places that `training_count` of the `live_count` nodes leave free."""
+        """Choose idle slots to fill the vacancies while `training_count` of the `live_count` nodes are training."""
         vacancies, rule = self.participation.sample_size(live_count) - training_count, self.participation.rule
         if vacancies <= 0 or not idle_slots:
             return []

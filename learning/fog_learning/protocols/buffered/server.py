@@ -1,4 +1,9 @@
-"""The server of asynchronous rounds (protocol and ops: fog_learning.protocols.buffered.descriptor)."""
+"""The server of asynchronous rounds (FedBuff).
+
+`fog_learning.protocols.buffered.descriptor` describes the protocol and its ops (named tensor computations). A *slot* is
+the numbered share of the data that one trainer holds. A *local round* is one training of one slot, and its *base* is
+the model from which it begins. To *call* or *invite* a trainer is to send it a base and ask for an update.
+"""
 
 from __future__ import annotations
 
@@ -61,37 +66,40 @@ from fog_learning.strategies.commands import ServerStrategy, too_few_updates_not
 
 
 class LocalRound(Struct, array_like=True):
-    """The next update of a slot; all earlier ones were counted or refused."""
+    """The local round whose update a slot owes next. All its earlier updates were counted or refused."""
 
     task: str
     number: int = 1
     bases: tuple[ModelVersion, ...] = ()
-    """Models that the trainer was given for it; (): it is not invited yet."""
+    """The models that the trainer was sent for this local round. It is empty until the trainer is invited."""
 
 
 class LocalRoundTable(Struct):
+    """Tracks each trainer's open local round, and whether the trainer is live, is training or has failed."""
+
     by_slot: dict[int, LocalRound] = field(default_factory=dict, name="of")
-    """By slot, for all trainers so far."""
+    """The open local round of every trainer seen so far."""
     slot_by_task: dict[str, int] = field(default_factory=dict, name="slots")
-    """Task -> slot."""
     live: dict[int, bool] = field(default_factory=dict)
-    """Slots of live trainers whose nodes are in the job."""
+    """The slots of live trainers whose nodes are not excluded from the job."""
     training: dict[int, bool] = field(default_factory=dict)
     """Live slots that are invited and have not answered."""
     errors_by_slot: dict[int, str] = field(default_factory=dict, name="troubled")
-    """Live slot -> reason for which its training failed; it is invited again when a round closes."""
+    """Why the training of each of these live slots failed. They are invited again when a round closes."""
 
     def admit(self, peer: Peer) -> None:
         self.by_slot.setdefault(peer.slot, LocalRound(peer.task))
         self.slot_by_task[peer.task], self.live[peer.slot] = peer.slot, True
 
     def remove(self, slot: int) -> None:
-        """The slot's trainer is gone, or out of the job. Its turn stays open, since its update may be on its way."""
+        """Remove a trainer that has left or is excluded. Its local round stays open, since its update may be in
+        transit.
+        """
         for group in (self.live, self.training, self.errors_by_slot):
             group.pop(slot, None)
 
     def invite(self, slot: int, base: ModelVersion) -> LocalRound:
-        """A live trainer is asked for the update of its turn, from this model. A training that it has begun for this turn still counts."""
+        """Record that a live trainer is asked to train from `base`. A training that it has already begun still counts."""
         local_round = self.by_slot[slot]
         if base not in local_round.bases:
             local_round.bases = (*local_round.bases[: MAX_BASES - 1], base)
@@ -104,30 +112,30 @@ class LocalRoundTable(Struct):
         return update.local_round == local_round.number and update.base in local_round.bases
 
     def finish(self, slot: int) -> None:
-        """The update of the slot's turn has come."""
+        """End the slot's local round, because its update has arrived."""
         local_round = self.by_slot[slot]
         local_round.number, local_round.bases = local_round.number + 1, ()
         self.training.pop(slot, None)
         self.errors_by_slot.pop(slot, None)
 
     def record_failure(self, slot: int, local_round: int, reason: str) -> bool:
-        """The training of that turn has failed; returns whether the server waited for it."""
+        """Record that a training has failed, and return whether the server was waiting for it."""
         if local_round != self.by_slot[slot].number or self.training.pop(slot, None) is None:
             return False
         self.errors_by_slot[slot] = reason
         return True
 
     def live_tasks(self, slots: Iterable[int]) -> dict[int, str]:
-        """Slot -> task, for those of these slots that are live."""
+        """Return the task of each of these slots that is live."""
         return {slot: self.by_slot[slot].task for slot in sorted(slots) if slot in self.live}
 
     def slots_on_time(self, oldest_version: int) -> list[int]:
-        """Slots whose running training may still count. oldest: the first version from which an update counts."""
+        """Return the slots whose running training may still count, because its base is `oldest_version` or newer."""
         return [slot for slot in self.training if self.by_slot[slot].bases[-1].version >= oldest_version]
 
 
 STALENESS_EXPONENT: Final = 0.5
-"""An update that is s rounds stale counts with (1 + s) ** -DAMPING (Nguyen et al. 2022, section 5)."""
+"""An update that is s rounds stale is scaled by (1 + s) ** -STALENESS_EXPONENT (Nguyen et al. 2022, section 5)."""
 
 
 class SlotUpdate(Struct, frozen=True, array_like=True):
@@ -137,7 +145,7 @@ class SlotUpdate(Struct, frozen=True, array_like=True):
     update: LocalRoundUpdate
 
     def staleness(self, version: int) -> int:
-        """Rounds by which its base is older than this version."""
+        """Return the number of rounds by which the update's base is older than `version`."""
         return version - self.update.base.version
 
 
@@ -149,7 +157,10 @@ def advance_op(
     arrivals: Sequence[SlotUpdate],
     scheme: str | None = None,
 ) -> RunOp:
-    """The op that makes the next version, with the tag ("advanced", that version). The order of the arrivals has no effect. scheme: their codec."""
+    """Return the op that computes the next model, tagged ("advanced", version + 1).
+
+    The order of `arrivals` has no effect. `scheme` is their compression scheme, if they have one.
+    """
     refs: dict[str, Ref] = {"weights": weights}
     params: OpParams = {
         "rule": aggregation.rule,
@@ -172,7 +183,10 @@ def strategy_op(
     advance_outputs: Mapping[str, Ref],
     arrivals: Sequence[SlotUpdate],
 ) -> RunOp:
-    """The op that follows `advance_op`, whose outputs it takes as the round's mean and updates. It has the tag ("stepped", the next version)."""
+    """Return the strategy's op, tagged ("stepped", version + 1).
+
+    It follows `advance_op`, and takes that op's outputs as the round's mean and its updates.
+    """
     ordered = sorted(arrivals, key=lambda arrival: arrival.slot)
     client_models = [
         (advance_outputs[f"add{i}"], float(arrival.update.examples))
@@ -195,7 +209,12 @@ def strategy_op(
 def round_record(
     version: int, arrivals: Sequence[SlotUpdate], pending_slots: Slots, now: float, loss_is_optional: bool = False
 ) -> RoundRecord:
-    """The record of the round after this version. busy: slots whose updates are left for later rounds. learner: the job has one."""
+    """Return the record of the round that follows `version`.
+
+    Args:
+        pending_slots: The slots whose updates are left for later rounds.
+        loss_is_optional: Whether to record whichever training metrics were reported, rather than always a loss.
+    """
     stalenesses = [arrival.staleness(version) for arrival in arrivals]
     means = mean_metrics((arrival.update.examples, arrival.update.all_metrics) for arrival in arrivals)
     training_metrics = means if loss_is_optional else {"loss": means.get("loss", 0.0)}
@@ -216,7 +235,7 @@ def round_record(
 
 
 NAME_STRAGGLERS_AFTER_S: Final = 30.0
-"""A round that any trainer could close names them after so long."""
+"""If a round needs only some of the trainers, the job's status names those that are training after this long."""
 _OP_DESCRIPTIONS: Final = {
     "init": "creating the initial weights",
     "advanced": "averaging",
@@ -227,9 +246,28 @@ _OP_DESCRIPTIONS: Final = {
 
 
 class BufferServer(ServerWithChannel):
-    """Runs asynchronous rounds: it checks each update as it comes, and makes the next model whenever its buffer has enough of them.
+    """Runs asynchronous rounds: it checks each update on arrival, and computes a new model whenever it has enough.
 
-    A trainer is called again when its update has counted or was refused. How models and updates travel is left to the `channel`.
+    The server is a pure state machine, whose `channel` decides how models and updates travel. It has no phase field.
+    Its phases follow from its state:
+
+    - Starting: `weights` is None. Once the initial weights exist, the server saves checkpoint 0 and calls the trainers.
+    - Collecting: each update passes through `unchecked` into `buffer`. This ends when the buffer is full, when the
+      deadline has passed and there is an update, or when no more updates can come. If all trainers have failed and the
+      buffer is empty, the job fails.
+    - Aggregating: `aggregating_count` is above 0, and further updates queue up for later rounds. When the model is
+      ready, the server saves a checkpoint, opens the next round, and calls the trainers whose updates it used.
+    - Finishing: the last round has closed, and the job ends when its evaluation does.
+
+    Invariants:
+
+    - A slot has at most one update in `unchecked` and `buffer`. It is called again only after that update was counted
+      or refused, so no round holds two updates from one slot.
+    - An update counts only once, and only if the server sent its base for that local round.
+    - No update counts that is staler than `rounds.max_staleness`.
+
+    After a crash the server resumes from a checkpoint, checks the `unchecked` updates again, and repeats its calls,
+    since later messages may be lost. With compression a replica holds no weights, and the channel first rebuilds them.
     """
 
     settings: Asynchrony
@@ -241,27 +279,28 @@ class BufferServer(ServerWithChannel):
     local_rounds: LocalRoundTable = field(default_factory=LocalRoundTable, name="turns")
     weights: Ref | None = None
     base: ModelVersion = ModelVersion(0, "")
-    """Name of the weights."""
+    """The version of `weights`."""
     unchecked: dict[int, SlotUpdate] = field(default_factory=dict)
-    """Updates whose check runs, by slot."""
+    """The updates that are being validated, by slot."""
     buffer: dict[int, SlotUpdate] = field(default_factory=dict)
     """Checked updates, by slot, in the order of their arrival."""
     aggregating_count: int = field(default=0, name="taken")
-    """So many first ones of the buffer are in the running op."""
+    """How many updates at the front of the buffer are being aggregated."""
     opened_at: float = 0.0
     too_stale_count: int = field(default=0, name="too_stale")
-    """Updates that were refused for their staleness."""
+    """The number of updates that were refused as too stale."""
     last_underfilled_round: int = field(default=0, name="few")
-    """The last round that had too few updates for the job's rule."""
+    """The last round that had too few updates for the job's aggregation rule."""
     stopping: bool = False
     loss_is_optional: bool | UnsetType = field(default=UNSET, name="learner")
-    """The job has a Learner, which chooses the metrics of its training."""
+    """Whether updates may lack a loss. A Learner (user code) chooses its metrics, and differential privacy hides them.
+    """
     first_weights: FirstWeightsRequest | UnsetType = UNSET
     sampler: ConcurrencySampler | UnsetType = UNSET
     evaluations: ServerEvaluations | UnsetType = UNSET
     strategy: ServerStrategy | UnsetType = UNSET
     layers: str | UnsetType = UNSET
-    """The blocks that are averaged, as the ops take them; UNSET: all."""
+    """The comma-separated names of the model blocks that are averaged. UNSET means all of them."""
 
     @asks_first_weights
     @evaluated_remotely
@@ -293,7 +332,8 @@ class BufferServer(ServerWithChannel):
             case Joined(peer) if peer.role == "trainer":
                 self._admit_trainer(peer)
                 return [*self._invite_slots([peer.slot]), *self._repeat_evaluation_calls([peer.slot])]
-            case Left(peer, False) if peer.role == "trainer":  # in order: Joined comes with its new instance
+            # With `in_order`, a new instance is already live and Joined follows, so the task is kept.
+            case Left(peer, False) if peer.role == "trainer":
                 self.local_rounds.remove(peer.slot)
             case Delivered(
                 sender, LocalRoundUpdate() | LocalRoundFailed() | FullModelRequest() | EvaluationAnswer()
@@ -379,7 +419,10 @@ class BufferServer(ServerWithChannel):
         )
 
     def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
-        """Rounds that wait for their evaluation close without it, so that the history has the order of all updates in the result."""
+        """Finish the job early.
+
+        Rounds that await evaluation close without it, so that the history lists every update in the result, in order.
+        """
         self.stopping = True
         finish = self._rebuild_weights() or (
             super().stop(reason, roster, now)
@@ -389,7 +432,10 @@ class BufferServer(ServerWithChannel):
         return [*self.round_log.skip_evaluations(), *finish]
 
     def state_for_replica(self) -> Self | None:
-        """The replica has no models if the channel can rebuild them (ADR 40). The job's last weights stay."""
+        """Return the state without the models that the channel can rebuild (ADR 40), or None to replicate all of it.
+
+        The job's final weights are always kept.
+        """
         if not self._is_open or (replica := super().state_for_replica()) is None:
             return None
         evaluations = self.evaluations and ServerEvaluations(adaptation=self.evaluations.adaptation)
@@ -398,12 +444,12 @@ class BufferServer(ServerWithChannel):
         )
 
     def _rebuild_weights(self) -> list[Command]:
-        """The op that makes the weights which a replica lacks; [] for any other checkpoint."""
+        """Return the op that rebuilds the weights which a replica lacks. Any other checkpoint needs none."""
         self.weights, ops = self.channel.rebuild(self.weights, self.layers or "")
         return ops
 
     def _ops_after_restore(self, label: int) -> list[Command]:
-        """The ops that stood before the checkpoint, which the runtime does not repeat."""
+        """Return the ops that were issued before the checkpoint, which the runtime does not repeat."""
         if not self.channel.rebuilds_models:
             return []
         self.aggregating_count, rebuild_ops = 0, self._rebuild_weights()
@@ -444,7 +490,7 @@ class BufferServer(ServerWithChannel):
         self.local_rounds.training = {slot: True for slot in training if slot in self.local_rounds.live}
 
     def _admit_trainer(self, peer: Peer) -> None:
-        """Let a trainer take part, unless its node is out of the job."""
+        """Let a trainer take part, unless its node is excluded from the job."""
         self.local_rounds.admit(peer)
         if not self.strikes.add_peer(peer):
             self.local_rounds.remove(peer.slot)
@@ -456,7 +502,10 @@ class BufferServer(ServerWithChannel):
         return task in self.local_rounds.slot_by_task and not self.strikes.is_excluded(task)
 
     def _invite_slots(self, slots: Iterable[int]) -> list[Command]:
-        """Call those of these slots that have no update here. With sampling only those that were drawn; the others may be drawn again."""
+        """Call those of these slots that have no update waiting here.
+
+        With sampling, only slots that were already drawn are called. The others become eligible for the next draw.
+        """
         free_slots = [
             slot
             for slot in slots
@@ -472,7 +521,9 @@ class BufferServer(ServerWithChannel):
         return self._call_slots(slot for slot in free_slots if slot in self.local_rounds.training)
 
     def _sample_idle_slots(self, now: float) -> list[Command]:
-        """Give the free places to idle slots. Once the round has its updates, they wait for its model."""
+        """Call idle slots to fill the vacancies. Once the round has enough updates, they wait for its new model
+        instead.
+        """
         if (
             not self.sampler
             or not self._can_call
@@ -547,14 +598,14 @@ class BufferServer(ServerWithChannel):
         return slot in self.unchecked and self.unchecked[slot].update.local_round == local_round
 
     def _refuse_update(self, slot: int, reason: str) -> list[Command]:
-        """Count a bad update; its trainer tries again until its node is out of the job."""
+        """Record a bad update. Its trainer tries again until its node is excluded from the job."""
         if self.strikes.record_refusal(self.local_rounds.by_slot[slot].task, reason):
             self.local_rounds.remove(slot)
         return [ReportMetric("updates", 1, "bad"), *self._invite_slots([slot])]
 
     @property
     def _oldest_allowed_version(self) -> int:
-        """The first version from which an update counts in the open round."""
+        """The oldest base from which an update counts in the open round."""
         return 0 if self.settings.max_staleness is None else self.base.version - self.settings.max_staleness
 
     def _drop_stale_update(self, slot: int) -> list[Command]:
@@ -631,7 +682,7 @@ class BufferServer(ServerWithChannel):
         return list(self.buffer.values())[: self.aggregating_count]
 
     def _round_record(self, arrivals: list[SlotUpdate], now: float) -> RoundRecord:
-        """The record of the round that closes with these updates."""
+        """Return the record of the round that closes with these updates."""
         pending_slots = Slots.of(
             *self.local_rounds.slots_on_time(self._oldest_allowed_version),
             *list(self.buffer)[self.aggregating_count :],
@@ -646,7 +697,7 @@ class BufferServer(ServerWithChannel):
         return self.channel.publish(weights, self.round_log.round) or self._close_round(weights, now)
 
     def _close_round(self, weights: Ref, now: float) -> list[Command]:
-        """The next model is ready: close the round, checkpoint, and open the next or finish."""
+        """Close the round whose model is ready, save a checkpoint, and open the next round or finish the job."""
         arrivals, previous_base, round_log = self._aggregating_updates, self.base, self.round_log
         record = self._round_record(arrivals, now)
         for arrival in arrivals:
@@ -686,13 +737,15 @@ class BufferServer(ServerWithChannel):
 
     @property
     def _model(self) -> Ref:
-        """The weights that are evaluated, and are the result. Trainers can evaluate only what they have received."""
+        """The weights that are evaluated and become the result. Trainers can only evaluate the model as they received
+        it.
+        """
         assert self.weights is not None
         return self.channel.as_received(self.weights) if self.evaluations else self.weights
 
     @property
     def _evaluators(self) -> dict[int, str]:
-        """Slot -> task, of the trainers for which a federated evaluation waits."""
+        """The tasks of the trainers for which a federated evaluation waits, by slot."""
         return self.local_rounds.live_tasks(self.local_rounds.live)
 
     def _start_evaluation(self, round_number: int, now: float) -> list[Command]:
@@ -709,7 +762,7 @@ class BufferServer(ServerWithChannel):
         return self.evaluations.ask_again(self.local_rounds.live_tasks(slots)) if self.evaluations else []
 
     def _collect_evaluations(self, now: float) -> list[Command]:
-        """Record the federated evaluations that have ended. After the last round they have the alarm."""
+        """Record the federated evaluations that have ended. After the last round, set the timer for their timeout."""
         if not self.evaluations or self.round_log.over or self.stopping:
             return []
         finished = self.evaluations.pop_finished(self.round_log, self._evaluators, now)

@@ -1,4 +1,7 @@
-"""The trainer of asynchronous rounds (protocol and ops: fog_learning.protocols.buffered.descriptor)."""
+"""The trainer of asynchronous rounds (FedBuff).
+
+`fog_learning.protocols.buffered.descriptor` describes the protocol and its ops (named tensor computations).
+"""
 
 from __future__ import annotations
 
@@ -45,37 +48,45 @@ from fog_learning.protocols.star.trainer import FEDAVG_OPS, TrainerOps
 
 
 class BufferTrainer(TrainerWithChannel):
-    """Makes one update for each turn. Unless it or its channel has a state it makes no checkpoint: a call is all that it takes to make an update again."""
+    """Computes one update for each *local round*, which is one training that the server requests with a *call*.
+
+    A local round runs these ops one after another: "fetched" reconstructs the model if it is compressed, "trained"
+    trains, and "encoded" computes the change to send. The trainer then waits for the next call. A repeated call gets
+    the same update, and a call for other work cancels the running op.
+
+    The trainer only saves checkpoints if it or its channel has state. Otherwise a call is all that it needs to compute
+    an update again after a crash.
+    """
 
     slot: int
     steps: int
     prox_mu: float = 0.0
     server_instance: tuple[str, int, int] = field(default=("", 0, 0), name="server")
-    """(node, view, incarnation) of the server's instance."""
+    """The server's node, view (placement number) and incarnation (restart count)."""
     newest_call: tuple[int, int] = field(default=(0, 0), name="newest")
-    """(turn, version) of that instance's newest call."""
+    """The local round and model version of the newest call from that server instance."""
     local_round: int = field(default=0, name="turn")
     base: ModelVersion = ModelVersion(0, "")
     running_tag: Tag = field(default=(), name="running")
-    """Of the op that runs; its first word names the op."""
+    """The tag of the running op, whose first item says which op it is. It is empty while none runs."""
     base_weights: Ref | None = field(default=None, name="weights")
     """The model from which the running training began."""
     training_metrics: Metrics = field(default_factory=dict, name="measured")
-    """Numbers of the last training."""
+    """The metrics of the last training."""
     update: LocalRoundUpdate | None = None
     """The finished update of `local_round`, for a server that asks again."""
     waiting_since: float = field(default=0.0, name="since")
     state: LearnerState | UnsetType = UNSET
-    """A Learner's state, or the personalised one if `ops` keeps it."""
+    """The state of a Learner (user code), or the personalised state if `ops` keeps one."""
     checkpoint_count: int | UnsetType = field(default=UNSET, name="saves")
-    """Checkpoints so far."""
+    """The number of checkpoints so far, which also labels them."""
     evaluations: TrainerEvaluations | UnsetType = UNSET
     wanted_model: ModelDelivery | UnsetType = field(default=UNSET, name="wanted")
-    """The channel's name for the model of the turn."""
+    """How a compressed channel identifies the model of this local round."""
     remembered_updates: list[LocalRoundUpdate] | UnsetType = field(default=UNSET, name="made")
-    """The updates that the channel remembers."""
+    """The updates that must be resent unchanged if their call is repeated."""
     ops: TrainerOps | UnsetType = UNSET
-    """UNSET: those of federated averaging. `layers` is one of their numbers."""
+    """UNSET means the ops of federated averaging. The job's `layers` is passed as one of their params."""
 
     @gives_first_weights
     def step(self, event: Event, now: float) -> list[Command]:
@@ -100,9 +111,8 @@ class BufferTrainer(TrainerWithChannel):
             case Delivered(sender, EvaluationCall(base)) if (
                 sender == SERVER and self.evaluations and base.version == self.evaluations.last_round
             ):
-                return (
-                    self._abandon_local_round()
-                )  # no round is left for the update, and the result is to have the state that is evaluated
+                # No round is left for the update, and the result must keep the state that is being evaluated.
+                return self._abandon_local_round()
             case OpCompleted((op_kind, *_)) if event.tag == self.running_tag:
                 self.running_tag, self.waiting_since = (), now
                 if op_kind == "fetched" and self.wanted_model:
@@ -135,7 +145,7 @@ class BufferTrainer(TrainerWithChannel):
 
     def _track_server(self, peer: Peer) -> None:
         if peer.role == SERVER and (instance := (peer.node, peer.since, peer.incarnation)) != self.server_instance:
-            self.server_instance, self.newest_call = instance, (0, 0)  # a new instance may have fallen back
+            self.server_instance, self.newest_call = instance, (0, 0)  # a new instance may have rolled back
 
     def _on_call(self, call: LocalRoundCall | CodedLocalRoundCall) -> list[Command]:
         wanted_model = self.channel.receive(call)
@@ -167,7 +177,7 @@ class BufferTrainer(TrainerWithChannel):
         return [*cancellations, self._fetch_model(call.model)]
 
     def _abandon_local_round(self) -> list[Command]:
-        """Give up the running turn, which then leaves no trace in the state."""
+        """Cancel the running local round, which then leaves no trace in the state."""
         tag, self.running_tag, self.base_weights = self.running_tag, (), None
         if self.state:
             self.state.discard_training()
@@ -181,7 +191,7 @@ class BufferTrainer(TrainerWithChannel):
         return run
 
     def _fetch_model(self, model: CallModel) -> Command:
-        """Take the next step towards the model of the turn, or begin to train from it."""
+        """Take the next step to obtain the local round's model, or start training if it is available."""
         weights_or_op = self.channel.fetch(model, self._op_tag("fetched"), str(self._op_params.get("layers", "")))
         if weights_or_op is None:
             return Send(SERVER, FullModelRequest(self.local_round), latest=True)
@@ -199,7 +209,7 @@ class BufferTrainer(TrainerWithChannel):
         return RunOp((self.ops or FEDAVG_OPS).train, inputs, self._op_tag("trained"), params)
 
     def _on_trained(self, event: OpCompleted) -> RunOp:
-        """Return the op that makes the update: the change of the weights, coded or not."""
+        """Return the op that computes the update, which is the change of the weights, compressed or not."""
         assert self.base_weights is not None
         self.training_metrics, trained_weights, tag = event.numbers, event.refs["weights"], self._op_tag("encoded")
         if self.state:
@@ -238,7 +248,7 @@ class BufferTrainer(TrainerWithChannel):
         return [*self._commit_and_checkpoint(), Send(SERVER, update, latest=True), *report_loss(self.training_metrics)]
 
     def _commit_and_checkpoint(self) -> list[Command]:
-        """The residual and the state are durable before the update leaves."""
+        """Commit the training, and save any state and error-feedback residual before the update is sent."""
         was_used = bool(self.state and self.state.is_used)
         if self.state:
             self.state.commit()

@@ -1,4 +1,7 @@
-"""Parts of the descriptor of every method whose root may leave the rating to a node with data (`evaluation.by: data_node`)."""
+"""The evaluator role, which evaluates the model on a node with data (`evaluation.by: data_node`).
+
+A method adds it to its descriptor if its root, the task that closes rounds, can delegate evaluation.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from fog_learning.protocols.evaluator.remote import EVALUATOR, EvaluationRequest
 
 
 class Evaluator(Machine):
-    """It has no state, so it may begin anew on any node: the root asks again."""
+    """Evaluates each model that the root sends. It is stateless and can restart on any node, since the root asks again."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -28,7 +31,7 @@ MESSAGES: Final = (EvaluationRequest, EvaluationResult)
 
 
 def role(root: str) -> Role:
-    """root: the role for which it rates."""
+    """Return the role of an evaluator that works for the role `root`."""
     return Role(
         EVALUATOR,
         Evaluator,

@@ -1,7 +1,8 @@
-"""A root's side of `evaluation.where: federated`, outside its rounds: a model goes to all peers with data, and each evaluates it on its held-out rows. Pure.
+"""Federated evaluation outside the training rounds (`evaluation.where: federated`), as the root sees it.
 
-The root does not keep the model, so that its checkpoints stay small. A peer that leaves or is silent is missing in that evaluation;
-only that of the result waits a little for its return.
+The root, the task that closes rounds, sends a model to all peers with data, and each evaluates it on its held-out rows.
+The root does not keep the model, so that its checkpoints stay small. A peer that leaves or does not answer is left out.
+Only the evaluation of the final result waits briefly for it to return.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from fog_learning.protocols.evaluator.remote import EvaluationRequest, Evaluatio
 
 
 class PendingEvaluation(Struct):
+    """An evaluation of one round's model that still waits for answers."""
+
     request_id: RequestId = field(name="ticket")
     awaited_peers: list[str] = field(name="owed")
     """Peers that have not answered."""
@@ -23,14 +26,16 @@ class PendingEvaluation(Struct):
     deadline_at: float = field(name="until")
     metrics_by_peer: dict[str, Metrics] = field(default_factory=dict, name="parts")
     absent_until: dict[str, float] = field(default_factory=dict, name="away")
-    """Peer -> time until which its return is awaited."""
+    """For each peer that has left, the time until which its return is awaited."""
 
 
 class PeerEvaluations(Struct):
+    """Tracks the evaluations that the root has requested from its peers."""
+
     wait_s: float
-    """For the next answer."""
+    """How long to wait for the next answer."""
     pending: dict[int, PendingEvaluation] = field(default_factory=dict, name="open")
-    """By round."""
+    """The unfinished evaluations, by round."""
 
     def begin(
         self,
@@ -54,7 +59,7 @@ class PeerEvaluations(Struct):
         return [Send(peer, EvaluationRequest(request.request_id, round_number, weights))]
 
     def on_left(self, peer: str, last_round: int, now: float) -> None:
-        """last: the round of the result."""
+        """Stop waiting for a peer. The evaluation of `last_round`, the job's result, gives it time to restart."""
         for round_number, request in self.pending.items():
             if peer in request.awaited_peers:
                 request.awaited_peers.remove(peer)

@@ -1,6 +1,8 @@
-"""A root's side of `evaluation.by: data_node`: its op `evaluate` becomes a request to the evaluator, and the answer the end of that op. Pure.
+"""Delegates evaluation from the root to a node with data (`evaluation.by: data_node`).
 
-Training never waits for the evaluator, which cannot end the job: a round whose evaluation fails, is not credible or takes too long stays without one.
+The root is the task that closes rounds. Its `evaluate` ops are intercepted and sent to the evaluator task, and each
+answer is handed back as if the op had completed locally. Training never waits for the evaluator, and the evaluator
+cannot fail the job. A round stays unevaluated if its evaluation fails, is implausible or takes too long.
 """
 
 from __future__ import annotations
@@ -35,14 +37,20 @@ from fog_learning.core.round_log import RoundLog
 from fog_learning.job.sections import JobFile
 
 EVALUATOR: Final = "rater"
-"""Role of the task that rates the model in place of the root."""
+"""The name of the evaluator's role and task."""
 
 RequestId = tuple[NonNegativeInt, NonNegativeInt]
-"""(view in which the root's instance was placed, number of the request): a round that is closed again has other weights, and another ticket."""
+"""The view (placement number) in which the root was placed, and the number of the request.
+
+A round that is closed again after a rollback has other weights, and gets another ID.
+"""
 
 
 class EvaluationRequest(Struct, frozen=True, tag="RateModel"):
-    """Root -> evaluator: evaluate these weights; blocks that they lack come from `local_state`. A request that comes twice is answered twice."""
+    """The root's request to evaluate these weights. A request that arrives twice is answered twice.
+
+    Model blocks that `weights` lacks are taken from `local_state`.
+    """
 
     request_id: RequestId = field(name="ticket")
     round: Round
@@ -51,7 +59,10 @@ class EvaluationRequest(Struct, frozen=True, tag="RateModel"):
 
 
 class EvaluationResult(Struct, frozen=True, tag="ModelRated"):
-    """Evaluator -> root. part: as in `evaluation_sums`; why: the reason if there is none. Only the answer to the oldest open request counts."""
+    """The evaluator's answer. Only the answer to the oldest open request counts.
+
+    `metrics` has the form of `core.evaluation_sums`. If it is empty, `reason` says why.
+    """
 
     request_id: RequestId = field(name="ticket")
     metrics: Metrics = field(default_factory=dict, name="part")
@@ -59,34 +70,38 @@ class EvaluationResult(Struct, frozen=True, tag="ModelRated"):
 
 
 MAX_OPEN_EVALUATIONS: Final = 8
-"""Models that wait for their rating; each takes memory and a place in the root's Save."""
+"""How many models may wait for evaluation. Each takes up memory and space in the root's checkpoint."""
 
 _Step = TypeVar("_Step", bound=Callable[[Any, Event, float], list[Command]])
 
 
 class RemoteEvaluation(Struct):
+    """The root's queue of requests to the evaluator."""
+
     root_task: str = field(name="me")
     view: int = 0
     request_count: int = field(default=0, name="count")
-    """With `view`: the newest ticket."""
+    """The number of the newest request, which forms its ID together with `view`."""
     evaluator_is_live: bool = field(default=False, name="live")
-    """The evaluator is."""
     requests: list[EvaluationRequest] = field(default_factory=list)
-    """Open ones, the oldest first; the evaluator gets one at a time."""
+    """The open requests, oldest first. The evaluator gets one at a time."""
     waiting_since: float = field(default=0.0, name="since")
-    """Job time since which the oldest one waits for its answer."""
+    """The job time since which the oldest request has waited for its answer."""
     status_note: str = field(default="", name="note")
-    """For a person: the last round that stayed without a rating, and why."""
+    """Tells the user the last round that was not evaluated, and why."""
 
     @classmethod
     def from_job(cls, job: JobFile, root: Peer) -> RemoteEvaluation | None:
-        """None unless the job has an evaluator."""
+        """Return None unless the job has an evaluator."""
         return cls(root.task) if job.evaluation.by == "data_node" else None
 
     def wrap_step(
         self, step: Callable[[Event], list[Command]], round_log: RoundLog, event: Event, now: float
     ) -> list[Command]:
-        """One step of the root. The last round takes over the root's alarm, which it needs no more."""
+        """Run one step of the root, and turn its evaluation ops into requests.
+
+        After the last round the root no longer needs its timer, so this uses it for the evaluation's timeout.
+        """
         in_flight, commands = self.requests[:1], list[Command]()
         events: list[Event] = [event]
         match event:
@@ -140,7 +155,7 @@ class RemoteEvaluation(Struct):
         self.view = next((peer.since for peer in roster if peer.task == self.root_task), 0)
 
     def waiting(self, round_log: RoundLog) -> Waiting | None:
-        """The wait for ratings once the last round is closed; None before it."""
+        """Describe the wait for evaluations after the last round has closed. Return None before that."""
         if round_log.over or not self.requests or round_log.record(round_log.rounds) is None:
             return None
         return Waiting(
@@ -154,7 +169,7 @@ class RemoteEvaluation(Struct):
         )
 
     def _intercept_evaluation(self, command: Command) -> bool:
-        """Make a request of a command that rates; False for any other."""
+        """Queue a request if the command is an `evaluate` op, and return whether it was one."""
         if not isinstance(command, RunOp) or command.op != "evaluate":
             return False
         self.request_count += 1
@@ -169,7 +184,7 @@ class RemoteEvaluation(Struct):
         return [Send(EVALUATOR, self.requests[0], latest=True)] if self.evaluator_is_live and self.requests else []
 
     def _finish_request(self, request: EvaluationRequest, metrics: Metrics, reason: str) -> OpCompleted:
-        """The event by which the root learns the rating. why: counts if the part is empty."""
+        """Remove a request, and return the event that gives the root its result. `reason` explains empty `metrics`."""
         self.requests.remove(request)
         if not metrics:
             self.status_note = f"round {request.round} was not evaluated: {reason}"
@@ -177,7 +192,10 @@ class RemoteEvaluation(Struct):
 
 
 def evaluated_remotely(step: _Step) -> _Step:
-    """For the step of a root with the fields `round_log` and `remote`, whose op `evaluate` has the tag ("rated", round)."""
+    """Decorate a root's `step` so that its evaluations go to the evaluator, if the job has one.
+
+    The root must have the fields `round_log` and `remote_evaluation`, and tag its `evaluate` op with ("rated", round).
+    """
 
     @wraps(step)
     def stepped(root: Any, event: Event, now: float) -> list[Command]:

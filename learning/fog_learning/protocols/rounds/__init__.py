@@ -1,1 +1,4 @@
-"""Parts of all protocols that work in rounds: quorum and deadline, client sampling, strikes. Read `quorum.py` first."""
+"""Building blocks of all protocols that work in rounds, such as quorums, deadlines and client sampling.
+
+Read `quorum_and_deadline.py` first.
+"""

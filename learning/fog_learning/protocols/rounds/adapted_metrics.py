@@ -1,4 +1,7 @@
-"""The ratings of a job with `adaptation`, as numbers of its last round. Pure."""
+"""Evaluation of a job with `adaptation`, in which each node fine-tunes the final model before it evaluates it.
+
+The results become metrics of the job's last round. A *slot* is the numbered share of the data that one node holds.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,10 @@ from fog_learning.core.source_contributions import MAX_REPORTED_SLOTS
 from fog_learning.job.sections import Adaptation
 
 ADAPTED_PREFIX: Final = "adapted/"
-"""`adapted/STEPS` in a node's rating, `adapted/STEPS/SLOT` in a round: the most important metric on the slot's held-out rows after so many steps."""
+"""Marks the primary metric on a slot's held-out rows after some steps of fine-tuning.
+
+The name is `adapted/STEPS` in a node's evaluation, and `adapted/STEPS/SLOT` in a round's record.
+"""
 
 
 def adapted_metric_name(steps: int, slot: int | None = None) -> str:
@@ -23,7 +29,7 @@ def adapted_metric_name(steps: int, slot: int | None = None) -> str:
 def adaptation_ops(
     adaptation: Adaptation | UnsetType, inputs: dict[str, Ref], tag: Tag, params: OpParams
 ) -> list[Command]:
-    """Return a trainer's ops, one for each number of steps. That number ends the op's tag."""
+    """Return a trainer's evaluation ops, one for each number of steps. That number is appended to the op's tag."""
     if adaptation is UNSET:
         return []
     params = params if adaptation.lr is None else {**params, "adapt_lr": adaptation.lr}
@@ -33,7 +39,10 @@ def adaptation_ops(
 
 
 def adaptation_metrics(adaptation: Adaptation, evaluations: Mapping[int, Metrics]) -> Metrics:
-    """The rating of the slots that have trained, and ADAPTED of the first slots, at most MOST numbers. ratings: slot -> its node's, by slot."""
+    """Return the pooled evaluation of the slots that have trained, and the adapted metrics of the first slots.
+
+    There are at most MAX_REPORTED_SLOTS adapted metrics. `evaluations` must be ordered by slot.
+    """
     unadapted = {
         slot: {name: value for name, value in evaluation.items() if not name.startswith(ADAPTED_PREFIX)}
         for slot, evaluation in evaluations.items()

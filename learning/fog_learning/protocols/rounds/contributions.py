@@ -1,4 +1,8 @@
-"""`contributions` at a root: the op that values a round's updates, and the numbers for the round's record. Pure."""
+"""Estimates how much each node's data contributes to the model, for jobs with the section `contributions`.
+
+This is the part that runs in the root, the task that closes rounds. It builds the op that values a round's updates, and
+turns the result into metrics for each slot (one node's share of the data).
+"""
 
 from __future__ import annotations
 
@@ -16,12 +20,14 @@ from fog_learning.strategies.commands import merge_updates_op
 
 
 class ContributionEstimator(Struct):
+    """Holds the state of one round's valuation, from `begin` until `take_gains`."""
+
     settings: Contributions = field(name="section")
     aggregation: Aggregation = field(name="rules")
     rows: list[dict[int, int]] = field(default_factory=list)
-    """Slot -> examples, of each update that is being valued."""
+    """For each update that is being valued, its number of examples by slot."""
     op_metrics: Metrics = field(default_factory=dict, name="values")
-    """The numbers of the op."""
+    """The result of the op, with the value of update i as `value{i}`."""
 
     @classmethod
     def from_job(cls, job: JobFile) -> ContributionEstimator | UnsetType:
@@ -34,9 +40,12 @@ class ContributionEstimator(Struct):
         updates: Sequence[tuple[Ref, dict[int, int]]],
         examples: Sequence[int] = (),
     ) -> list[Command]:
-        """Return the op, with the tag ("valued", number), if this round is due.
+        """Return the op that values the updates, tagged ("valued", round), or nothing if this round is not valued.
 
-        weights: with which it began. updates: (model, examples by slot). examples: the weight of each update, if not that of its slots.
+        Args:
+            weights: The weights with which the round began.
+            updates: Each update's model, and its number of examples by slot.
+            examples: The weight of each update in the mean. By default it is the sum over its slots.
         """
         self.rows, self.op_metrics = [], {}
         if (round_number - 1) % self.settings.every or not 0 < sum(
@@ -61,7 +70,7 @@ class ContributionEstimator(Struct):
         ]
 
     def take_gains(self) -> Metrics:
-        """Return the slots' gains. Those of one cluster share its value by their examples."""
+        """Return each slot's gain, and reset. The slots of one cluster share its value in proportion to their examples."""
         metrics: Metrics = {}
         for index, rows in enumerate(self.rows):
             if (value := self.op_metrics.get(f"value{index}")) is not None:

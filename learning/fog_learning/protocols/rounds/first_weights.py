@@ -1,7 +1,11 @@
-"""How a root without the job's Learner gets its first weights: it asks a trainer, and its own op checks the answer. Pure.
+"""Lets a root get the initial weights from a trainer when it cannot create them itself.
 
-The trainer with the lowest slot is asked, so an undisturbed job always begins with the same weights. Neither side checkpoints any of this:
-a root that restarts before its first checkpoint asks again, and it asks every new instance of a trainer whose answer it awaits.
+The root is the task that closes rounds. If it does not run the job's Learner (the user's training code), it asks a
+trainer for the weights and validates them with its own `init` op.
+
+It asks the trainer with the lowest slot number, so an undisturbed job always begins with the same weights. Neither side
+checkpoints any of this. A root that restarts before its first checkpoint asks again, and so does one whose trainer
+restarts before answering.
 """
 
 from __future__ import annotations
@@ -38,19 +42,19 @@ INIT_TAG: Final = ("init",)
 TRAINER_INIT_TAG: Final = ("initial weights",)
 """Tag of the trainer's op."""
 ANSWER_TIMEOUT_S: Final = 120.0
-"""After so long without an answer, one more trainer is asked."""
+"""How long to wait for an answer before asking one more trainer."""
 MAX_ATTEMPTS: Final = 3
-"""Most trainers whose answers are awaited at once, and the number of unusable answers that fails the job."""
+"""The most trainers that are asked at once, and also the number of unusable answers that fails the job."""
 
 _Step = TypeVar("_Step", bound=Callable[[Any, Event, float], list[Command]])
 
 
 class AskFirstWeights(Struct, frozen=True, tag="AskFirstWeights"):
-    """Root -> trainer: send the Learner's initial weights. Each request is answered."""
+    """The root's request for the Learner's initial weights. A trainer answers every such request."""
 
 
 class FirstWeights(Struct, frozen=True, tag="FirstWeights"):
-    """Trainer -> root: the weights, or the reason why there are none."""
+    """A trainer's answer, with either the weights or the reason why it has none."""
 
     weights: Ref | None = None
     reason: Text = field(default="", name="why")
@@ -60,17 +64,17 @@ MESSAGES: Final = (AskFirstWeights, FirstWeights)
 
 
 class FirstWeightsRequest(Struct):
-    """The root's side, until it has its first weights."""
+    """The root's state while it waits for the initial weights."""
 
     init_op: RunOp | None = field(default=None, name="op")
-    """The root's op, held back until it has the input `first`."""
+    """The root's `init` op, which is held back until a trainer's weights can be passed as its input `first`."""
     live: dict[str, int] = field(default_factory=dict)
-    """Trainer -> slot."""
+    """Maps the task of each live trainer to its slot."""
     awaited_trainers: list[str] = field(default_factory=list, name="asked")
     answers: dict[str, Ref] = field(default_factory=dict)
-    """By trainer; the op is checking the first one."""
+    """The weights that have arrived, by trainer. The op is checking the first of them."""
     refusal_reasons: dict[str, str] = field(default_factory=dict, name="refused")
-    """Trainer -> why its answer was of no use."""
+    """Why each of these trainers' answers was unusable."""
     waiting_since: float = field(default=0.0, name="since")
     asked_at: float = 0.0
 
@@ -122,10 +126,10 @@ class FirstWeightsRequest(Struct):
                 self.live, self.waiting_since = {peer.task: peer.slot for peer in roster if peer.role == TRAINER}, now
             case Joined(peer) if peer.role == TRAINER:
                 self.live[peer.task] = peer.slot
-                self.awaited_trainers = [
-                    task for task in self.awaited_trainers if task != peer.task
-                ]  # the request was lost with the old instance
-            case Left(peer, False) if peer.role == TRAINER:  # in order: Joined comes with its new instance
+                # Any request was lost with the old instance.
+                self.awaited_trainers = [task for task in self.awaited_trainers if task != peer.task]
+            # With `in_order`, a new instance is already live and Joined follows, so the task is kept.
+            case Left(peer, False) if peer.role == TRAINER:
                 self.live.pop(peer.task, None)
                 self.awaited_trainers = [task for task in self.awaited_trainers if task != peer.task]
 
@@ -156,7 +160,10 @@ class FirstWeightsRequest(Struct):
 
 
 def asks_first_weights(step: _Step) -> _Step:
-    """Wrap the step of a root that has the fields `ledger` and `first_weights`, and runs the op with the tag INIT when it starts."""
+    """Decorate a root's `step` so that it asks a trainer for the initial weights if it needs to.
+
+    The root must have the fields `round_log` and `first_weights`, and run an op tagged INIT_TAG when it starts.
+    """
 
     @wraps(step)
     def stepped(root: Any, event: Event, now: float) -> list[Command]:

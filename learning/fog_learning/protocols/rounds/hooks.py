@@ -1,4 +1,4 @@
-"""The points of a round at which a root runs the job's optional features: `local_steps: auto` and `contributions`. Pure."""
+"""Hooks through which a round runs the optional features `local_steps: auto` and `contributions`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,11 @@ from fog_learning.protocols.rounds.local_steps import StepChooser
 
 
 class RoundHooks(NamedTuple):
-    """The star's server and fog's root store the features' state, and call these hooks in this order whether the job has the features or not."""
+    """Forwards the events of a round to whichever optional features the job has.
+
+    The star's server and the root of a `fog` tree store the features' state. They call these methods in the order in
+    which they are defined, and a method does nothing if its feature is off.
+    """
 
     step_chooser: StepChooser | UnsetType
     contributions: ContributionEstimator | UnsetType
@@ -25,7 +29,7 @@ class RoundHooks(NamedTuple):
 
     @property
     def steps(self) -> int | UnsetType:
-        """The local steps that the round's call asks for; UNSET: those of the job."""
+        """The number of local steps to ask the trainers for. UNSET means the job's fixed number."""
         return self.step_chooser.steps if self.step_chooser else UNSET
 
     def record_model_size(self, model_bytes: int) -> None:
@@ -40,16 +44,19 @@ class RoundHooks(NamedTuple):
         updates: Sequence[tuple[Ref, dict[int, int]]],
         examples: Sequence[int] = (),
     ) -> list[Command]:
-        """Return the op, if any, that must see the round's single updates. Its tag and the arguments are those of `ContributionEstimator.begin`."""
+        """Return the op, if any, that needs the round's individual updates. See `ContributionEstimator.begin`."""
         return self.contributions.begin(round_number, weights, updates, examples) if self.contributions else []
 
     def on_contributions(self, metrics: Metrics) -> None:
-        """Take the numbers of that op."""
+        """Store the result of the op from `before_merge`."""
         if self.contributions:
             self.contributions.op_metrics = metrics
 
     def close_round(self, metrics: Metrics, round_s: float, now: float, nodes: int) -> Metrics:
-        """Choose the next round's steps, and return the numbers for this round's record. numbers: its loss and `pace_numbers`."""
+        """Choose the next round's steps, and return extra metrics for this round's record.
+
+        `metrics` holds the round's loss and its `pacing_metrics`.
+        """
         gains = self.contributions.take_gains() if self.contributions else {}
         steps = self.step_chooser.close_round(metrics, round_s, now, nodes) if self.step_chooser else {}
         return gains | steps

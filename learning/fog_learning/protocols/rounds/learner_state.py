@@ -1,8 +1,12 @@
-"""A Learner's `round.state` at a trainer of asynchronous rounds, of a tree or of gossip (the star has fog_learning.protocols.star.trainer). Pure.
-Asynchronous rounds keep a personalised model or its blocks in the same way.
+"""A trainer's local state between rounds, with the history that is needed to repeat a round after a rollback.
 
-The op `train` takes the state as `own`, and gives `own` unless the state is empty. A training that is repeated begins with the same state
-as the first time, and replaces itself and all later ones. So the state holds each round at most once.
+The state is the `round.state` of a Learner (user code) in asynchronous rounds, a tree or gossip. Asynchronous rounds
+keep a personalised model or its blocks in the same way. The star has its own version of this, in
+`fog_learning.protocols.star.trainer`.
+
+The op `train` takes the state as its input "own", and returns it under that name unless it is empty. A repeated
+training begins from the same state as the first time, and replaces itself and all later trainings. The state therefore
+reflects each round at most once.
 """
 
 from __future__ import annotations
@@ -16,17 +20,24 @@ from fog_learning.job.sections import JobFile
 
 
 class TrainingRecord(Struct, frozen=True, array_like=True):
+    """One training, and the state from which it began."""
+
     round: int
-    """The root's round, or the trainer's turn."""
+    """The job's round, or the trainer's local round if rounds are asynchronous."""
     subround: int
-    """Orders the trainings within one round: the in-block rounds of a tree."""
+    """Orders the trainings within one round, of which a tree can have several."""
     state_before: Ref | None
-    """The state with which it began; None: empty."""
+    """None stands for an empty state."""
 
 
 class LearnerState(Struct):
+    """The local state and its undo history.
+
+    A training passes through `begin`, `on_trained` and `commit`. Until the commit, `discard_training` can drop it.
+    """
+
     max_undo_rounds: int = field(name="rounds")
-    """Newest rounds that can be repeated. An older one begins with the oldest state that is left."""
+    """How many of the latest rounds can be repeated exactly. An older one begins from the oldest state that is left."""
     latest: Ref | None = field(default=None, name="newest")
     history: list[TrainingRecord] = field(default_factory=list, name="done")
     """All trainings of the newest round, and the first of each round before it."""
@@ -45,13 +56,13 @@ class LearnerState(Struct):
         return self.latest is not None or any(training.state_before is not None for training in self.history)
 
     def begin(self, round_number: int, subround: int = 0) -> dict[str, Ref]:
-        """Begin a training, and return the further inputs of its op."""
+        """Begin a training, and return the extra inputs for its op."""
         inputs = self.inputs_before(round_number, subround)
         self.running, self.uncommitted = TrainingRecord(round_number, subround, inputs.get("own")), None
         return inputs
 
     def inputs_before(self, round_number: int, subround: int = 0) -> dict[str, Ref]:
-        """Return the state with which that training begins, as further inputs of an op."""
+        """Return the state from which that training begins, as extra inputs for an op."""
         state = next(
             (training.state_before for training in self.history[self._count_earlier(round_number, subround) :]),
             self.latest,
@@ -59,13 +70,13 @@ class LearnerState(Struct):
         return {} if state is None else {"own": state}
 
     def on_trained(self, outputs: Mapping[str, Ref]) -> None:
-        """Take the outputs of the op."""
+        """Hold the state that the training op has returned, until `commit`."""
         assert self.running is not None
         self.uncommitted = (self.running, outputs.get("own"))
         self.running = None
 
     def discard_training(self) -> None:
-        """Forget a training whose update will not leave."""
+        """Forget a training whose update will not be sent."""
         self.running = self.uncommitted = None
 
     def commit(self) -> None:
@@ -82,6 +93,6 @@ class LearnerState(Struct):
         ]
 
     def _count_earlier(self, round_number: int, subround: int) -> int:
-        """Count the trainings that stay before this one. A round older than the newest can only be repeated from its beginning."""
+        """Count the recorded trainings that precede this one. Only the newest round can be repeated from its middle."""
         start = (round_number, subround if self.history and self.history[-1].round == round_number else 0)
         return sum((training.round, training.subround) < start for training in self.history)

@@ -1,6 +1,8 @@
-"""The question of a root to its link: which of these slots may send in this round (`participation.grants`, ADR 47). Pure.
+"""Asks a radio link which trainers may transmit in a round (`participation.grants`, ADR 47).
 
-The op `grant` has the numbers `round` and `slots`. Its answer names the slots that must stay silent, and those whose update will fail the link's check.
+The root, the task that closes rounds, runs the op `grant` with the params `round` and `slots`, where a slot stands for
+one trainer. The answer names the slots that must stay silent, and those whose update will be *garbled*, which means
+that it fails the link's error check.
 """
 
 from __future__ import annotations
@@ -18,16 +20,18 @@ from fog_learning.core.op_table import GRANT_OP
 def grant_all(
     backend: object, task: str, inputs: dict[str, Any], params: Mapping[str, Any]
 ) -> tuple[dict[str, Any], Metrics]:
-    """The op on a link without radio control: all may send, and the link repairs its errors."""
+    """Implement `grant` for a link without radio control, on which all may send and errors are repaired."""
     return {}, GrantAnswer().to_metrics()
 
 
 def requested_slots(params: Mapping[str, Any]) -> Slots:
-    """question: the numbers of the op."""
+    """Return the slots that the params of a `grant` op ask about."""
     return Slots.from_bits(bytes.fromhex(str(params["slots"])))
 
 
 class GrantAnswer(Struct, frozen=True):
+    """The link's decision, which the op returns in the form of metrics."""
+
     silent: frozenset[int] = frozenset()
     garbled: frozenset[int] = frozenset()
 
@@ -38,31 +42,31 @@ class GrantAnswer(Struct, frozen=True):
 
 
 class LinkGrants(Struct):
-    """A root's record of its questions."""
+    """The root's record of its grant requests and their answers."""
 
     requested: Slots | None = field(default=None, name="asked")
-    """Slots of the question that is not answered yet."""
+    """The slots of the request that is not answered yet."""
     garbled: dict[int, Slots] = field(default_factory=dict)
-    """round -> slots whose update of it never counts, while its updates may come."""
+    """The slots whose update will not count, for each round whose updates may still arrive."""
     all_denied: bool = field(default=False, name="denied")
-    """The last answer let no slot send."""
+    """Whether the last answer allowed no slot to send."""
     received_garbled: bool = field(default=False, name="spoilt")
-    """A garbled update of the open round has come."""
+    """Whether a garbled update has arrived in the open round."""
 
     def open_round(self, oldest_round: int) -> None:
-        """oldest: the first round whose updates may still come."""
+        """Reset for a new round, and forget the rounds before `oldest_round`, whose updates can no longer arrive."""
         self.garbled = {
             round_number: slots for round_number, slots in self.garbled.items() if round_number >= oldest_round
         }
         self.all_denied = self.received_garbled = False
 
     def request_op(self, round_number: int, slots: Slots) -> RunOp:
-        """The op has the tag ("granted", number)."""
+        """Return the op that asks which of these slots may send, tagged ("granted", round)."""
         self.requested = slots
         return RunOp(GRANT_OP, {}, ("granted", round_number), {"round": round_number, "slots": slots.bits().hex()})
 
     def on_answer(self, round_number: int, metrics: Metrics) -> Slots:
-        """Takes the numbers of the op; returns the slots that may send."""
+        """Record the result of the op, and return the slots that may send."""
         granted, self.requested = (
             Slots.of(*(slot for slot in self.requested or () if f"silent{slot}" not in metrics)),
             None,

@@ -1,8 +1,9 @@
-"""`local_steps: auto`: a root chooses the steps of each round. Pure.
+"""Chooses the number of local steps for each round, in jobs with `local_steps: auto`.
 
-A round of s steps costs c + a s, where c is the exchange and a one step. The nodes drift apart, so the round is worth only s / (1 + s / h) steps.
-Progress per cost is then highest at s = sqrt(h c / a). The horizon h follows from the loss: the more of the nodes' own progress is lost when
-their models are averaged, the shorter it is.
+A round of s steps costs c + a s, where c is the cost of exchanging models and a is that of one step. The nodes' models
+drift apart, so the round is only worth s / (1 + s / h) steps. Progress per cost is then highest at s = sqrt(h c / a).
+The *horizon* h is estimated from the loss: the more of the nodes' local progress is lost when their models are
+averaged, the shorter it is.
 """
 
 from __future__ import annotations
@@ -24,25 +25,29 @@ from fog_learning.job.sections import Budgets, JobFile
 MAX_STEPS: Final = 1000
 Steps = Annotated[int, Meta(ge=1, le=MAX_STEPS)]
 TRAINING_S: Final = "training_s"
-"""Number of an update: the seconds that its training took; of a cluster, those of its slowest node."""
+"""The name of the metric for the seconds that an update took to train. A cluster reports its slowest node."""
 HORIZON_SCALE: Final = 700.0
-"""h = HORIZON (mean loss of a round / start loss of the next)³. Both the constant and the exponent are empirical."""
+"""h = HORIZON_SCALE · (mean loss of a round / starting loss of the next)³. The constant and the exponent are empirical.
+"""
 TIMING_WINDOW_ROUNDS: Final = 3
-"""Rounds of whose times the median counts, so that one outage decides nothing."""
+"""Times are the median over this many rounds, so that a single outage decides nothing."""
 
 
 def step_params(steps: int | UnsetType, default_steps: int) -> dict[str, int]:
-    """Return the numbers of the op `train` for the steps that a call names."""
+    """Return the params of the op `train` for the steps that the server asked for, or else for `default_steps`."""
     return {"steps": default_steps} if steps is UNSET else {"steps": steps, START_LOSS: 1}
 
 
 def with_training_time(metrics: Metrics, seconds: float, steps: int | UnsetType) -> Metrics:
-    """Return the numbers of a training, with its duration if the call has named its steps."""
+    """Return a training's metrics, with its duration added if the server chose its steps."""
     return metrics if steps is UNSET else {**metrics, TRAINING_S: seconds}
 
 
 def pacing_metrics(updates: Iterable[tuple[int, Metrics]]) -> Metrics:
-    """Return TRAINING_S and START_LOSS of these updates (examples, numbers) together; {} if none is timed."""
+    """Return the longest TRAINING_S and the mean START_LOSS of updates given as (examples, metrics).
+
+    The result is empty if no update was timed.
+    """
     if not (timed_updates := [(n, metrics) for n, metrics in updates if is_plausible(metrics.get(TRAINING_S), 0.0)]):
         return {}
     return {
@@ -61,22 +66,28 @@ def local_steps_of(record: RoundRecord, default_steps: int) -> int:
 
 
 class StepChooser(Struct):
-    """Costs are joules if the job has a budget of energy, and otherwise seconds."""
+    """Chooses each round's local steps from the losses and times of the rounds before it.
+
+    Costs are measured in joules if the job has an energy budget, and otherwise in seconds.
+    """
 
     budgets: Budgets
     deadline_s: float | None = None
     steps: int = INITIAL_AUTO_STEPS
-    """Of the open round."""
+    """The local steps of the open round."""
     last_loss: float = 0.0
     retained_progress: float = field(default=0.0, name="kept")
-    """The ratio of those losses, smoothed over the rounds. The first round compares its own two."""
+    """The ratio of one round's mean loss to the next one's starting loss, smoothed over the rounds.
+
+    The first round uses its own mean loss.
+    """
     recent_times: list[tuple[float, float]] = field(default_factory=list, name="times")
-    """Seconds of (a step, the exchange) in the newest rounds."""
+    """The seconds of one step and of the model exchange, for each of the latest rounds."""
     power: tuple[float, float, float] = (0.0, 0.0, 0.0)
-    """Of the mean node with data: watts at rest, further watts while it trains, and joules per byte."""
+    """The idle watts, the extra watts while training, and the joules per byte, averaged over the nodes with data."""
     model_bytes: int = 0
     spent_j: float = 0.0
-    """By the mean node, estimated."""
+    """The estimated energy that an average node has used."""
 
     @classmethod
     def from_job(cls, job: JobFile) -> StepChooser | UnsetType:
@@ -96,7 +107,7 @@ class StepChooser(Struct):
             )
 
     def close_round(self, metrics: Metrics, round_s: float, now: float, nodes: int) -> Metrics:
-        """Choose the steps of the next round from the loss and `pacing_metrics` of this one; returns the numbers for its record."""
+        """Choose the next round's steps from this round's loss and `pacing_metrics`, and return metrics for its record."""
         steps_taken, loss, start_loss = self.steps, metrics.get("loss", 0.0), metrics.get(START_LOSS, 0.0)
         retained_progress = min(1.0, max(0.01, (self.last_loss or loss) / start_loss)) if start_loss > 0 else 1.0
         self.retained_progress, self.last_loss = (
@@ -114,6 +125,7 @@ class StepChooser(Struct):
         return {"local_steps": float(steps_taken)}
 
     def _best_steps(self, horizon: float, now: float, nodes: int) -> float:
+        """Return the best number of steps within the deadline and budgets, and add this round's energy to `spent_j`."""
         step_s, exchange_s = map(median, zip(*self.recent_times, strict=True))
         step_cost, exchange_cost, budgets, step_limits = step_s, exchange_s, self.budgets, []
         if self.deadline_s is not None:

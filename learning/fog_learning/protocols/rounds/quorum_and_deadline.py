@@ -1,8 +1,8 @@
-"""Closing of a round by quorum and deadline, for every method that works in rounds. Pure.
+"""Decides when a round closes, by quorum and deadline, for every method that works in rounds.
 
-A round waits for all tasks that take part. With a quorum below 1 it closes without missing tasks once the quorum has answered and the
-adaptive deadline, which follows from recent arrivals, has passed. After the fixed deadline it closes with its updates, at least one.
-Later updates are late, and the method decides about them.
+By default a round waits for all tasks that take part. With a quorum below 1, it closes once the quorum has answered and
+the *adaptive deadline* has passed, which is derived from recent arrival times. After the job's *fixed deadline* it
+closes as soon as it has one update. Each method decides what to do with updates that arrive later.
 """
 
 from __future__ import annotations
@@ -17,30 +17,29 @@ from msgspec import Struct, field
 from fog_learning.job.sections import Stragglers
 
 ClosingDecision = Literal["open", "late", "close"]
-"""open: the round stays open. late: it closes without missing tasks, whose updates are late. close: it closes with all tasks."""
+"""Whether the round stays "open", closes and leaves the missing tasks "late", or can "close" with all tasks."""
 
 MIN_RECENT_ARRIVALS: Final = 16
-"""Smallest number of arrivals that are remembered; more, if four rounds have more."""
+"""At least this many arrival times are remembered, or those of four rounds if that is more."""
 
 
 class RoundClosingPolicy(Struct):
-    """Deadlines of the open round of one root or head. Times are job time, in seconds."""
+    """Tracks the deadlines of the open round of one server or cluster head. Times are job time, in seconds."""
 
     stragglers: Stragglers
     opened_at: float = 0.0
     previous_opened_at: float = field(default=0.0, name="before_at")
-    """Opening of the previous round."""
     adaptive_deadline_at: float | None = field(default=None, name="closes_at")
-    """The adaptive deadline; None if it is unknown or has passed."""
+    """None if the adaptive deadline is not known yet or has passed."""
     adaptive_deadline_passed: bool = field(default=False, name="overdue")
-    """The adaptive deadline has passed: the round closes as soon as the quorum has answered."""
+    """Once this is set, the round closes as soon as the quorum has answered."""
     fixed_deadline_passed: bool = field(default=False, name="ended")
-    """The fixed deadline has passed: the round closes as soon as there is an update."""
+    """Once this is set, the round closes as soon as there is an update."""
     recent_arrivals: list[float] = field(default_factory=list, name="recent")
-    """Arrival times of recent updates, seconds after the opening of their round; bounded at every opening."""
+    """Arrival times of recent updates, in seconds after their round opened. `open` trims the list."""
 
     def open(self, now: float, member_count: int, called_count: int | None = None) -> None:
-        """Open a round. called: number of members that take part; None: all."""
+        """Open a round. `called_count` is the number of members that take part, or None if all do."""
         self.previous_opened_at, self.opened_at = self.opened_at, now
         self.adaptive_deadline_passed, self.fixed_deadline_passed = False, False
         del self.recent_arrivals[: -max(MIN_RECENT_ARRIVALS, 4 * member_count)]
@@ -53,12 +52,18 @@ class RoundClosingPolicy(Struct):
         self.adaptive_deadline_at = None if delay_s is None else now + delay_s
 
     def record_arrival(self, now: float, rounds_late: int = 0) -> None:
-        """Note the arrival of an update; one that is more than a round late does not count for the pace."""
+        """Record the arrival time of an update, unless it is more than one round late."""
         if rounds_late <= 1:
             self.recent_arrivals.append(now - (self.previous_opened_at if rounds_late else self.opened_at))
 
     def decide(self, now: float, received_count: int, member_count: int, all_answered: bool) -> ClosingDecision:
-        """Whether the open round closes. have: updates that count; live: tasks that take part; complete: no live task is missing."""
+        """Decide whether the open round closes.
+
+        Args:
+            received_count: The number of updates that count.
+            member_count: The number of tasks that take part.
+            all_answered: Whether no live task is still awaited.
+        """
         if self.adaptive_deadline_at is not None and now >= self.adaptive_deadline_at:
             self.adaptive_deadline_at, self.adaptive_deadline_passed = None, True
         if (fixed_deadline_at := self.fixed_deadline_at()) is not None and now >= fixed_deadline_at - 1e-9:
@@ -77,7 +82,7 @@ class RoundClosingPolicy(Struct):
         return "open"
 
     def close(self) -> None:
-        """The round closes."""
+        """Cancel the adaptive deadline, because the round is closing."""
         self.adaptive_deadline_at = None
 
     def has_quorum(self, received_count: int, member_count: int) -> bool:
@@ -85,7 +90,7 @@ class RoundClosingPolicy(Struct):
         return self.stragglers.quorum < 1.0 and received_count >= quorum_size(self.stragglers.quorum, member_count)
 
     def required_updates(self, member_count: int) -> int:
-        """Updates without which a round would go on waiting for a slow task."""
+        """Return the number of updates below which a round would keep waiting for a slow task."""
         return (
             quorum_size(self.stragglers.quorum, member_count)
             if self.stragglers.quorum < 1.0 and self.stragglers.deadline_s is None
@@ -93,11 +98,11 @@ class RoundClosingPolicy(Struct):
         )
 
     def fixed_deadline_at(self) -> float | None:
-        """The fixed deadline, while it has not passed."""
+        """Return the fixed deadline, or None if there is none or it has passed."""
         return None if self.fixed_deadline_passed else fixed_deadline(self.stragglers, self.opened_at)
 
     def latest_close_at(self, received_count: int, member_count: int) -> float | None:
-        """Latest time at which the round closes, by its present updates; None without a deadline."""
+        """Return the time by which the round will close if no more updates arrive, or None without a deadline."""
         times = (
             self.adaptive_deadline_at if self.has_quorum(received_count, member_count) else None,
             self.fixed_deadline_at(),
@@ -105,21 +110,23 @@ class RoundClosingPolicy(Struct):
         return min((deadline_at for deadline_at in times if deadline_at is not None), default=None)
 
     def wake_times(self) -> tuple[float | None, float | None]:
-        """Times at which `decide` is due again."""
+        """Return the times at which `decide` must be called again."""
         return self.adaptive_deadline_at, self.fixed_deadline_at()
 
 
 def quorum_size(quorum: float, member_count: int) -> int:
-    """Number of `member_count` tasks that must have answered before the adaptive deadline counts: at least 1, and rounded down, so that a quorum
-    below 1 always lets a task be missing."""
+    """Return how many tasks must have answered before the adaptive deadline applies.
+
+    It is at least 1. It is rounded down, so that a quorum below 1 always allows a task to be missing.
+    """
     return max(1, math.floor(quorum * member_count + 1e-9))
 
 
 def adaptive_deadline_s(stragglers: Stragglers, recent_arrivals: Sequence[float]) -> float | None:
-    """Seconds after the opening of a round at which it may close with a quorum; None: not known yet, or it waits for all.
+    """Return how many seconds after its opening a round may close with only a quorum.
 
-    recent: arrival times of recent updates, in seconds after the opening of their rounds. Median + max(mad_factor x MAD, grace_s),
-    MAD being the median absolute deviation. The fixed deadline, which needs no quorum, is `ends_at`.
+    This is median + max(mad_factor · MAD, grace_s) of the recent arrival times, where MAD is their median absolute
+    deviation. It is None if there are no arrivals yet, or if the round waits for all tasks.
     """
     if stragglers.quorum >= 1.0 or not recent_arrivals:
         return None
@@ -129,10 +136,10 @@ def adaptive_deadline_s(stragglers: Stragglers, recent_arrivals: Sequence[float]
 
 
 def fixed_deadline(stragglers: Stragglers, opened_at: float) -> float | None:
-    """Job time from which a round closes with what it has, be it one update; None: the job sets no such limit."""
+    """Return the job time from which a round closes with even one update, or None if the job sets no deadline."""
     return None if stragglers.deadline_s is None else opened_at + stragglers.deadline_s
 
 
 def stale_weight(examples: float, age: int, exponent: float) -> float:
-    """Weight of an update of `examples` that is `age` rounds late: n (1 + s)^-a (Xie et al. 2019, polynomial)."""
+    """Return the weight of an update that is `age` rounds late: n (1 + s)^-a (Xie et al. 2019, polynomial)."""
     return float(examples * (1.0 + age) ** -exponent)

@@ -1,4 +1,9 @@
-"""Whose models a figure or a result is of, where each peer has a model of its own: as numbers of a round and of the result. Pure."""
+"""Records which peers' models an evaluation or a result came from, in methods where each peer has its own model.
+
+Rounds and results can only carry float metrics, so these facts are encoded as metrics. A peer is identified by its
+slot, the numbered share of the data that it holds. The two PEER keys say that a round evaluated the model of that slot
+alone, and up to which round that model had trained.
+"""
 
 from __future__ import annotations
 
@@ -10,18 +15,17 @@ from fog_common.wire.api.slots import PeerModelOutcome
 from fog_learning.core.evaluation_sums import is_plausible
 
 PEER_SLOT_KEY, PEER_ROUND_KEY = "peer/slot", "peer/round"
-"""Among the numbers of a round: it evaluated the model of this slot alone, which had trained up to this round."""
 SLOTS_PER_VALUE: Final = 48
-"""Slots in one number `PART/INDEX` of a result, one bit each. A float holds them exactly."""
+"""How many slots one metric `OUTCOME/INDEX` covers, with one bit each. A float holds that many bits exactly."""
 
 
 def encode_single_peer(slot: int, trained_round: int) -> Metrics:
-    """Return the numbers that mark a round's evaluation as that of one peer's model."""
+    """Return the metrics that mark a round's evaluation as that of one peer's model."""
     return {PEER_SLOT_KEY: float(slot), PEER_ROUND_KEY: float(trained_round)}
 
 
 def decode_single_peer(metrics: Metrics) -> tuple[int, int] | None:
-    """Return (slot, round) of the model that a round has evaluated; None unless it is a single peer's."""
+    """Return the (slot, round) of the model that a round evaluated, or None unless it was a single peer's."""
     return (
         (int(metrics[PEER_SLOT_KEY]), int(metrics[PEER_ROUND_KEY]))
         if all(is_plausible(metrics.get(name), 0.0, 2.0**32) for name in (PEER_SLOT_KEY, PEER_ROUND_KEY))
@@ -30,7 +34,7 @@ def decode_single_peer(metrics: Metrics) -> tuple[int, int] | None:
 
 
 def encode_peer_parts(parts: Mapping[int, PeerModelOutcome]) -> Metrics:
-    """Return the numbers of a result that say what became of each slot's model."""
+    """Return the metrics of a result that say what became of each slot's model."""
     metrics: Metrics = {}
     for slot, part in sorted(parts.items()):
         name = f"{part}/{slot // SLOTS_PER_VALUE}"
@@ -39,7 +43,10 @@ def encode_peer_parts(parts: Mapping[int, PeerModelOutcome]) -> Metrics:
 
 
 def decode_peer_parts(metrics: Metrics, slots: Iterable[int]) -> dict[int, PeerModelOutcome]:
-    """Return what became of the models of these slots; {} unless the result is a mean of peers' models. A slot that it does not name was away."""
+    """Return what became of the models of these slots. A slot that the metrics do not name was "away".
+
+    The dict is empty unless the job's result is a mean of peers' models.
+    """
 
     def has_part(part: PeerModelOutcome, slot: int) -> bool:
         bits = metrics.get(f"{part}/{slot // SLOTS_PER_VALUE}", 0.0)

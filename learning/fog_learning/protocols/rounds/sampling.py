@@ -1,7 +1,9 @@
-"""The slots that take part in the open round of a job with `participation`. A plain value that a root holds.
+"""Client sampling, which chooses the slots that take part in each round of a job with `participation`.
 
-A round chooses among the tasks that are live at its opening. If none of the chosen can give an update, it doubles their number with the next in
-rank, and at last takes all, including those that join later. So sampling never stalls or fails a round that would close without it.
+A slot is the numbered share of the data that one trainer holds. A round chooses among the trainers that are live when
+it opens. If none of the chosen ones can give an update, it doubles their number with the next in rank, and finally
+takes all, including those that join later. Sampling therefore never stalls or fails a round that would close without
+it.
 """
 
 from __future__ import annotations
@@ -24,20 +26,22 @@ from fog_learning.protocols.rounds.local_steps import TRAINING_S
 from fog_learning.protocols.rounds.train_metrics import train_metrics
 
 UNIFORM_SHARE: Final = 0.5
-"""Part of each chance that is the same for all slots."""
+"""The part of the inclusion probabilities that is spread evenly over all slots."""
 MAX_NORM_RATIO: Final = 4.0
-"""A claimed length counts as at most so many times the median, and at least as that part of it."""
+"""A reported update norm is clamped to within this factor of the median."""
 
 
 def inclusion_probabilities(rows: Mapping[int, int], norms: Mapping[int, float], count: int) -> dict[int, float]:
-    """Importance sampling of a fixed number of slots, with gains that keep the round's mean unbiased.
+    """Return each slot's probability of being among `count` slots drawn by importance sampling.
 
-    Chances grow with rows x length of the last update (Chen, Horváth and Richtárik 2022, "Optimal client sampling for federated learning"). The
-    draw is systematic (Madow 1949), so each slot has exactly its chance. The estimator is that of Horvitz and Thompson 1952.
+    The probability grows with the slot's rows times the norm of its last update (Chen, Horváth and Richtárik 2022,
+    "Optimal client sampling for federated learning"). Among n slots it is at least count / (2 n), and at most halfway
+    from count / n to 1. The draw is systematic (Madow 1949), so each slot has exactly this probability, and
+    `importance_gains` keeps the round's mean unbiased (Horvitz and Thompson 1952).
 
-    Slot -> its probability to be among `count` of the n slots of `rows`: at least count / 2 n, at most half way from count / n to 1.
-
-    norms: lengths of the last updates; a slot without one has the median.
+    Args:
+        rows: The number of training rows of each slot.
+        norms: The norm of each slot's last update. A slot without one is given the median.
     """
     median_norm = median(list(norms.values())) if norms else 0.0
     importance = {
@@ -50,18 +54,20 @@ def inclusion_probabilities(rows: Mapping[int, int], norms: Mapping[int, float],
         for slot, n in rows.items()
     }
     order, remaining_count, shares = sorted(importance, key=lambda slot: (importance[slot], slot)), float(count), {}
+    # Go from the most important slot down, so that any probability above 1 passes to the smaller ones.
     for slot, remaining_importance in reversed(
         list(zip(order, accumulate(importance[slot] for slot in order), strict=True))
     ):
-        shares[slot] = min(
-            1.0, remaining_count * importance[slot] / remaining_importance
-        )  # the excess over 1 goes to the smaller ones
+        shares[slot] = min(1.0, remaining_count * importance[slot] / remaining_importance)
         remaining_count = max(0.0, remaining_count - shares[slot])
     return {slot: UNIFORM_SHARE * count / len(rows) + (1 - UNIFORM_SHARE) * share for slot, share in shares.items()}
 
 
 def systematic_sample(order: Sequence[int], probabilities: Mapping[int, float], offset: float) -> list[int]:
-    """The slots at offset, offset + 1 … if their chances are laid end to end in this order. offset: uniform from 0 to 1."""
+    """Lay the probabilities end to end in this order, and return the slots found at offset, offset + 1, and so on.
+
+    `offset` must be uniform between 0 and 1.
+    """
     drawn: list[int] = []
     for slot, end in zip(order, accumulate(probabilities[slot] for slot in order), strict=True):
         if end > offset + len(drawn):
@@ -72,25 +78,28 @@ def systematic_sample(order: Sequence[int], probabilities: Mapping[int, float], 
 def importance_gains(
     drawn: Sequence[int], rows: Mapping[int, int], probabilities: Mapping[int, float]
 ) -> dict[int, float]:
-    """Slot -> the factor of its update, with which the mean by rows over `drawn` is Σ rows x update / chance over all rows."""
+    """Return the factor by which each drawn slot must scale its update to keep the mean unbiased.
+
+    The row-weighted mean over `drawn` then equals Σ (rows · update / probability), divided by the rows of all slots.
+    """
     drawn_row_share = sum(rows[slot] for slot in drawn) / sum(rows.values())
     return {slot: drawn_row_share / probabilities[slot] for slot in drawn}
 
 
 Gain = Annotated[float, Meta(gt=0, le=MAX_FLEET_ITEMS)]
-"""Factor by which a trainer multiplies its way from the round's weights."""
+"""The factor by which a trainer multiplies its change to the round's weights."""
 Gains = Annotated[dict[SlotNumber, Gain], Meta(max_length=MAX_FLEET_ITEMS)]
 
 
 class SlotObservation(Struct, frozen=True, array_like=True):
-    """A slot's answer in a round that counted it; the fields are those of SlotSamplingStats."""
+    """The response time and update norm of a slot whose update counted, for its SlotSamplingStats."""
 
     seconds: NonNegativeFloat
     norm: NonNegativeFloat | None = None
 
     @classmethod
     def from_metrics(cls, seconds: float, metrics: Metrics) -> SlotObservation:
-        """numbers: of the slot's update."""
+        """Build an observation from the metrics of the slot's update."""
         return cls(max(0.0, seconds), metrics["norm"] if is_plausible(metrics.get("norm"), 0.0) else None)
 
 
@@ -98,33 +107,35 @@ SlotObservations = Annotated[dict[SlotNumber, SlotObservation], Meta(max_length=
 
 
 def gain_params(gain: float | UnsetType) -> dict[str, float]:
-    """Further numbers of the op `train`, for a call with this gain or without one."""
+    """Return the extra params of the op `train` for this gain, if there is one."""
     return {} if gain is UNSET else {"gain": gain}
 
 
 def reported_metrics(metrics: Metrics) -> Metrics:
-    """Those numbers of a training op that go with its update."""
+    """Return those metrics of a training op that are sent with its update."""
     return {
         name: metrics[name] for name in ("loss", "norm", "gap", TRAINING_S, START_LOSS) if name in metrics
     } | train_metrics(metrics)
 
 
 class ClientSampler(Struct, omit_defaults=True):
+    """Chooses the slots of each round by the job's sampling rule. It is plain data, which the server checkpoints."""
+
     participation: Participation = field(name="rules")
     seed: int
     live: dict[int, Peer] = field(default_factory=dict)
-    """Slot -> its task, for all that may be chosen."""
+    """The task of each slot that may be chosen."""
     round: int = 0
     chosen: Slots | None = Slots()
-    """None: all."""
+    """The slots of the open round. None means all of them."""
     standings: dict[int, SlotSamplingStats] = field(default_factory=dict)
-    """Of all slots so far, so that a node gains nothing by leaving and joining."""
+    """The sampling statistics of all slots so far, which are kept so that a node gains nothing by rejoining."""
     gains: dict[int, float] = field(default_factory=dict)
-    """Of the open round's first choice, if the rule weighs."""
+    """The gains of the open round's first draw, if the rule reweights updates."""
 
     @classmethod
     def from_job(cls, job: JobFile) -> ClientSampler | None:
-        """None for a job in which all nodes train in every round."""
+        """Return None for a job in which all nodes train in every round."""
         return None if job.participation is None else cls(job.participation, job.seed)
 
     def add_peers(self, peers: Iterable[Peer]) -> None:
@@ -147,7 +158,10 @@ class ClientSampler(Struct, omit_defaults=True):
             self.choose_more()
 
     def record_round(self, observations: Mapping[int, SlotObservation] | UnsetType) -> None:
-        """The open round closes with the updates of these slots. A chosen slot without one counts as twice as slow as the slowest."""
+        """Update the statistics with the slots whose updates counted in the closing round.
+
+        A chosen slot without an update is taken to be at least twice as slow as the slowest one.
+        """
         if not self.participation.rule.keeps_stats:
             return
         observations = {} if observations is UNSET else observations
@@ -162,7 +176,7 @@ class ClientSampler(Struct, omit_defaults=True):
                 standing.update_norm = None if observation is None else observation.norm
 
     def choose_more(self) -> bool:
-        """Choose more slots for the open round; returns whether the choice has changed."""
+        """Choose more slots for the open round, and return whether the choice has changed."""
         if self.chosen is None or not self.live:
             return False
         candidates, extra_count = (
@@ -174,7 +188,7 @@ class ClientSampler(Struct, omit_defaults=True):
         return True
 
     def unchosen(self) -> Slots:
-        """Live slots that take no part in the open round."""
+        """Return the live slots that take no part in the open round."""
         return Slots() if self.chosen is None else Slots.of(*self.live.keys() - set(self.chosen))
 
     def _ranked_unchosen(self) -> list[int]:
@@ -188,13 +202,12 @@ class ClientSampler(Struct, omit_defaults=True):
         )
 
     def _draw_by_importance(self) -> None:
-        """A slot whose node told no number of rows counts as the largest."""
+        """Draw the round's slots and their gains. A slot that declared no row count is treated like the largest."""
         max_rows = max(1, *(peer.examples for peer in self.live.values()))
         rows = {slot: peer.examples or max_rows for slot, peer in self.live.items()}
         norms = {slot: norm for slot in rows if (norm := self.standings[slot].update_norm) is not None}
         probabilities = inclusion_probabilities(rows, norms, self.participation.sample_size(len(rows)))
         order = self._ranked_unchosen()
-        drawn = (
-            systematic_sample(order, probabilities, random_draw(self.seed, self.round, -1)) or order[-1:]
-        )  # rounding may leave the sum below the offset
+        # Rounding may leave the sum of the probabilities below the offset, so that nothing is drawn.
+        drawn = systematic_sample(order, probabilities, random_draw(self.seed, self.round, -1)) or order[-1:]
         self.chosen, self.gains = Slots.of(*drawn), importance_gains(drawn, rows, probabilities)

@@ -1,11 +1,12 @@
-"""Members that are too slow for the rounds of a server or a head, and so are left out of them. Pure.
+"""Backoff for stragglers, the members that are too slow for the rounds of their server or cluster head.
 
-A member rests once none of its updates has counted for BACKOFF_AFTER_ROUNDS rounds and BACKOFF_AFTER_S seconds. It is then called to single rounds only, so that no
-newer call outdates its download and no updates queue up on its uplink:
+A member enters backoff once none of its updates has counted for BACKOFF_AFTER_ROUNDS rounds and BACKOFF_AFTER_S
+seconds. Status notes say that it "rests". It is then only called (asked for an update) in occasional rounds, so that no
+newer model interrupts its download and no updates queue up on its uplink. After such a call:
 
-- if its update counts in that round, the rest is over;
-- if it counts late, the member is called again at once, and so goes on at its own pace;
-- otherwise it gets one more try, because the first may have waited for older bytes, and then rests twice as long as before.
+- If its update counts in that round, the backoff is over.
+- If its update counts late, the member is called again at once, and so continues at its own pace.
+- Otherwise it gets one more try, because the first may have queued behind older data. Then its backoff doubles.
 """
 
 from __future__ import annotations
@@ -22,21 +23,25 @@ from fog_common.wire.text import format_list
 from fog_learning.job.sections import Stragglers
 
 BACKOFF_AFTER_ROUNDS: Final = 6
-"""The slowest of equal members hardly misses so many in a row. Rounds in which a late update may still count are added."""
+"""Among equally fast members, one rarely misses this many rounds in a row. The job's allowed lateness is added."""
 NEAR_MISS_SHARE: Final = 0.25
-"""An update that is late by less than this part of its round is a near miss, which counts as that part of a miss. One often leads to the next."""
+"""An update that is late by less than this fraction of its round is a near miss.
+
+It counts as only this fraction of a miss, because one near miss often causes the next.
+"""
 BACKOFF_AFTER_S: Final = 120.0
-"""Where rounds are short, a brief stall misses many of them."""
+"""A minimum time is needed too, because a brief stall misses many rounds if they are short."""
 MAX_DOUBLINGS: Final = 5
 
 Instance = tuple[int, int]
-"""(since, incarnation) of a Peer."""
+"""The `since` and `incarnation` of a Peer, which change when its task is moved or restarts."""
 
 
 def queue_length(previous_round: int, round_number: int, late_rounds: int = 0) -> int:
-    """Return `Send.newest` for a member's update of round `round_number`, which follows one of round `previous_round`.
+    """Return how many of a member's updates may stay queued (`Send.newest`) when it sends that of `round_number`.
 
-    After a rest it withdraws the updates that still wait for the uplink, since none of them can count.
+    `previous_round` is the round of its previous update. After a backoff the result is 1, which withdraws the updates
+    that still wait for the uplink, since none of them can count.
     """
     return 1 if previous_round and round_number > previous_round + late_rounds + 1 else MAX_SPOOLED_IN_FLIGHT
 
@@ -45,68 +50,72 @@ class Straggler(Struct, omit_defaults=True):
     """A member that has missed a round since its last update that counted. Times are job time, in seconds."""
 
     first_missed_at: float = field(name="since")
-    """Opening of the first round that it missed."""
+    """When the first round that it missed opened."""
     round: int = 0
-    """The last round that it missed, or to which it was called while it rests."""
+    """The last round that it missed, or to which it was called during backoff."""
     missed_rounds: int = field(default=0, name="missed")
     near_misses: int = 0
     base_backoff_s: float | None = field(default=None, name="missed_s")
-    """Time for which it had missed rounds when it began to rest, and the unit of its rests. None: it does not rest."""
+    """How long it had been missing rounds when its backoff began, which `doublings` scales. None means no backoff."""
     doublings: int = 0
     retry_at: float = field(default=0.0, name="due_at")
-    """It is called to the first round that opens from then on."""
+    """It is called to the first round that opens at or after this time."""
     called_at: float | None = None
-    """Opening of `round`, while its update has not arrived."""
+    """When `round` opened. It is None once the update has arrived."""
     tries: int = 0
-    """Calls since it last rested or counted."""
+    """The number of calls since it last waited out a backoff or had an update counted."""
     counts_late: bool = False
+    """Whether its updates are being counted as late ones."""
     departed_instance: Instance | None = field(default=None, name="left_as")
     """The instance that was last declared gone."""
     took_s: float = 0.0
+    """How long its last late update took, or 0 if none has arrived."""
     took_rounds: int = 0
-    """These two of its last late update; 0: none has arrived."""
+    """The same in rounds."""
 
     @property
     def backoff_s(self) -> float:
         return (self.base_backoff_s or 0.0) * 2.0**self.doublings
 
     def is_too_slow_to_count(self, settings: Stragglers) -> bool:
-        """Whether its updates do not count at its own pace either. With `late: accept`, only its first single calls show that."""
+        """Whether its updates do not count even at its own pace. With `late: accept`, that takes a few calls to find
+        out.
+        """
         has_failed = self.doublings > 1 or (self.took_s > 0 and not self.tries)
         return not self.counts_late and (has_failed or settings.late == "drop")
 
 
 class StragglerBackoff(Struct, omit_defaults=True):
-    """Members are named by their tasks."""
+    """Tracks the members that miss rounds, by task name, and decides when those in backoff are called again."""
 
     stragglers: dict[str, Straggler] = field(default_factory=dict)
     round: int = 0
     opened_at: float = 0.0
     previous_round_s: float = field(default=0.0, name="previous_s")
-    """Duration of the round before."""
+    """The duration of the previous round."""
 
     def __contains__(self, task: object) -> bool:
-        """Whether the member is called to single rounds only."""
+        """Whether the member is in backoff."""
         return task in self.stragglers and self.stragglers[str(task)].base_backoff_s is not None
 
     def in_backoff(self, tasks: Collection[str]) -> list[str]:
-        """Return those of these members that are called to single rounds only."""
+        """Return those of these members that are in backoff."""
         return [task for task in self.stragglers if task in self and task in tasks]
 
     def left_out(self, tasks: Collection[str]) -> list[str]:
-        """Return those of these members that rest in the open round."""
+        """Return those of these members that are in backoff and were not called to the open round."""
         return [task for task in self.in_backoff(tasks) if self.stragglers[task].round != self.round]
 
     def open_round(self, round_number: int, now: float) -> None:
         self.round, self.opened_at, self.previous_round_s = round_number, now, now - self.opened_at
 
     def select(self, tasks: Iterable[str]) -> list[str]:
-        """Return those of these members that take part in the open round; the caller must call them."""
+        """Return those of these members that take part in the open round. The caller must then call them."""
         return [task for task in tasks if task not in self or self._retry_if_due(self.stragglers[task])]
 
     def _retry_if_due(self, straggler: Straggler) -> bool:
         if straggler.round != self.round and self.opened_at >= straggler.retry_at:
-            if straggler.called_at is not None:  # no answer in a whole rest
+            if straggler.called_at is not None:  # it did not answer during a full backoff
                 straggler.tries, straggler.counts_late = 0, False
             if not straggler.tries and not straggler.counts_late:
                 straggler.doublings = min(straggler.doublings + 1, MAX_DOUBLINGS)
@@ -122,21 +131,21 @@ class StragglerBackoff(Struct, omit_defaults=True):
         straggler.tries += 1
 
     def recall(self, tasks: Collection[str]) -> list[str]:
-        """The open round needs those of these members that rest; return them."""
+        """Bring those of these members that were left out into the open round, and return them."""
         recalled = self.left_out(tasks)
         for task in recalled:
             self._record_call(self.stragglers[task])
         return recalled
 
     def expects_late_update(self, tasks: Collection[str], oldest_round: int) -> bool:
-        """Whether one of these members works on an earlier round, from round `oldest_round` on."""
+        """Whether one of these members is still working on an earlier round that is `oldest_round` or newer."""
         return any(
             self.stragglers[task].called_at is not None and self.stragglers[task].round >= oldest_round
             for task in self.left_out(tasks)
         )
 
     def record_late_arrival(self, task: str, round_number: int, now: float) -> bool:
-        """An update of that closed round has arrived; return whether it answers a resting member's call."""
+        """Record an update for a closed round, and return whether it answers a call made during backoff."""
         if task not in self and (
             round_number == self.round
             or (round_number == self.round - 1 and now - self.opened_at < NEAR_MISS_SHARE * self.previous_round_s)
@@ -161,6 +170,7 @@ class StragglerBackoff(Struct, omit_defaults=True):
         return True
 
     def record_late_count(self, task: str) -> None:
+        """Record that a late update of the member was included in a round's model."""
         if task not in self:
             return self.forget(task)
         straggler = self.stragglers[task]
@@ -171,7 +181,7 @@ class StragglerBackoff(Struct, omit_defaults=True):
             straggler.tries = 1
 
     def forget(self, task: str) -> None:
-        """The member's update has counted in time."""
+        """Clear a member's record, as when its update has counted in time."""
         self.stragglers.pop(task, None)
 
     def on_left(self, peer: Peer) -> None:
@@ -179,7 +189,7 @@ class StragglerBackoff(Struct, omit_defaults=True):
             self.stragglers[peer.task].departed_instance = (peer.since, peer.incarnation)
 
     def on_joined(self, peer: Peer) -> None:
-        """A new instance begins anew: it may have crashed rather than been slow, and may be on another node."""
+        """Clear the record of a member that has restarted. It may have crashed rather than been slow, or have moved."""
         if peer.task in self.stragglers and self.stragglers[peer.task].departed_instance != (
             peer.since,
             peer.incarnation,
@@ -187,7 +197,7 @@ class StragglerBackoff(Struct, omit_defaults=True):
             self.forget(peer.task)
 
     def record_miss(self, task: str, now: float, late_rounds: int = 0) -> None:
-        """The member was called to the open round, which goes on without its update."""
+        """Record that the open round goes on without a called member's update, and start its backoff if that is due."""
         straggler = self.stragglers.setdefault(task, Straggler(self.opened_at))
         if task in self or straggler.round == self.round:
             return
@@ -199,14 +209,16 @@ class StragglerBackoff(Struct, omit_defaults=True):
         ):
             straggler.base_backoff_s = now - straggler.first_missed_at
             round_s = straggler.base_backoff_s / straggler.missed_rounds
-            straggler.retry_at = (
-                now + (late_rounds + 2) * round_s
-            )  # the first call comes soon, because it empties the member's queue
+            # The first call comes soon, because it empties the member's queue.
+            straggler.retry_at = now + (late_rounds + 2) * round_s
 
     def status_note(
         self, live: Collection[str], nodes: Mapping[str, str], settings: Stragglers, may_accept_late: bool
     ) -> str:
-        """Say who rests and what to change; '' if nobody does. nodes: by task. may_accept: the job allows `late: accept`."""
+        """Tell the user which nodes are in backoff and what to change. The text is empty if there are none.
+
+        `nodes` maps tasks to nodes. `may_accept_late` says whether the job could use `late: accept`.
+        """
         slow = {
             nodes.get(task, task): self.stragglers[task]
             for task in self.in_backoff(live)
@@ -227,7 +239,7 @@ class StragglerBackoff(Struct, omit_defaults=True):
 
 
 def _accept_late_advice(settings: Stragglers, slowest: Straggler) -> str:
-    """A round that expects a late update lasts until its deadline, and so longer than those that were measured."""
+    """Advise on `late_rounds`, given that a round which expects a late update lasts until its deadline."""
     rounds = (
         slowest.took_rounds
         if settings.deadline_s is None or settings.quorum < 1.0

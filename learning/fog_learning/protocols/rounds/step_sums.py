@@ -1,4 +1,4 @@
-"""Sums over the steps of one round. Pure."""
+"""Accumulates the loss and the examples of a round that consists of several training steps."""
 
 from __future__ import annotations
 
@@ -8,21 +8,24 @@ from fog_common.runtime.machine import RoundRecord
 
 
 class StepSums(Struct):
-    """Sums over the finished steps of the round that runs."""
+    """Sums over the finished steps of the current round."""
 
     weighted_loss: float = field(default=0.0, name="loss")
-    """Sum of loss x examples."""
+    """The sum of each step's loss times its examples."""
     examples: int = 0
     min_nodes: int = field(default=0, name="nodes")
-    """Smallest number of nodes with data that made up a step; 0 = no step yet."""
+    """The smallest number of nodes with data that took part in a step. It is 0 before the first step."""
 
     def add(self, loss: float, examples: int, nodes: int) -> None:
-        """Count a step. loss: mean over its examples."""
+        """Count a step whose mean loss over its examples is `loss`."""
         self.weighted_loss += loss * examples
         self.examples += examples
         self.min_nodes = min(self.min_nodes or nodes, nodes)
 
     def round_record(self, round_number: int, now: float, slots: bytes = b"") -> RoundRecord:
-        """The record of a round that closes now, in seconds of job time. Its loss is the mean over all examples, 0.0 without any."""
+        """Return the record of a round that closes at job time `now`.
+
+        Its loss is the mean over all examples, or 0.0 if there were none.
+        """
         loss = self.weighted_loss / self.examples if self.examples else 0.0
         return RoundRecord(round_number, now, self.min_nodes, self.examples, {"loss": loss}, slots)

@@ -1,4 +1,4 @@
-"""What a server or the head of a cluster refused, by node, and which nodes are therefore out of the job. Pure."""
+"""Counts the updates that a server or cluster head has refused, and excludes nodes that send too many bad ones."""
 
 from __future__ import annotations
 
@@ -9,34 +9,41 @@ from msgspec import Struct, field
 from fog_common.runtime.machine import Peer
 
 MAX_EXAMPLES: Final = 1 << 32
-"""Of one update, whoever sends it."""
+"""The most examples that an update may claim when no tighter limit is known."""
 
 
 class StrikeCounter(Struct):
-    """Counts by node, not by task: a task that moves to another node begins anew there."""
+    """Counts refused updates (strikes) by node, so a task that moves to another node starts with that node's count."""
 
     max_strikes: int = field(name="strikes")
-    """A node is out after so many refused updates."""
+    """The number of refused updates after which a node is excluded from the job."""
     example_limit: Literal["own", "all", "any"] = field(default="own", name="may_have")
-    """Most examples of an update: those of its own node; of all nodes, because rows move; any number, because rows keep coming."""
+    """How many examples an update may claim.
+
+    "own" allows the rows of its own node. "all" allows those of all nodes, for jobs that move rows. "any" sets no such
+    limit, for jobs in which rows keep arriving.
+    """
     node_by_task: dict[str, str] = field(default_factory=dict, name="nodes")
-    """Task -> its node, for all tasks so far."""
+    """The node of every task seen so far."""
     declared_rows: dict[str, int] = field(default_factory=dict, name="rows")
-    """Task with data -> training rows that its node told before the job began."""
+    """For each task with data, the training rows that its node declared before the job began."""
     refusal_counts: dict[str, int] = field(default_factory=dict, name="refused")
-    """Node -> number of its refused updates."""
+    """The number of refused updates of each node."""
     last_reasons: dict[str, str] = field(default_factory=dict, name="why")
-    """Node -> reason for the last one."""
+    """Why each node's latest refused update was refused."""
 
     def add_peer(self, peer: Peer) -> bool:
-        """Note a task that went live; returns whether its node takes part."""
+        """Record a task that has become live, and return whether its node may take part."""
         self.node_by_task[peer.task] = peer.node
         if peer.examples:
             self.declared_rows.setdefault(peer.task, peer.examples)
         return not self.is_excluded(peer.task)
 
     def example_count_error(self, task: str, examples: int) -> str | None:
-        """Reason for which an update cannot have so many examples; None if it can. A node that told no number may have as many as any other."""
+        """Return why an update cannot have this many examples, or None if it can.
+
+        A node that declared no row count may claim as many as the largest node.
+        """
         max_examples = MAX_EXAMPLES
         if self.example_limit == "own":
             max_examples = self.declared_rows.get(task) or max(self.declared_rows.values(), default=MAX_EXAMPLES)
@@ -49,7 +56,7 @@ class StrikeCounter(Struct):
         )
 
     def record_refusal(self, task: str, reason: str) -> bool:
-        """Count a refused update; returns whether the task's node is out now."""
+        """Count a refused update, and return whether the task's node is now excluded."""
         node = self.node_by_task.get(task, task)
         self.refusal_counts[node], self.last_reasons[node] = (
             self.refusal_counts.get(node, 0) + 1,
@@ -61,7 +68,7 @@ class StrikeCounter(Struct):
         return self.refusal_counts.get(self.node_by_task.get(task, task), 0) >= self.max_strikes
 
     def status_note(self) -> str:
-        """Sentences for a person about refused updates; '' without any."""
+        """Describe the refused updates to the user. The text is empty if there were none."""
         return "; ".join(
             f"{node} {'is out of the job' if count >= self.max_strikes else 'sent an update that was refused'}: {self.last_reasons[node]}"
             + (f" ({count} refused updates)" if count > 1 else "")

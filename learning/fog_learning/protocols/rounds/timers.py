@@ -1,4 +1,4 @@
-"""A machine with several wake-up times and one alarm, set to the earliest of them."""
+"""A base class for state machines that need several wake-up times, although the runtime gives each only one timer."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from fog_common.runtime.machine import Command, Event, Machine, SetTimer, TimerF
 
 
 class MultiTimerMachine(Machine, kw_only=True):
-    """A subclass gives its wake-up times in times(), and handles events in react()."""
+    """Keeps the timer set to the earliest wake-up time. A subclass defines `wake_times` and `handle_event`."""
 
     timer_at: float | None = field(default=None, name="alarm")
-    """Job time of the last SetTimer; None without one."""
+    """The job time for which the timer is set, or None if it is not set."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         if isinstance(event, TimerFired):

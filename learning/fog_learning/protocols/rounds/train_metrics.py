@@ -1,4 +1,8 @@
-"""The metrics of training on their way from a trainer to the round's record: `loss`, which a Learner may leave out, and its `train_NAME`. Pure."""
+"""Filters and averages training metrics on their way from the trainers to a round's record.
+
+These are `loss` and any metrics named `train_NAME`. A Learner (the user's training code) may add the latter, and may
+leave out the loss.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ _TRAIN_METRIC_NAME: Final = re.compile(r"train_[A-Za-z0-9_]{0,40}")
 
 
 def train_metrics(values: Metrics) -> Metrics:
-    """Return the `train_NAME` among the numbers of an op or of another node's update, without those that no Learner can give."""
+    """Return the `train_NAME` metrics of an op or an update, without any that a Learner could not have reported."""
     return dict(
         [(name, value) for name, value in values.items() if _TRAIN_METRIC_NAME.fullmatch(name) and is_plausible(value)][
             :MAX_METRICS_PER_CALL
@@ -25,9 +29,10 @@ def train_metrics(values: Metrics) -> Metrics:
 
 
 def mean_metrics(updates: Iterable[tuple[int, Metrics]]) -> Metrics:
-    """Return the mean of `loss` and of each `train_NAME`, weighted by examples, over the updates (examples, numbers) that have it.
+    """Return the mean of `loss` and of each `train_NAME`, weighted by examples, over the updates that have it.
 
-    If the updates have more than MAX_METRICS_PER_CALL names together, those that most of them report stay.
+    Each update is given as (examples, metrics). If they have more than MAX_METRICS_PER_CALL names between them, the
+    most commonly reported ones are kept.
     """
     reports = [(n, values.get(LOSS), train_metrics(values)) for n, values in updates if n > 0]
     report_counts = Counter(name for _, _, metrics in reports for name in metrics)
@@ -38,5 +43,5 @@ def mean_metrics(updates: Iterable[tuple[int, Metrics]]) -> Metrics:
 
 
 def report_loss(metrics: Metrics) -> list[Command]:
-    """Return the command that sets the gauge of the loss, if there is a loss. A Learner's other metrics have no gauge in a worker."""
+    """Return the command that sets the loss gauge, if there is a loss. A worker has no gauges for the other metrics."""
     return [ReportMetric(LOSS, metrics[LOSS])] if LOSS in metrics else []

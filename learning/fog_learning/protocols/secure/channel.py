@@ -1,8 +1,10 @@
-"""Both ends of secure aggregation, as parts of a machine's state. Pure, and without any secret of a member.
+"""Both ends of secure aggregation (Bonawitz et al. 2017), as parts of a state machine.
 
-The protocol around it calls the nodes and waits for them as usual, but a node only reports that its update is ready. When the round closes, the
-server's channel is busy with an attempt among the ready nodes, and then has an `outcome`. It keeps two of the four crash rules of ADR 66: the set
-and the masked sum are in a replicated checkpoint before it asks for shares, and a set that was named is final.
+The *head* is the server or cluster head that learns the sum, and its *members* are the nodes whose updates go into it.
+The surrounding protocol asks the nodes to train and waits for them as usual, but a node only reports that its update is
+ready. When the round closes, the head runs an *attempt* at a secure sum among the ready nodes.
+
+This module does no I/O and never sees a member's secrets, which stay in `ops.member`.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ from fog_learning.protocols.secure.metric_choice import TRAINING_PREFIX, Contrib
 from fog_learning.protocols.secure.row_share import group_count
 
 CLIPPED_COUNT_METRIC: Final = "train_cut_values"
-"""Among the metrics of a round in which changes exceeded `bound`: how many did."""
+"""The metric for how many values of a round's updates exceeded `bound` and were clipped. It is absent if none did."""
 RETRY_S: Final = 5.0
 """Time after which a busy member is asked again."""
 TOO_FEW_SUBJECT: Final = f"nodes with an update (secure aggregation needs {MIN_GROUP_SIZE})"
@@ -70,40 +72,42 @@ _AWAITED_BY_STEP: Final = {
 
 
 class SumUnmasked(Struct, frozen=True, tag=True):
-    """The mean of the members' updates."""
+    """The outcome of a successful attempt, with the mean of the members' updates."""
 
     members: tuple[str, ...]
     weights: Ref | None
     """None in a round that only evaluates."""
     metrics: SummedMetrics
     declined: dict[str, str] = {}
-    """Task -> why it is not among the members, for those that have given a reason."""
+    """Why each of these tasks is not among the members. Only tasks with a known reason are listed."""
 
 
 class AttemptAbandoned(Struct, frozen=True, tag=True):
-    """Too many members dropped out before a set was named, so another attempt is safe."""
+    """The outcome when too many members dropped out before the set was final. Another attempt is safe."""
 
     dropped: dict[str, str]
-    """Task -> why it cannot take part; '' if it should be called again."""
+    """Why each of these tasks cannot take part. An empty reason means that it should be asked to train again."""
 
 
 class AggregationFailed(Struct, frozen=True, tag=True):
-    """The round has no sum, and may not be tried again."""
+    """The outcome when the round has no sum and must not be tried again."""
 
     reason: str = field(name="why")
 
 
 class Member(Struct):
+    """The head's record of one member in the current attempt. `slot` is the number of its share of the data."""
+
     slot: int
     examples: int
     live: bool = True
     offer: KeyOffer | None = None
-    """Until the set is named."""
+    """Kept until the set of members in the sum is final."""
     shares: dict[int, bytes] = field(default_factory=dict)
     group: int = 0
 
     def as_contributor(self, summed_metrics: Collection[str] | None) -> Contributor:
-        """summed: the metrics that the sum holds; None: all."""
+        """Describe which of `summed_metrics` the member adds a value to. None stands for all metrics."""
         assert self.offer is not None
         names = frozenset(name for name in self.offer.metrics if self.examples or not name.startswith(TRAINING_PREFIX))
         return Contributor(
@@ -112,16 +116,34 @@ class Member(Struct):
 
 
 class SecureServerChannel(Struct):
-    """Runs the four steps of one attempt at a time, and keeps its outcome until the protocol takes it."""
+    """The head's side of secure aggregation. It runs one attempt at a time, and keeps the outcome until it is taken.
+
+    An attempt passes through these values of `step`:
+
+    - `keys`: the members send new public keys. The head then divides them into groups, within which masks cancel.
+    - `shares`: the members send encrypted Shamir shares of their secrets, which the head forwards.
+    - `updates`: the members send masked updates, which the head adds up. Those in the sum become the *final set*.
+    - `reveal`: the members reveal the shares that remove the masks, until each group reaches its threshold.
+    - `unmask`: an op removes the masks. The channel then sets `outcome` and is `idle` again.
+
+    The first three steps end by the job's quorum and deadline, and drop the members that have not answered. If too few
+    remain, the attempt is abandoned. `reveal` has no deadline, and fails if too few members still have their shares.
+
+    Two invariants, which are two of the four crash rules of ADR 66, keep single updates hidden:
+
+    - The set and the masked sum are in a replicated checkpoint before any share is requested. A head that crashes after
+      that continues the same attempt.
+    - A final set never changes, because the difference of two sums would reveal single updates.
+    """
 
     bound: float
     closing_policy: RoundClosingPolicy = field(name="closing")
-    """The job's quorum and deadline apply to each step."""
+    """Applies the job's quorum and deadline to the current step."""
     step: AttemptStep = "idle"
     attempt: Attempt = (0, 0, 0, 0)
     checkpoint_label: int = field(default=0, name="label")
     members: dict[str, Member] = field(default_factory=dict)
-    """By task: those that were asked in this step, and have not dropped out."""
+    """The members, by task, that were asked in this step and have not dropped out."""
     pending_requests: dict[str, Request] = field(default_factory=dict, name="asked")
     """The requests without an answer."""
     dropped: dict[str, str] = field(default_factory=dict)
@@ -129,16 +151,16 @@ class SecureServerChannel(Struct):
     model: str = ""
     scale: EncodingScale | None = None
     sum: Ref | None = None
-    """Of the masked updates of all groups."""
+    """The sum of the masked updates of all groups."""
     running_additions: int = field(default=0, name="adding")
     busy_members: dict[str, str] = field(default_factory=dict, name="retry")
-    """Busy member -> its reason."""
+    """The reason of each member that has asked to be tried again later."""
     retry_at: float | None = None
     outcome: SumUnmasked | AttemptAbandoned | AggregationFailed | None = None
     last_clipped_round: int = field(default=0, name="cut_in")
-    """The last round in which values were cut."""
+    """The last round in which values were clipped."""
     declined: dict[str, str] = field(default_factory=dict)
-    """As in the last Opened."""
+    """A copy of the last `SumUnmasked.declined`, for the status note."""
 
     @classmethod
     def from_job(cls, job: JobFile) -> SecureServerChannel | UnsetType:
@@ -150,18 +172,18 @@ class SecureServerChannel(Struct):
 
     @property
     def is_set_final(self) -> bool:
-        """Whether the set is final. A sum over another set would differ from this one by single updates, whatever the masks."""
+        """Whether the set of members in the sum can no longer change."""
         return self.step in ("reveal", "unmask")
 
     def begin_attempt(
         self, round_number: int, instance: tuple[int, int], label: int, ready: Mapping[str, tuple[int, int]], now: float
     ) -> list[Command]:
-        """Begin an attempt.
+        """Begin an attempt, and return its first requests.
 
         Args:
-            instance: (view, incarnation) of this head.
-            label: Of the checkpoint that will hold the masked sum.
-            ready: Task -> (slot, examples), of at least MIN_GROUP_SIZE members.
+            instance: This head's view (placement number) and incarnation (restart count).
+            label: The label of the checkpoint that will hold the masked sum.
+            ready: The (slot, examples) of each task that has an update. There must be at least MIN_GROUP_SIZE.
         """
         self.reset()
         self.attempt, self.checkpoint_label = (round_number, *instance, self.attempt[-1] + 1), label
@@ -193,7 +215,10 @@ class SecureServerChannel(Struct):
         )
 
     def handle(self, event: Event, template: Ref | None, now: float) -> list[Command]:
-        """Take an answer or the end of an op. like: the round's weights; None if it only evaluates."""
+        """Handle a member's answer or the result of an op.
+
+        `template` is the round's weights, or None if the round only evaluates.
+        """
         refs = {} if template is None else {"like": template}
         match event:
             case Delivered(sender, answer) if answer.attempt == self.attempt and sender in self.pending_requests:
@@ -355,6 +380,7 @@ class SecureServerChannel(Struct):
         )
 
     def _advance(self, now: float) -> list[Command]:
+        """Begin the next step if the current one is complete, or end the attempt if too few members are left."""
         if self.step == "reveal" and not self._has_enough_members(self.members.keys() - self.dropped.keys()):
             missing_text = "; ".join(
                 f"{task}: {reason or 'it has lost its shares'}"
@@ -394,7 +420,11 @@ class SecureServerChannel(Struct):
         return [Send(task, request) for task, request in requests.items()]
 
     def _form_groups(self, now: float) -> list[Command]:
-        """Deal the members out in turn, so that the loss of one site takes a few from each group, and each gets its part of those that evaluate."""
+        """Assign the members to groups round-robin, and ask for their shares.
+
+        That way the loss of one site takes only a few members from each group, and the members that evaluate are spread
+        evenly.
+        """
         self.members = dict(sorted(self.members.items(), key=lambda item: not item[1].as_contributor(None).evaluates))
         offers = {task: member.offer for task, member in self.members.items() if member.offer is not None}
         self.model = Counter(offer.model for offer in offers.values()).most_common(1)[0][0]
@@ -436,15 +466,17 @@ class SecureServerChannel(Struct):
     def _hides_metrics(self) -> bool:
         """Whether each metric in the masked sum still has enough contributors after the drop-outs."""
         assert self.scale is not None
-        if any(
-            member.offer is None for member in self.members.values()
-        ):  # the state of a version that did not keep them
+        # Checkpoints of an earlier version did not keep the offers.
+        if any(member.offer is None for member in self.members.values()):
             return False
         groups = self._contributors(frozenset(self.scale.metrics))
         return {name for group in groups for member in group for name in member.metrics} == set(safe_metrics(groups))
 
     def _restart(self, now: float) -> list[Command]:
-        """Begin anew among those that have sent their updates. No share was revealed, so these masked updates stay masked for ever."""
+        """Start a new attempt among the members that have sent their updates.
+
+        No share was revealed, so the masked updates of this attempt can never be unmasked.
+        """
         ready = {task: (member.slot, member.examples) for task, member in self.members.items() if member.live}
         dropped, (round_number, view, incarnation, _) = self.dropped, self.attempt
         requests = self.begin_attempt(round_number, (view, incarnation), self.checkpoint_label, ready, now)
@@ -452,6 +484,7 @@ class SecureServerChannel(Struct):
         return requests
 
     def _finalise_set(self, now: float) -> list[Command]:
+        """Fix the set of members in the sum, save a checkpoint, and ask for the shares that unmask it."""
         if not self._hides_metrics():
             return self._restart(now)
         for member in self.members.values():
@@ -473,10 +506,11 @@ class SecureServerChannel(Struct):
             "model": self.model,
             "examples": sum(member.examples for member in self.members.values()),
         }
+        # Copy the groups, because more shares may arrive while the op runs.
         groups = [
             MaskingGroup(group.keys, group.sharing_slots, group.counted_slots, dict(group.revealed_shares))
             for group in self.groups
-        ]  # more answers may come meanwhile
+        ]
         return RunOpOnMessage(
             "unmask",
             {"sum": self.sum, **refs},
@@ -491,7 +525,7 @@ class SecureServerChannel(Struct):
 
 
 class SecureClientChannel(Struct):
-    """Holds the node's update back, and passes the head's requests to the op that has the secrets."""
+    """A member's side. It holds the update back, and passes the head's requests to the op that has the secrets."""
 
     slot: int
     bound: float
@@ -503,14 +537,14 @@ class SecureClientChannel(Struct):
         return cls(slot, job.privacy.secure.bound) if job.privacy.secure else UNSET
 
     def hold(self, update: LocalUpdate, trained: Ref | None, base: Ref) -> None:
-        """Keep an update until a head asks for it. trained: None in a round that only evaluates."""
+        """Keep an update until a head asks for it. `trained` is None in a round that only evaluates."""
         self.update, self.tensors = update, {} if trained is None else {"weights": trained, "like": base}
 
     def release(self) -> None:
         self.update, self.tensors = None, {}
 
     def handle(self, event: Event) -> list[Command] | None:
-        """Take a request or the end of its op; None for any other event."""
+        """Handle a request or the result of its op. Return None for any other event."""
         match event:
             case Delivered(head, request) if isinstance(request, Request):
                 is_mask_request = isinstance(request, MaskRequest)

@@ -1,4 +1,4 @@
-"""What secure aggregation adds to the descriptor of a method."""
+"""The messages and ops that secure aggregation adds to a method's descriptor."""
 
 from __future__ import annotations
 

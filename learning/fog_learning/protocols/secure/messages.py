@@ -1,11 +1,15 @@
-"""The messages of one attempt at a secure sum. The head asks, and each member answers or declines.
+"""The messages of one attempt at secure aggregation (Bonawitz et al. 2017).
 
-| step | request       | answer         |                                                                                     |
-|------|---------------|----------------|-------------------------------------------------------------------------------------|
-| 1    | KeyRequest    | KeyOffer       | two new X25519 keys, signed by the node                                             |
-| 2    | ShareRequest  | SealedShares   | Shamir shares of its mask key and its seed, encrypted for each holder               |
-| 3    | MaskRequest   | MaskedUpdate   | its update + the mask of its seed ± a mask for each other member                    |
-| 4    | UnmaskRequest | RevealedShares | of the seeds of the members in the sum, and of the mask keys of those that are not  |
+The *head* is the task that learns the sum, and each *member* is identified by its slot number. The head sends four
+requests in turn, and each member answers or declines:
+
+1. KeyRequest is answered by KeyOffer, with two new X25519 keys that the node has signed.
+2. ShareRequest is answered by SealedShares, with Shamir shares of the member's mask key and seed. Each share is
+   encrypted for the member that will hold it.
+3. MaskRequest is answered by MaskedUpdate, which is the update plus a mask from the member's seed, plus or minus a
+   pairwise mask for each other member.
+4. UnmaskRequest is answered by RevealedShares, with shares of the seeds of the members in the sum, and of the mask keys
+   of those that are not in it.
 """
 
 from __future__ import annotations
@@ -29,7 +33,10 @@ from fog_common.wire.types import (
 from fog_learning.job.privacy import MAX_GROUP_SIZE
 
 Attempt = tuple[Round, NonNegativeInt, NonNegativeInt, NonNegativeInt]
-"""(round, view and incarnation of the head's instance, count). A later attempt compares greater."""
+"""The round, the head's view (placement number) and incarnation (restart count), and a counter.
+
+A later attempt compares greater.
+"""
 PublicKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
 SharesBySlot = Annotated[dict[SlotNumber, ShortBytes], Meta(max_length=MAX_GROUP_SIZE)]
 MetricNames = Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_ITEMS)]
@@ -41,14 +48,16 @@ def share_threshold(members: int) -> int:
 
 
 class MemberKeys(Struct, frozen=True, array_like=True):
+    """A member's public keys for one attempt. `mask_key` derives pairwise masks, and `share_key` encrypts shares."""
+
     slot: SlotNumber
     mask_key: PublicKey
     share_key: PublicKey
     aes: bool
-    """A group masks with AES-CTR if all of its processors have instructions for it, and otherwise with ChaCha20."""
+    """Whether the processor has AES instructions. A group masks with AES-CTR if all do, and otherwise with ChaCha20."""
     certificate: CertificateBytes = b""
     signature: ShortBytes = b""
-    """Both are empty in a job that is not sealed."""
+    """This and `certificate` are empty in a job that is not sealed (encrypted end to end)."""
 
 
 class EncodingScale(Struct, frozen=True, array_like=True):
@@ -56,7 +65,7 @@ class EncodingScale(Struct, frozen=True, array_like=True):
 
     members: Annotated[int, Meta(ge=1, le=10_000)]
     examples: Annotated[int, Meta(ge=1, le=1 << 53)]
-    """Of all members together."""
+    """The total over all members."""
     metrics: MetricNames
 
 
@@ -68,11 +77,12 @@ class KeyOffer(Struct, frozen=True, tag=True):
     attempt: Attempt
     keys: MemberKeys
     metrics: MetricNames
-    """Those that the member has."""
+    """The names of the metrics that the member has."""
     model: ShortStr
-    """Digest of the weights from which it trained."""
+    """The digest of the weights from which it trained."""
     classes: Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_ITEMS)] = ()
-    """With counts by class among its metrics: the classes of its training rows, if its node has announced them to the coordinator anyway."""
+    """The classes of its training rows, if it has per-class metrics and has already told the coordinator its classes.
+    """
 
 
 class ShareRequest(Struct, frozen=True, tag=True):
@@ -83,16 +93,16 @@ class ShareRequest(Struct, frozen=True, tag=True):
 class SealedShares(Struct, frozen=True, tag=True):
     attempt: Attempt
     shares: SharesBySlot
-    """By their holder."""
+    """The encrypted shares, by the slot that will hold them."""
 
 
 class MaskRequest(Struct, frozen=True, tag=True):
     attempt: Attempt
     shares: SharesBySlot
-    """Those that the receiver is to hold, by their owner. It masks with exactly these members."""
+    """The shares that the recipient is to hold, by their owner. It masks its update with exactly these members."""
     scale: EncodingScale
     examples: Annotated[dict[SlotNumber, NonNegativeInt], Meta(max_length=MAX_GROUP_SIZE)] = {}
-    """The rows of each of these members. Heads before 0.3.0 do not tell them."""
+    """The number of rows of each of these members. Heads before version 0.3.0 do not send this."""
 
 
 class MaskedUpdate(Struct, frozen=True, tag=True):
@@ -108,13 +118,21 @@ class UnmaskRequest(Struct, frozen=True, tag=True):
 class RevealedShares(Struct, frozen=True, tag=True):
     attempt: Attempt
     shares: SharesBySlot
-    """By their owner."""
+    """The shares, by the slot whose secret they belong to."""
 
 
 class Declined(Struct, frozen=True, tag=True):
+    """A member's refusal to answer a request."""
+
     attempt: Attempt
     kind: Literal["lost", "busy", "failed", "opened"]
-    """lost: it no longer has the update or the keys. busy: ask again later. opened: it has helped to open a sum of this round already."""
+    """Why the member declines.
+
+    - "lost": it no longer has the update or the keys.
+    - "busy": the head should ask again later.
+    - "failed": it could not or would not carry out the request.
+    - "opened": it has already helped to unmask a sum of this round.
+    """
     reason: Text = field(name="why")
 
 
@@ -127,11 +145,11 @@ MESSAGES: Final = (*get_args(Request), *get_args(Answer))
 
 
 class SummedMetrics(Struct, frozen=True):
-    """Of one member, or of all members in a sum."""
+    """The metrics of one member, or of all members in a sum."""
 
     training: Metrics = {}
     evaluation: Metrics = {}
-    """A part as in `evaluation_sums`."""
+    """Evaluation metrics, in the form of `core.evaluation_sums`."""
 
 
 class LocalUpdate(Struct, frozen=True):
@@ -145,7 +163,7 @@ class LocalUpdate(Struct, frozen=True):
 
 
 class MaskingGroup(Struct):
-    """What a head has collected from one group."""
+    """What a head has collected from one group of members that mask with each other."""
 
     keys: tuple[MemberKeys, ...]
     sharing_slots: tuple[int, ...] = field(default=(), name="sharing")
@@ -153,7 +171,7 @@ class MaskingGroup(Struct):
     counted_slots: tuple[int, ...] = field(default=(), name="counted")
     """Slots in the sum."""
     revealed_shares: dict[int, dict[int, bytes]] = field(default={}, name="revealed")
-    """holder -> owner -> share"""
+    """The revealed shares, first by the slot that held them and then by their owner."""
 
     @property
     def threshold(self) -> int:

@@ -1,6 +1,7 @@
-"""Which metrics a sum may hold, so that none can be traced to fewer than MIN_GROUP_SIZE members. Pure.
+"""Chooses the metrics that a secure sum may include, so that none can be traced to fewer than MIN_GROUP_SIZE members.
 
-The masks cancel within each group, so a head that records the masked updates can open each group's sum alone. The rules therefore count by group.
+The masks cancel within each group of members, so an aggregator that records the masked updates can unmask each group's
+sum separately. The rules therefore apply to each group.
 """
 
 from __future__ import annotations
@@ -15,14 +16,16 @@ from fog_learning.job.privacy import MIN_GROUP_SIZE
 TRAINING_PREFIX, EVALUATION_PREFIX = "t:", "e:"
 """Prefixes of the names that a member announces."""
 CLASS_TABLES: Final = frozenset({"confusion", "classes"})
-"""The names of the two forms of counts by class."""
+"""The names of the two tables of per-class counts: the confusion matrix, and the totals by class."""
 
 
 class Contributor(NamedTuple):
+    """What the aggregator knows about the metrics of one member."""
+
     metrics: frozenset[str]
-    """Those to which the member adds a value."""
+    """The metrics to which the member adds a value."""
     classes: frozenset[int] = frozenset()
-    """Those that it is publicly known to have. If there are none, it may have any."""
+    """The classes that it is publicly known to have. If this is empty, it may have any."""
 
     @property
     def evaluates(self) -> bool:
@@ -30,7 +33,7 @@ class Contributor(NamedTuple):
 
 
 def safe_metrics(groups: Sequence[Sequence[Contributor]]) -> tuple[str, ...]:
-    """Return the metrics whose sums over exactly these members may be opened, the most common first."""
+    """Return the metrics whose sums over exactly these members may be revealed, the most common first."""
     by_group = [Counter(name for member in group for name in sorted(member.metrics)) for group in groups]
     rare = {name for counts in by_group for name, count in counts.items() if count < MIN_GROUP_SIZE}
     if not all(_hides_class_counts(group, CLASS_TABLES - rare) for group in groups):
@@ -39,7 +42,10 @@ def safe_metrics(groups: Sequence[Sequence[Contributor]]) -> tuple[str, ...]:
 
 
 def _hides_class_counts(group: Sequence[Contributor], tables: frozenset[str]) -> bool:
-    """A table is left out whole, because the accuracy of all would give away a part that is missing, whether a member's or a class's."""
+    """Whether the group's per-class counts would reveal nothing about too small a set of members.
+
+    A table is included in full or not at all, because the overall accuracy would give away a missing member or class.
+    """
     evaluators = [member for member in group if member.evaluates]
     if not all(member.metrics & tables for member in evaluators):
         return False

@@ -1,4 +1,7 @@
-"""How much of a group's sum comes from one node. A sum weighs updates by rows, so it hardly hides that of a node with most of them. Pure."""
+"""Limits how much of a secure sum may come from a single node.
+
+A sum weights updates by their rows, so it barely hides the update of a node that has most of its group's rows.
+"""
 
 from __future__ import annotations
 
@@ -9,20 +12,21 @@ from fog_learning.job.privacy import MAX_GROUP_SIZE
 
 
 def group_count(members: int) -> int:
-    """Return into how many groups a head divides so many members."""
+    """Return the number of groups into which this many members are divided."""
     return ceil(members / MAX_GROUP_SIZE)
 
 
 def max_row_share(rows: int, other_rows: Iterable[int], threshold: int) -> float:
-    """Return a member's largest share of the rows in any sum that its group can open.
+    """Return a member's largest share of the rows in any sum that its group can unmask.
 
-    Any `threshold` members can open a sum without its consent, so this is its share among itself and the smallest of the others.
+    Any `threshold` members can unmask a sum without its consent, so the worst case is a sum of this member and the
+    smallest of the others.
     """
     return rows / max(1, rows + sum(sorted(other_rows)[: threshold - 1]))
 
 
 def row_share_refusal(share: float, limit: float) -> str | None:
-    """Return why a node with this `max_row_share` and this limit in its policy sends no update; None if it does."""
+    """Return why a node whose `max_row_share` exceeds its policy's limit sends no update, or None if it is within it."""
     if share <= limit:
         return None
     return (

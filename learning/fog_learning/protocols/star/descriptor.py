@@ -1,38 +1,48 @@
-"""The protocol of the star, federated averaging (McMahan et al. 2017), and the parts of the descriptor of every method that uses it.
+"""The protocol of the star, federated averaging (McMahan et al. 2017), and the descriptor parts that its methods share.
 
-local_steps = 1 is FedSGD; prox_mu > 0 is FedProx (Li et al. 2020); server_optimizer momentum, adam or yogi is FedOpt (Reddi et
-al. 2021: the mean's difference to the old weights is the server's gradient); `layers` averages only the named blocks and
-leaves the others to each trainer (as gFL does).
+`local_steps: 1` gives FedSGD, and `prox_mu` > 0 gives FedProx (Li et al. 2020). A `server_optimizer` of momentum, adam
+or yogi gives FedOpt (Reddi et al. 2021), which treats the difference between the mean and the old weights as a
+gradient. `layers` averages only the named model blocks and leaves the others to each trainer, as gFL does.
 
-Ops (listed in fog_learning.core.op_table; `weights` is a mapping of tensors):
+The machines compute through these ops, which `fog_learning.core.op_table` lists. A question mark means optional.
 
-| op             | inputs                        | numbers in                                   | outputs             | numbers out             |
-|----------------|-------------------------------|----------------------------------------------|---------------------|-------------------------|
-| init           | first?                        | layers                                       | weights             | bytes                   |
-| train          | weights, own?                 | round, slot, steps, prox_mu, layers, gain?   | weights, own?       | examples, loss, norm? … |
-| evaluate_local | weights, own?                 | slot, layers                                 |                     | metrics, loss, examples |
-| evaluate       | weights                       | round                                        |                     | metrics, loss, examples |
+| op             | inputs        | params                                     | outputs       | metrics                |
+|----------------|---------------|--------------------------------------------|---------------|------------------------|
+| init           | first?        | layers                                     | weights       | bytes                  |
+| train          | weights, own? | round, slot, steps, prox_mu, layers, gain? | weights, own? | examples, loss, norm?… |
+| evaluate_local | weights, own? | slot, layers                               |               | examples, loss, …      |
+| evaluate       | weights       | round                                      |               | examples, loss, …      |
 
-`layers` is a comma-separated string, '' = all: then `weights` holds only those blocks and `personalised_model_kind` holds the rest (absent: as
-`init` of the whole model makes it). metrics: those of the job's loss, e.g. accuracy. `strategies.commands` lists the ops that make one
-model of the updates.
+`weights` is a mapping of tensors, and `own` is the trainer's local state. `layers` is a comma-separated string, which
+is empty for all blocks. If it names some, `weights` holds only those and `own` holds the rest. Without `own`, the rest
+starts as `init` would create it for the full model. An evaluation also returns the metrics that go with the job's loss,
+such as accuracy. `strategies.commands` lists the ops that aggregate the updates.
 
-With a Learner `personalised_model_kind` is its `round.state`, `loss` is optional, and `train` may give further metrics (`rounds.train_metrics`). A server that does not
-evaluate has no Learner, and gets `first` from a trainer (`rounds.first_weights`).
+With a Learner (user code), `own` is its `round.state`, `loss` is optional, and `train` may report further metrics
+(`rounds.train_metrics`). A server that does not evaluate has no Learner, and gets `first`, the initial weights, from a
+trainer (`rounds.first_weights`).
 
-An update must fit the weights that the server sent out, in names, shapes and dtypes, hold finite values, and claim no more examples than
-its node told before the job began. Any other is refused, and after `aggregation.strikes` of them the node is out of the job.
+An update must match the server's weights in names, shapes and dtypes, hold finite values, and claim no more examples
+than its node declared before the job began. Any other is refused, and after `aggregation.strikes` refusals the node is
+excluded from the job.
 
-An update is named by (slots, round), and counts if no earlier update of its round holds any of its slots. In the open round it
-counts with its examples n, if it was made from that round's own weights (`branch`). An update of a round that is not open yet
-was called by a lost server, and waits for that round. An update of an older round counts with `late: accept`, if it is at most
-`late_rounds` rounds late: with n (1 + s)^-staleness in the open or the next round, s rounds later; it never helps the quorum.
-All other updates are dropped and measured. With `participation` only the chosen trainers are called, and only their updates count.
-A trainer whose updates never count is left out of the rounds (fog_learning.protocols.rounds.slow_members).
-With `participation.grants` the link has the last word on who is called, and may garble updates (fog_learning.protocols.rounds.link_grants). A round whose
-updates are all garbled, or in which no node may send, closes with the weights that it began with.
-With `adaptation` the call after the last round makes each trainer run `evaluate_adapted` (fog_learning.training.adaptation) once for each number of steps.
-Held-out trainers take part in that call alone.
+An update is identified by its round and its slots (the shares of the data behind it). It can only count if no earlier
+update of its round holds any of its slots. Then:
+
+- An update of the open round is weighted by its n examples, if it was trained from that round's weights (`branch`).
+- An update of a round that is not open yet was requested before the server crashed. It waits for that round.
+- With `late: accept`, an update that is s <= `late_rounds` rounds late counts in the open or the next round, with the
+  weight n (1 + s)^-staleness. It never counts towards the quorum.
+- All other updates are dropped, and counted in a metric.
+
+Some options change which trainers are called, that is, asked for an update:
+
+- With `participation`, only the chosen trainers are called, and only their updates count.
+- A trainer whose updates never count is left out of the rounds (`rounds.slow_members`).
+- With `participation.grants`, the radio link has the last word on who is called, and may corrupt updates
+  (`rounds.link_grants`). If all updates are corrupted or no node may send, the round closes with unchanged weights.
+- With `adaptation`, a call after the last round makes each trainer run `evaluate_adapted`
+  (`fog_learning.training.adaptation`) once for each number of steps. Held-out trainers take part in that call only.
 """
 
 from __future__ import annotations
@@ -100,7 +110,12 @@ OPS: Final = ops_named(
 
 
 def build(job: JobFile, plan: StarSettings, peer: Peer, ops: TrainerOps | UnsetType = UNSET) -> Machine:
-    """The machines keep the common settings alone, of whatever type `plan` is. ops: of the trainers, in place of `train` and `evaluate_local`."""
+    """Build the state machine for one task of a star.
+
+    Args:
+        plan: The method's settings. Only the fields of StarSettings are kept, even if it is a subclass.
+        ops: The trainer's ops, in place of `train` and `evaluate_local`.
+    """
     plan = StarSettings(**{name: getattr(plan, name) for name in StarSettings.__struct_fields__})
     if peer.role == EVALUATOR:
         return Evaluator()
@@ -147,12 +162,13 @@ def check(job: JobFile, plan: StarSettings) -> None:
 
 
 def idle(job: JobFile, plan: StarSettings) -> Iterator[IneffectiveKeys]:
-    """For a star whose trainers take no other steps than those of `train`."""
+    """Yield the job keys that have no effect, for a star whose trainers only take the steps of `train`."""
     yield from plan.idle_optimizer_keys()
     yield from ineffective_keys_of_one_step(job, plan.nominal_steps)
 
 
 def preflight(model: ModelFacts, plan: StarSettings) -> list[str]:
+    """Return an error for each name in `layers` that is not a block of the model."""
     return model.unknown_block_errors("layers", plan.layers)
 
 
@@ -161,4 +177,5 @@ def shared_layers(plan: StarSettings) -> list[str]:
 
 
 def personalised_model_kind(plan: StarSettings) -> PersonalisationKind:
+    """Return "held" if each trainer keeps some blocks to itself, and otherwise "none"."""
     return "held" if shared_layers(plan) else "none"

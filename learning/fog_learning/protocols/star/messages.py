@@ -1,4 +1,9 @@
-"""Messages between a server and its trainers (protocol: fog_learning.protocols.star.descriptor). Coded ones have short names on the wire."""
+"""Messages between the server of a star and its trainers.
+
+A *call* is the server's request to train or evaluate in one round. A *slot* is the numbered share of the data that one
+trainer holds. The *coded* messages are used in jobs with compression, and have short names on the wire.
+`fog_learning.protocols.star.descriptor` describes the protocol.
+"""
 
 from __future__ import annotations
 
@@ -18,34 +23,40 @@ from fog_learning.protocols.rounds.local_steps import Steps
 from fog_learning.protocols.rounds.sampling import Gain
 
 Branch = ShortStr
-"""Name of the updates that made some weights. A round that is closed again after a fall-back may get others. '' = the first weights."""
+"""A hash of all the updates that went into some weights. It is empty for the initial weights.
+
+A server that rolls back may close a round again with other updates. The branch tells the two results apart.
+"""
 
 UpdateKey = tuple[int, tuple[int, ...], Branch]
-"""An update in a mean: (round, slots, branch)."""
+"""Identifies an update in an average, as (round, slots, branch)."""
 
 
 def next_branch(previous_branch: Branch, update_keys: Iterable[UpdateKey]) -> Branch:
-    """Branch of the weights made from those of branch `previous_branch` with these updates, in any order."""
+    """Return the branch that results from applying these updates, in any order, to `previous_branch`."""
     return hashlib.blake2b(repr((previous_branch, sorted(update_keys))).encode(), digest_size=8).hexdigest()
 
 
 class RoundCall(Struct, frozen=True, tag="Round"):
-    """Server -> trainers: train from these weights. rate: evaluate them first on the held-out part; train=False: evaluate only."""
+    """The server's request that a trainer train from these weights.
+
+    With `evaluate`, the trainer first evaluates them on its held-out rows. Without `train`, it only evaluates them.
+    """
 
     round_number: Round = field(name="number")
     weights: Ref
     train: bool = True
     evaluate: bool = field(default=False, name="rate")
     branch: Branch = ""
-    """Branch of these weights."""
+    """The branch of `weights`."""
     lost_trainers: Annotated[dict[SlotNumber, LostTrainer], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="lost"
     )
-    """With moving rows: trainers that the server gave up at some time."""
+    """The trainers that the server has given up on at some point, in jobs that move rows between nodes."""
     gain: Gain | UnsetType = UNSET
-    """With `participation.by: importance`."""
+    """The factor by which the trainer scales its update, with `participation.by: importance`."""
     steps: Steps | UnsetType = UNSET
-    """With `local_steps: auto`."""
+    """The number of local steps that the server has chosen, with `local_steps: auto`."""
 
     @property
     def model(self) -> Ref:
@@ -53,13 +64,14 @@ class RoundCall(Struct, frozen=True, tag="Round"):
 
     @property
     def up_scheme(self) -> None:
-        """Only a CodedCall can ask for a codec."""
+        """The compression scheme for the update. It is None, because only a CodedCall can ask for one."""
 
 
 class Update(ExpiringMessage, frozen=True, tag="Update"):
-    """Trainer -> sender of the RoundCall. slots: owners of the data in it. numbers: as in `rounds.train_metrics`.
+    """A trainer's answer to a RoundCall.
 
-    rating: with `evaluate`, a part as in `evaluation_sums`.
+    `slots` names the data that it trained on. `metrics` are the training metrics (see `rounds.train_metrics`). If the
+    call asked for an evaluation, `evaluation` holds the node's result (see `core.evaluation_sums`).
     """
 
     round: Round
@@ -68,15 +80,19 @@ class Update(ExpiringMessage, frozen=True, tag="Update"):
     slots: Slots
     metrics: Metrics = field(default_factory=dict, name="numbers")
     branch: Branch = ""
-    """Branch of the weights that the training began with; the update counts in a round only if they are that round's."""
+    """The branch from which the training began. The update is on time for a round only if that round has this branch.
+    """
     evaluation: Metrics = field(default_factory=dict, name="rating")
     generation: NonNegativeInt = field(default=0, name="era")
-    """With moving rows: that of the trainer."""
+    """The trainer's generation, in jobs that move rows between nodes."""
     borrowed_rows: RowPortions = field(default=(), name="used")
-    """With moving rows: those of others in this update."""
+    """The rows of other trainers that went into this update, in jobs that move rows between nodes."""
 
     def expired_form(self, newer_count: int, keep: int) -> Update | None:
-        """An update that counts also in later rounds stays for as many rounds longer."""
+        """Return the update while the sender's spool should keep it, and None afterwards.
+
+        An update that may still count in later rounds, up to round `keep`, is kept for that many rounds longer.
+        """
         return self if newer_count < MAX_SPOOLED_PER_TYPE + keep - self.round else None
 
     def as_ready_notice(self) -> Update:
@@ -85,7 +101,7 @@ class Update(ExpiringMessage, frozen=True, tag="Update"):
 
 
 class NoUpdate(Struct, frozen=True, tag="Trouble"):
-    """Trainer -> server: the trainer has no update in this round. why: the reason, for a person."""
+    """A trainer's report that it has no update in this round. `reason` is shown to the user."""
 
     round: Round
     slots: Slots
@@ -93,7 +109,7 @@ class NoUpdate(Struct, frozen=True, tag="Trouble"):
 
 
 def branch_from_digest(digest: int) -> Branch:
-    """A coded update names the reference model from which it was made, in place of a branch."""
+    """Return the branch of a compressed update, which is the digest of the reference model that it began from."""
     return f"{digest:x}"
 
 
@@ -104,21 +120,25 @@ class CodedCall(
     omit_defaults=True,
     rename={"round_number": "n", "model": "m", "receipts": "r", "receipt": "o"},
 ):
-    """Server -> trainers: as RoundCall. A trainer that cannot make the model, or read the receipts, says Behind."""
+    """The form of RoundCall in a job with compression.
+
+    It also carries receipts, which tell trainers which of their updates have counted. A trainer that cannot reconstruct
+    the model or read the receipts sends a CatchUpRequest.
+    """
 
     round_number: Round
     model: ModelDelivery
     receipts: RoundReceipt | None = None
-    """In a cast."""
+    """The receipts for all trainers, if the call is broadcast."""
     receipt: Receipt | None = None
-    """In a call of one trainer."""
+    """The recipient's receipt, if the call goes to one trainer."""
     train: bool = True
     evaluate: bool = field(default=False, name="rate")
     up_scheme: Scheme | None = field(default=None, name="up")
-    """None: that of the job."""
+    """The compression scheme for the update. None means the job's scheme."""
     gain: Gain | UnsetType = UNSET
     rejoined: bool = field(default=False, name="again")
-    """The trainer has joined anew, so that the answer to its last question may be lost."""
+    """Whether the trainer has rejoined, so that the answer to its last CatchUpRequest may be lost."""
     lost_trainers: Annotated[dict[SlotNumber, LostTrainer], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default_factory=dict, name="lost"
     )
@@ -147,7 +167,10 @@ class CodedCall(
 
 
 class CodedUpdate(Update, frozen=True, tag="U", omit_defaults=True):
-    """Trainer -> server: `weights` is the coded change. No spool keeps it: the trainer answers a repeated call with the same update."""
+    """An update whose `weights` are the compressed change of the model.
+
+    The spool of outgoing messages does not keep it, because the trainer answers a repeated call with the same update.
+    """
 
     round: Round = field(name="n")
     weights: Ref | None = field(name="w")
@@ -161,7 +184,7 @@ class CodedUpdate(Update, frozen=True, tag="U", omit_defaults=True):
 AnyCall: TypeAlias = RoundCall | CodedCall
 AnyUpdate: TypeAlias = Update | CodedUpdate
 UpdateIds: TypeAlias = dict[tuple[int, int], UpdateId]
-"""(slot, round) -> the stamp of that update."""
+"""Maps (slot, round) to the ID of that update."""
 
 
 def update_id_of(update: Update) -> UpdateId | None:
@@ -169,21 +192,24 @@ def update_id_of(update: Update) -> UpdateId | None:
 
 
 class CatchUpRequest(Struct, frozen=True, tag="Behind"):
-    """Trainer -> server: a question for the model and the receipt. Each gets a CatchUp."""
+    """A trainer's request for the model and its receipt. The server answers each with a CatchUp."""
 
     held_digest: NonNegativeInt = field(name="holds")
-    """Digest of the trainer's model; 0: none."""
+    """The digest of the model that the trainer holds, or 0 if it has none."""
     calls_received: NonNegativeInt = field(name="calls")
-    """Calls that the trainer has heard."""
+    """The number of calls that the trainer has received."""
     wanted_digest: NonNegativeInt = field(default=0, name="wants")
-    """Digest of the model of its call."""
+    """The digest of the model that the trainer's current call names."""
 
 
 class CatchUp(CatchUpMessage, frozen=True, tag="CatchUp"):
-    """Server -> trainer: the way to the newest model. It has a type of its own, so that the next call does not cancel it on a slow link."""
+    """The server's answer to a CatchUpRequest, from which the trainer can reconstruct the newest model.
+
+    It is a separate message type so that the next call does not cancel its transfer on a slow link.
+    """
 
     calls_received: NonNegativeInt = field(name="calls")
-    """As in the question, so that the trainer knows whether the answer is newer than its last call."""
+    """Copied from the request, so that the trainer knows whether this answer is newer than its last call."""
     model: ModelDelivery
     receipt: Receipt
 

@@ -1,4 +1,7 @@
-"""The trainers of a star as its server knows them: which are live, and which take part in a round."""
+"""The server's record of a star's trainers: which are live, and which take part in a round.
+
+A *slot* is the numbered share of the data that one trainer holds. To *call* a trainer is to ask it for an update.
+"""
 
 from __future__ import annotations
 
@@ -17,30 +20,36 @@ from fog_learning.protocols.star.server_channel import Channel
 
 
 class HeldOutTrainers(Struct):
-    """The slots that `adaptation.held_out` keeps from training."""
+    """The first `count` slots, which `adaptation.held_out` excludes from training."""
 
     count: int
     waiting: dict[str, int] = field(default_factory=dict)
-    """Their live trainers: task -> slot."""
+    """Their live trainers, as a map from task to slot."""
     called: bool = False
-    """The training is over, and they take part as all others do."""
+    """Whether training is over, so that they now take part like all others."""
 
 
 class TrainerPool(Struct):
+    """Tracks the live trainers, and decides which of them each round calls.
+
+    A live trainer is left out if client sampling does not choose it, if the radio link does not let it send, or if it
+    is a straggler in backoff. Held-out trainers only join `live` for the final evaluation.
+    """
+
     sampler: ClientSampler | None = None
-    """None: all trainers take part in every round."""
+    """None if all trainers take part in every round."""
     live: dict[str, int] = field(default_factory=dict)
-    """Live trainers whose nodes are in the job: task -> slot."""
+    """Maps the task of each live trainer to its slot, unless its node is excluded from the job."""
     task_by_slot: dict[int, str] = field(default_factory=dict, name="owners")
-    """slot -> its trainer, for all trainers so far."""
+    """The trainer of each slot seen so far, live or not."""
     chosen_by_round: dict[int, bytes] = field(default_factory=dict, name="chosen")
-    """round -> Slots.bits of its chosen slots, while its updates may come. A round of all trainers has no entry."""
+    """The chosen slots, as `Slots.bits`, of each round whose updates may still arrive. No entry means all slots."""
     sample: dict[str, int] | None = None
-    """The part of `live` that the open round has chosen, and that does not rest; None: all."""
+    """The part of `live` that the open round has chosen and that is not in backoff. None means all of it."""
     observations: dict[int, SlotObservation] | UnsetType = field(default=UNSET, name="showings")
-    """Of the open round, if the sampler's rule listens."""
+    """The response times and update norms of the open round, if the sampling rule uses them."""
     link_grants: LinkGrants | UnsetType = field(default=UNSET, name="granting")
-    """With `participation.grants`; `chosen` has only the slots that the link has granted then."""
+    """Set with `participation.grants`. `chosen_by_round` then holds only the slots that the link has granted."""
     held_out: HeldOutTrainers | UnsetType = field(default=UNSET, name="newcomers")
     backoff: StragglerBackoff = field(default_factory=StragglerBackoff, name="resting")
 
@@ -55,12 +64,12 @@ class TrainerPool(Struct):
 
     @property
     def called(self) -> dict[str, int]:
-        """Live trainers that take part in the open round: task -> slot."""
+        """The live trainers that take part in the open round, as a map from task to slot."""
         return self.live if self.sample is None else self.sample
 
     @property
     def backed_off(self) -> list[str]:
-        """Live trainers that would take part in the open round if they did not rest."""
+        """The live trainers that would take part in the open round if they were not in backoff."""
         if self.sample is None:
             return []
         return [
@@ -68,7 +77,7 @@ class TrainerPool(Struct):
         ]
 
     def admit(self, peer: Peer, round_number: int) -> None:
-        """A trainer is live in the open round `round_number`."""
+        """Add a trainer that has become live while round `round_number` is open."""
         if self.held_out is not UNSET and self.is_held_out(peer.slot):
             self.held_out.waiting[peer.task] = peer.slot
             return
@@ -81,7 +90,7 @@ class TrainerPool(Struct):
             self.sample[peer.task] = peer.slot
 
     def remove(self, slot: int) -> bool:
-        """The slot's trainer is gone, or out of the job; returns whether it was live."""
+        """Remove a trainer that has left or is excluded, and return whether it was live."""
         task = self.task_by_slot.get(slot, "")
         if self.sampler is not None:
             self.sampler.remove(slot)
@@ -97,9 +106,10 @@ class TrainerPool(Struct):
         )
 
     def open_round(self, call: RoundCall, channel: Channel, oldest_round: int) -> list[Command]:
-        """Call the trainers of a round; all of them if it only rates the result. oldest: the first round whose updates may still come.
+        """Choose and call the trainers of a round. A round that only evaluates calls all of them.
 
-        A cast reaches every node, so each trainer gets a message of its own if some are not chosen, or rest.
+        A broadcast reaches every node, so each trainer gets a separate message if some are left out. `oldest_round` is
+        the first round whose updates may still arrive.
         """
         self.chosen_by_round = {
             round_number: bits for round_number, bits in self.chosen_by_round.items() if round_number >= oldest_round
@@ -129,7 +139,7 @@ class TrainerPool(Struct):
         return channel.call_all(self.live, call)
 
     def call_granted(self, call: RoundCall, channel: Channel, metrics: Metrics) -> list[Command]:
-        """Call the trainers that may send. numbers: of the op `grant`."""
+        """Call the trainers that the link allows to send. `metrics` is the result of the op `grant`."""
         assert self.link_grants is not UNSET
         return self._call_chosen(
             Slots.from_bits(self.chosen_by_round[call.round_number])
@@ -139,14 +149,17 @@ class TrainerPool(Struct):
         )
 
     def check_garbled(self, slot: int, round_number: int, open_round: int) -> bool:
-        """Whether the link has garbled this update, which has just come."""
+        """Return whether the link has corrupted an update that has just arrived, and record it for the open round."""
         if self.link_grants is UNSET or slot not in self.link_grants.garbled.get(round_number, ()):
             return False
         self.link_grants.received_garbled |= round_number == open_round
         return True
 
     def is_blocked_by_link(self, has_stuck_trainer: bool) -> bool:
-        """Whether the link is the reason why the open round has no update. stuck: a called trainer cannot train."""
+        """Whether the link is the reason why the open round has no update.
+
+        `has_stuck_trainer` says that a called trainer is unable to train.
+        """
         return (
             self.link_grants is not UNSET
             and self.sample is not None
@@ -154,11 +167,11 @@ class TrainerPool(Struct):
         )
 
     def call_more(self, call: RoundCall, channel: Channel) -> list[Command]:
-        """Call more trainers to the open round; [] if there are none."""
+        """Call more trainers to the open round. The result is empty if none are left."""
         return self._choose_more(call, channel) or self.call_backed_off(call, channel)
 
     def call_backed_off(self, call: RoundCall, channel: Channel) -> list[Command]:
-        """Call the resting trainers to the open round; [] if there are none."""
+        """Call the trainers in backoff to the open round. The result is empty if there are none."""
         recalled = {task: self.live[task] for task in self.backoff.recall(self.backed_off)}
         if self.sample is not None:
             self.sample |= recalled
@@ -175,24 +188,27 @@ class TrainerPool(Struct):
         return [self.link_grants.request_op(call.round_number, uncalled_slots)]
 
     def call_for(self, slot: int, call: RoundCall) -> RoundCall:
-        """The open round's call for one trainer."""
+        """Return the open round's call for one trainer, with its importance-sampling gain if it has one."""
         gain = self.sampler.gains.get(slot) if self.sampler is not None and call.train else None
         return call if gain is None else replace(call, gain=gain)
 
     def record_arrival(self, update: Update, seconds: float) -> None:
-        """An update of the open round came so long after its opening."""
+        """Record that an update arrived `seconds` after the open round began."""
         if self.observations is not UNSET:
             self.observations[update.slots.members[0]] = SlotObservation.from_metrics(seconds, update.metrics)
 
     def record_counted(self, counted_slots: Iterable[int]) -> None:
-        """The open round closes with the updates of these slots."""
+        """Tell the sampler that the open round closes with the updates of these slots."""
         if self.sampler is not None:
             self.sampler.record_round(
                 UNSET if self.observations is UNSET else {slot: self.observations[slot] for slot in counted_slots}
             )
 
     def unchosen_bits(self, counted_slots: Slots) -> bytes:
-        """As RoundRecord.unchosen, of the open round. counted: slots in its model, among them those of late updates."""
+        """Return `RoundRecord.unchosen` for the open round.
+
+        `counted_slots` are the slots in the round's model, including those of late updates.
+        """
         left_out = (
             Slots()
             if self.sampler is None
@@ -208,7 +224,7 @@ class TrainerPool(Struct):
         return Slots.of(*(slot for task, slot in self.live.items() if task not in self.called))
 
     def _call_chosen(self, chosen: Slots | None, call: RoundCall, channel: Channel) -> list[Command]:
-        """Take over the sampler's choice, and call the trainers that are new in it."""
+        """Adopt the sampler's choice, and call the trainers that are new in it. None chooses all of them."""
         already_called = self.called
         if chosen is None:
             self.chosen_by_round.pop(call.round_number, None)

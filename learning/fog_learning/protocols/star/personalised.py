@@ -1,4 +1,7 @@
-"""The descriptor that methods share whose star gives each node a model of its own (docs/methods/personalised.md)."""
+"""The base descriptor of the methods that run a star and give each node a personalised model.
+
+Each such method fills in its name and its own parts. See docs/methods/personalised.md.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +22,7 @@ from fog_learning.protocols.star.trainer import Trainer
 
 
 def check(job: JobFile, plan: StarSettings) -> None:
+    """Raise ConfigError if the job cannot run with personalised models."""
     if job.evaluation.where == "central":
         raise ConfigError(
             f"evaluation.where: with method {job.method['name']} each node has a personalised model, which only it can evaluate; set `evaluation: "

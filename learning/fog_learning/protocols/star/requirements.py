@@ -1,4 +1,7 @@
-"""Demands of a star: a cycle is a round (fog_learning.core.costs.demands)."""
+"""Estimates of the computation, traffic and memory that a star needs.
+
+They use the cost model of `fog_learning.core.costs.demands`, with one round as its cycle.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,10 @@ from fog_learning.protocols.evaluator.remote import EVALUATOR
 from fog_learning.protocols.star.trainer import MAX_UNDO_ROUNDS
 
 NO_AUTOGRAD_OVERHEAD: Final = 0.4
-"""Overhead of a block that trains without autograd (fog_learning.training.backends.dense), in that of one with it; measured: 0.31 to 0.41."""
+"""The overhead of a block that trains without autograd, relative to one that trains with it.
+
+Measurements of `fog_learning.training.backends.dense` range from 0.31 to 0.41.
+"""
 
 
 def _block_overhead(job: JobFile, spec: ModelSpec) -> float:
@@ -50,14 +56,20 @@ def requirements(
     passes: float = 1.0,
     keeps: bool = False,
 ) -> tuple[Requirements, ...]:
-    """The only way to run the job. slots: number of trainers. passes: gradients of a batch per local step. keeps: a trainer has a whole model of its own."""
+    """Return the requirements of the job. The tuple has one item, because a star can only run in one way.
+
+    Args:
+        slots: The number of trainers.
+        passes: How many gradients of a batch each local step computes.
+        keeps: Whether each trainer keeps a full personalised model.
+    """
     steps, batch, parameters = expected_steps(job, plan.nominal_steps, slots), job.train.batch_size, spec.parameters
     shared_value_count = shared_parameter_count(spec, plan.layers)
     weight_bytes, slots = float(shared_value_count * value_bytes(job)), max(1, slots - job.held_out)
+    # The size of the local state and its undo history, in copies of the model.
     local_state_copies = (MAX_UNDO_ROUNDS + 1) * (
         1.0 if keeps else 1.0 - shared_value_count / parameters if plan.layers and parameters else 0.0
     )
-    """Models that a trainer holds of its own state."""
     blocks = (len(spec.facts()) + len(spec.exits)) * _block_overhead(job, spec) + 1  # drawing a batch counts as a block
     standard_steps = passes * steps * blocks / BENCHMARK_MODEL_BLOCKS
     sample_size = None if job.participation is None else job.participation.sample_size(slots)
@@ -79,8 +91,8 @@ def requirements(
         steps=standard_steps,
         saves=int(trainer_checkpoints),
     )
+    # Unless it can sum updates as they arrive, the server holds them until the round closes.
     held_updates = 0 if job.root_averaging.is_streaming else updates
-    """Updates that the server holds until the round closes."""
     server_flops = UPDATE_FLOPS * parameters * (updates + 1) + (
         robust_rule_flops(parameters, updates, job.averaging.rule) if held_updates else 0.0
     )
@@ -93,10 +105,11 @@ def requirements(
         cast=sample_size is None,
         saves=1,
     )
+    # Small updates arrive in memory, all at once.
     trainer_copies, server_copies = (
         4.0,
         7.0 + max(held_updates, updates * up_bytes / max(1.0, weight_bytes)),
-    )  # small updates arrive in memory, all at once
+    )
     if large_model_bytes(job, spec):
         holds_call = (
             (trainer_checkpoints and not compresses)

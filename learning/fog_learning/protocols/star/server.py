@@ -1,4 +1,7 @@
-"""The server of a star: it opens a round, takes its updates and closes it (protocol and ops: fog_learning.protocols.star.descriptor)."""
+"""The server of a star, which opens each round, collects its updates and aggregates them.
+
+`fog_learning.protocols.star.descriptor` describes the protocol and its ops (named tensor computations).
+"""
 
 from __future__ import annotations
 
@@ -64,14 +67,41 @@ from fog_learning.protocols.star.tally import ReceivedUpdate, RoundTally
 from fog_learning.strategies.commands import ServerStrategy, too_few_updates_note
 
 MAX_ROUNDS_AHEAD: Final = 8
-"""Rounds beyond the open one whose updates are kept."""
+"""How many rounds ahead of the open one an update may be and still be kept."""
 
 
 class Server(ServerWithChannel):
-    """Runs the rounds of a star: it calls the trainers, decides which updates count, and makes the next weights of them.
+    """Runs synchronous rounds: it calls the trainers, decides which updates count, and computes the next weights.
 
-    A round is `open` until `closing_policy` lets it end, and `averaging` until its weights are ready. Then the server writes a checkpoint and opens the
-    next round, or is `idle` while it has no trainer. How models and updates travel is left to its `channel`, and optional features to its `hooks`.
+    The server is a pure state machine, whose `step` takes an event and returns commands for the runtime. To *call* a
+    trainer is to send it the round's model and ask for an update. A *slot* is the numbered share of the data that one
+    trainer holds. The `channel` decides how models and updates travel, and the `hooks` run optional features.
+
+    Phases:
+
+    - `starting`: the initial weights are being created. The server then saves checkpoint 0 and opens round 1.
+    - `idle`: no trainer is live. The next round opens when one joins.
+    - `open`: the trainers are called, and their updates are checked and added as they arrive. The phase ends when
+      `closing_policy` allows it and those additions have finished.
+    - `averaging`: the next weights are being computed. The server then saves a checkpoint, and opens the next round or
+      finishes. It returns to `open` if every update was refused or a secure sum was abandoned.
+    - `rating`: the last round has closed, and the job ends when its central evaluation does. Earlier evaluations
+      overlap the next round. A final federated evaluation is instead one more `open` round, without training.
+    - `stopping`: the job was stopped, and ends once the channel has rebuilt the weights.
+
+    Invariants:
+
+    - At most one update counts for each slot and round, and a trainer can only answer for its own slot.
+    - An update is on time only if it was trained from the open round's weights, which `branch` identifies.
+    - A late update never counts towards the quorum.
+    - The checkpoint that closes a round contains no partial sum of the next round.
+
+    After a crash the runtime restores a checkpoint and repeats the commands that followed it, which calls the trainers
+    again. A replica may be older than the lost state, so updates can arrive for rounds that are not open yet. They wait
+    in `early_updates`. With compression a replica holds no weights, and the channel rebuilds them.
+
+    Op results are matched by their tags. "added" adds one update, "mean" and "weights" aggregate, "rated" evaluates,
+    "valued" estimates each node's contribution, and "granted" asks the radio link which nodes may send.
     """
 
     plan: StarSettings
@@ -83,26 +113,30 @@ class Server(ServerWithChannel):
     phase: Literal["starting", "idle", "open", "averaging", "rating", "stopping"] = "starting"
     weights: Ref | None = None
     branch: Branch = ""
-    """Branch of the weights."""
+    """A hash of the updates that went into `weights`."""
     strategy_state: dict[str, Ref] = field(default_factory=dict, name="moments")
-    """The state of `strategy`."""
+    """The tensors that `strategy` keeps between rounds, such as an optimiser's moments."""
     tally: RoundTally = field(default_factory=RoundTally)
     received_slots: dict[int, dict[int, bool]] = field(default_factory=dict, name="heard")
-    """round -> slots whose update came, for the open round and the few before it."""
+    """The slots whose update has arrived, by round, for the open round and the few before it."""
     last_underfilled_round: int = field(default=0, name="few")
-    """The last round that had too few updates for the job's rule."""
+    """The last round that had too few updates for the job's aggregation rule."""
     late_updates: list[AnyUpdate] = field(default_factory=list, name="late")
-    """Late updates that wait to be added to the open or the next round. With `late: drop`, only while their round may reopen."""
+    """Late updates that wait to be added to the open or the next round.
+
+    With `late: drop` they are kept only while their own round may still reopen.
+    """
     early_updates: list[Update] = field(default_factory=list, name="ahead")
-    """Updates of rounds that a lost server had opened; they count if the same weights are made again."""
+    """Updates for rounds that the server had opened before a crash. They count if it reaches the same weights again."""
     waiting_since: float = field(default=0.0, name="since")
     remote_evaluation: RemoteEvaluation | None = field(default=None, name="remote")
     adaptation: Adaptation | UnsetType = UNSET
     loss_is_optional: bool | UnsetType = field(default=UNSET, name="learner")
-    """Training need not report a loss: a Learner chooses its metrics, and differential privacy withholds them."""
+    """Whether updates may lack a loss. A Learner (user code) chooses its metrics, and differential privacy hides them.
+    """
     first_weights: FirstWeightsRequest | UnsetType = UNSET
     custom_strategy: bool | UnsetType = UNSET
-    """The job has the section `strategy`."""
+    """Whether the job supplies its own aggregation strategy, in the section `strategy`."""
     step_chooser: StepChooser | UnsetType = field(default=UNSET, name="pace")
     contributions: ContributionEstimator | UnsetType = field(default=UNSET, name="valuation")
 
@@ -126,7 +160,9 @@ class Server(ServerWithChannel):
 
     @property
     def model(self) -> Ref:
-        """The weights that are evaluated, and are the result. Trainers can evaluate only what they have received."""
+        """The weights that are evaluated and become the result. Trainers can only evaluate the model as they received
+        it.
+        """
         assert self.weights is not None
         return (
             self.channel.as_received(self.weights) if self.round_log.evaluation.where == "federated" else self.weights
@@ -151,7 +187,8 @@ class Server(ServerWithChannel):
                 self._set_roster(roster)
                 self.waiting_since = now
                 return [self.channel.first_model_op(("init",), ",".join(self.plan.layers))]
-            case Restored(label, roster):  # the commands behind the Save were performed again, including the Cast
+            # The runtime has repeated the commands that followed the checkpoint, including the calls.
+            case Restored(label, roster):
                 previously_live, self.tally.interrupted = set(self.trainers.live), {}
                 self._set_roster(roster)
                 restore_commands = self._ops_after_restore(label)
@@ -168,7 +205,8 @@ class Server(ServerWithChannel):
                 ]
             case Joined(peer) if peer.role == "trainer":
                 return self._on_trainer_joined(peer, now)
-            case Left(peer, False) if peer.role == "trainer":  # in order: Joined comes with its new instance
+            # With `in_order`, a new instance is already live and Joined follows, so the task is kept.
+            case Left(peer, False) if peer.role == "trainer":
                 return self._on_trainer_left(peer, now)
             case Delivered(sender, Update() | NoUpdate() as message) if not self._sender_owns_slot(
                 sender, message.slots
@@ -300,7 +338,10 @@ class Server(ServerWithChannel):
         return [*skipped_evaluations, *(self._rebuild_weights() or self.round_log.finish(self.model))]
 
     def state_for_replica(self) -> Self | None:
-        """The replica has no models if the channel can rebuild them. Only the job's last weights stay."""
+        """Return the state without the models that the channel can rebuild, or None to replicate the full state.
+
+        The job's final weights are always kept.
+        """
         if (replica := super().state_for_replica()) is None:
             return None
         weights = self.model if self.round_log.record(self.round_log.rounds) else None
@@ -312,7 +353,11 @@ class Server(ServerWithChannel):
 
     @property
     def _evaluates_before_checkpoint(self) -> bool:
-        """Behind the Save, the op would bring the weights into a replica that has none. A restart must then run it anew."""
+        """Whether the evaluation op must come before SaveCheckpoint in the list of commands.
+
+        Commands that follow it are stored in the checkpoint, so the op would pull the weights into a replica that
+        should have none. The price is that `_ops_after_restore` must start the evaluation again.
+        """
         return self.channel.rebuilds_models and self.remote_evaluation is None
 
     def _ops_after_restore(self, label: int) -> list[Command]:
@@ -387,9 +432,10 @@ class Server(ServerWithChannel):
         self.trainers.remove(slot)
 
     def _is_still_working(self, peer: Peer) -> bool:
-        """Whether a trainer that has returned still works on its call. A second call would send the model again.
+        """Whether a trainer that has reconnected still works on its call. A second call would send the model again.
 
-        One that holds its update back may have reported it while it did not count as live.
+        If the channel defers updates, the answer is always no: the trainer may have reported that it is ready while the
+        server did not consider it live.
         """
         return not self.channel.defers_updates and self.tally.interrupted.pop(peer.task, None) == (
             peer.since,
@@ -397,7 +443,7 @@ class Server(ServerWithChannel):
         )
 
     def _admit_trainer(self, peer: Peer) -> bool:
-        """Let a trainer take part, unless its node is out of the job."""
+        """Let a trainer take part unless its node is excluded from the job, and return whether it was admitted."""
         self._forget_deferred_update(peer.slot)
         self.trainers.task_by_slot[peer.slot] = peer.task
         if admitted := self.strikes.add_peer(peer):
@@ -410,7 +456,7 @@ class Server(ServerWithChannel):
     # -- a round opens -----------------------------------------------------------------
 
     def _open_round(self, now: float) -> list[Command]:
-        """Open the next round (the one after the last only evaluates the result), or wait for trainers."""
+        """Open the next round, or wait for trainers. The round after the last one only evaluates the result."""
         self.waiting_since = now
         if not self.trainers.live:
             self.phase = "idle"
@@ -461,7 +507,7 @@ class Server(ServerWithChannel):
     # -- updates come ------------------------------------------------------------------
 
     def _sender_owns_slot(self, sender: str, slots: Slots) -> bool:
-        """Whether the sender speaks for its own slot, and takes part. The last message of a trainer that has just left is accepted."""
+        """Whether the sender answers for its own slot and is not excluded. A trainer that has just left still passes."""
         return (
             len(slots) == 1
             and self.trainers.task_by_slot.get(slots.members[0]) == sender
@@ -475,9 +521,8 @@ class Server(ServerWithChannel):
         )
         if self.channel.defers_updates and task not in self.trainers.live:
             return [ReportMetric("updates", 1, "late")]
-        if (
-            self.channel.defers_updates and self._must_have_weights(update) and (reason := self._refusal_reason(update))
-        ):  # its number of examples is all that can be checked
+        # The weights stay on the trainer, so only the number of examples can be checked.
+        if self.channel.defers_updates and self._must_have_weights(update) and (reason := self._refusal_reason(update)):
             return [
                 ReportMetric("updates", 1, "bad"),
                 *self._refuse_update(update.slots.members[0], reason, update.round, now),
@@ -486,17 +531,16 @@ class Server(ServerWithChannel):
         return [*self._process_update(update, now), *(self._close_if_ready(now) if was_expected else ())]
 
     def _process_update(self, update: Update, now: float) -> list[Command]:
+        """Store, drop, refuse or count an update, and close the round if it is then complete."""
         round_number, slot = update.round, update.slots.members[0]
         self.channel.record_update_id(slot, update_id_of(update))
         if round_number > self.round:
             return self._store_early_update(update)
-        if round_number not in self.received_slots or not self.trainers.is_chosen(
-            slot, round_number
-        ):  # too old, or called by a lost server
+        # The update is too old, or was requested before a crash from a slot that is not chosen now.
+        if round_number not in self.received_slots or not self.trainers.is_chosen(slot, round_number):
             return [ReportMetric("updates", 1, "late")]
-        if round_number == self.round and not self.channel.is_current(
-            update, self.branch, self.phase == "open"
-        ):  # made from a lost server's weights
+        # The update was trained from weights that the server lost in a crash.
+        if round_number == self.round and not self.channel.is_current(update, self.branch, self.phase == "open"):
             return [ReportMetric("updates", 1, "late"), *self._repeat_call(self.trainers.task_by_slot[slot])]
         received_slots = self.received_slots[round_number]
         if slot in received_slots:
@@ -532,21 +576,21 @@ class Server(ServerWithChannel):
         return [*add_commands, *self._close_if_ready(now)]
 
     def _refusal_reason(self, update: Update) -> str | None:
-        """The reason to refuse the update of a training without looking at its weights."""
+        """Return a reason to refuse an update that needs no look at its tensors, or None if there is none."""
         if update.weights is None and not self.channel.defers_updates:
             return "it has no weights"
         return self.strikes.example_count_error(self.trainers.task_by_slot[update.slots.members[0]], update.examples)
 
     def _should_drop_as_late(self, update: Update) -> bool:
-        """Whether a method has a reason of its own to drop the update as late."""
+        """Whether to drop the update as late for a method-specific reason. Subclasses override this."""
         return False
 
     def _must_have_weights(self, update: Update) -> bool:
-        """Whether the update must bring weights."""
+        """Whether the update answers a call to train, as opposed to one that only evaluates."""
         return update.round <= self.round_log.rounds
 
     def _record_arrival(self, update: Update, seconds: float) -> None:
-        """An update counts in the open round, so long after its opening."""
+        """Record that an update for the open round arrived `seconds` after the round opened."""
         self.trainers.record_arrival(update, seconds)
         if isinstance(update.weights, Blob):
             self.hooks.record_model_size(update.weights.size)
@@ -560,7 +604,11 @@ class Server(ServerWithChannel):
         return []
 
     def _process_early_updates(self, now: float) -> list[Command]:
-        """Take the waiting updates of this round, in a later step than the one that opens it: that step's Save holds no sum."""
+        """Process the stored updates whose round is now open.
+
+        This runs in a later step than the one that opens the round, so that this step's checkpoint holds no partial
+        sum.
+        """
         if self.phase != "open":
             return []
         ready = [update for update in self.early_updates if update.round <= self.round]
@@ -568,7 +616,10 @@ class Server(ServerWithChannel):
         return [command for update in ready for command in self._receive_update(update, now)]
 
     def _add_update_op(self, update: Update, weight: float, index: int) -> RunOp:
-        """index: of the answer; -s for an update that is s rounds late."""
+        """Return the op that checks an update and adds it to the round.
+
+        `index` is the update's position in `tally.updates`, or -s for an update that is s rounds late.
+        """
         assert self.weights is not None
         assert update.weights is not None
         self.tally.sum = Handle(f"sum{self.round}")
@@ -587,7 +638,11 @@ class Server(ServerWithChannel):
         return run
 
     def _add_late_updates(self) -> list[Command]:
-        """Add late updates after the round's first own update: until then `sum` must be empty, for the Save."""
+        """Return the ops that add the waiting late updates, weighted down by their staleness.
+
+        They wait for the round's first on-time update, because the sum must still be empty when the checkpoint is
+        saved.
+        """
         late_updates, self.late_updates = (
             [update for update in self.late_updates if self.round - update.round <= self.stragglers.late_rounds],
             [],
@@ -618,7 +673,7 @@ class Server(ServerWithChannel):
         ]
 
     def _refuse_update(self, slot: int, reason: str, round_number: int, now: float) -> list[Command]:
-        """Count a refused update of round `round_number`; after too many of them the round waits no more for this node, nor does any later one."""
+        """Record a refused update. After too many of them, neither this round nor a later one waits for its node."""
         if self.strikes.record_refusal(self.trainers.task_by_slot[slot], reason):
             self.trainers.remove(slot)
         if round_number == self.round:
@@ -635,6 +690,7 @@ class Server(ServerWithChannel):
         return all(self._has_answered(slot) for slot in self.trainers.called.values())
 
     def _close_if_ready(self, now: float) -> list[Command]:
+        """Start aggregating if the open round may close. Otherwise call more trainers, fail the job, or keep waiting."""
         if self.phase != "open" or self.trainers.awaits_grant:
             return []
         if self._has_too_few_updates():
@@ -646,7 +702,8 @@ class Server(ServerWithChannel):
             and not received_count
             and any(slot not in self.tally.refused_slots for slot in self.trainers.called.values())
         )
-        member_count = called_count + len(self.trainers.backed_off)  # a rest does not lower the quorum
+        # Trainers in backoff are included, so that a backoff does not lower the quorum.
+        member_count = called_count + len(self.trainers.backed_off)
         if (
             all_answered
             and 0 < received_count < self.closing_policy.required_updates(member_count)
@@ -665,7 +722,7 @@ class Server(ServerWithChannel):
         return self._timer_commands()
 
     def _expects_late_update(self, received_count: int, member_count: int) -> bool:
-        """Whether the round waits until its deadline for an update of an earlier one, which quicker rounds would make too old."""
+        """Whether to wait until the deadline for a straggler's late update, which faster rounds would make too stale."""
         has_deadline = self.stragglers.deadline_s is not None or self.closing_policy.has_quorum(
             received_count, member_count
         )
@@ -697,7 +754,7 @@ class Server(ServerWithChannel):
         return [*self.hooks.before_merge(self.round, self.weights, updates), *self._aggregation_ops()]
 
     def _reopen_round(self, now: float) -> list[Command]:
-        """Every update of the closing round was refused, so those that have arrived since are not late after all."""
+        """Reopen a round in which every update was refused. Updates that arrived meanwhile are then not late after all."""
         self.phase, self.tally.sum, self.received_slots[self.round] = "open", None, {}
         arrived_meanwhile = [update for update in self.late_updates if update.round == self.round]
         self.late_updates = [update for update in self.late_updates if update.round != self.round]
@@ -716,14 +773,16 @@ class Server(ServerWithChannel):
         )
 
     def _aggregation_ops(self) -> list[Command]:
-        """The ops that make the next weights; the last has the tag ("weights", round)."""
+        """Return the ops that compute the next weights. The op that yields them has the tag ("weights", round)."""
         if self.strategy is None:
             return [self._mean_op()]
         mean, step = self._mean_and_strategy_ops(self.strategy)
         return [mean] if self.custom_strategy else [mean, step]
 
     def _custom_strategy_op(self, strategy: ServerStrategy, examples: float | None) -> RunOp:
-        """A user's strategy runs only after the mean has ended, when it is known which updates were refused."""
+        """Return the op of the user's strategy. It runs only after the mean, when it is known which updates were
+        refused.
+        """
         _, step = self._mean_and_strategy_ops(strategy, examples)
         return step
 
@@ -755,13 +814,13 @@ class Server(ServerWithChannel):
         return [*(self.channel.publish(self.weights, self.round) or self._close_round(now)), *metric_commands]
 
     def _close_round(self, now: float) -> list[Command]:
-        """The new weights are ready: close the round, save, open the next or finish."""
+        """Close the round whose weights are ready, save a checkpoint, and open the next round or finish the job."""
         if self.stragglers.late != "accept":
             self.late_updates = []
         self.tally.sum = None
         record = self._account_for_round(now)
         round_number, is_last_round, round_log = self.round, self.round_log.is_last_round, self.round_log
-        # federated: the trainers of this round evaluated the weights of the one before
+        # With federated evaluation, this round's trainers have evaluated the previous round's weights.
         previous_round_closes = (
             []
             if self.remote_evaluation
@@ -835,7 +894,7 @@ class Server(ServerWithChannel):
         )
 
     def _record_attendance(self, counted_slots: set[int], now: float) -> None:
-        """counted: the slots whose updates of the closing round are in its model."""
+        """Tell the straggler backoff which trainers missed the closing round and which are in its model."""
         backoff = self.trainers.backoff
         for task, slot in self.trainers.called.items():
             if slot not in counted_slots and slot not in self.tally.errors_by_slot:
@@ -846,14 +905,14 @@ class Server(ServerWithChannel):
             backoff.record_late_count(self.trainers.task_by_slot[slot])
 
     def _extend_record(self, record: RoundRecord) -> RoundRecord:
-        """The record of the round that closes, to which a method may add."""
+        """Return the record of the closing round. Subclasses override this to add to it."""
         return record
 
     def _evaluation_op(self, round_number: int) -> RunOp:
         return RunOp("evaluate", {"weights": self.model}, ("rated", round_number), {"round": round_number})
 
     def _federated_metrics(self) -> Metrics:
-        """The evaluation of all held-out rows, from those of the trainers' own."""
+        """Combine the trainers' evaluations into metrics for all held-out rows."""
         evaluations = {received.slot: received.evaluation for received in self.tally.accepted_updates()}
         if self.adaptation is not UNSET and self.round > self.round_log.rounds:
             return adaptation_metrics(self.adaptation, evaluations)
@@ -871,7 +930,7 @@ class Server(ServerWithChannel):
         return self.phase == "open" and len(self.tally.updates) < self.channel.min_updates
 
     def _call_more_trainers(self) -> list[Command]:
-        """All called trainers have answered, and too few have an update."""
+        """Call more trainers, or fail the job, after all called ones have answered and too few have an update."""
         if (
             self.tally.errors_by_slot
             and len(self.trainers.task_by_slot) - len(self.tally.errors_by_slot) < self.channel.min_updates
@@ -880,7 +939,7 @@ class Server(ServerWithChannel):
         return self.trainers.call_more(self._round_call(), self.channel)
 
     def _forget_deferred_update(self, slot: int) -> None:
-        """The slot's trainer is gone or is a new instance, and so is an update that it has held back."""
+        """Forget the update that a trainer held back, which is lost because the trainer has left or restarted."""
         if self.channel.defers_updates and self.phase == "open" and self.received_slots[self.round].pop(slot, False):
             self.tally.updates = [received for received in self.tally.updates if received.slot != slot]
 
@@ -900,7 +959,7 @@ class Server(ServerWithChannel):
         return [*calls, *self._close_if_ready(now)]
 
     def _on_secure_sum(self, result: SumUnmasked, now: float) -> list[Command]:
-        """Go on with the mean of the updates. Its metrics stand for those of each member."""
+        """Continue the round with the unmasked mean. The summed metrics stand in for those of each trainer."""
         assert self.weights is not None
         owners, member_tasks = self.trainers.task_by_slot, set(result.members)
         self.tally.errors_by_slot |= {

@@ -1,6 +1,8 @@
-"""The server's end of a star's channel: plain, compressed or secure (ADR 82). Pure.
+"""The server's end of a star's channel, which sends models and receives updates (ADR 82).
 
-The server decides who is called and which updates count. Its channel builds the calls, and sees each event first to take its own messages.
+A channel is plain, compressed or secure. The server decides which trainers are called (asked for an update) and which
+updates count. The channel builds those calls, and sees every event first so that it can handle its own messages.
+Nothing here does I/O.
 """
 
 from __future__ import annotations
@@ -56,11 +58,11 @@ from fog_learning.protocols.star.messages import (
 )
 
 CHANNEL_OPS: Final = SERVER_OP_DESCRIPTIONS
-"""The ops whose ends the server passes to its channel's `ran`."""
+"""Descriptions of the ops whose results the server passes to its channel's `on_op_completed`."""
 
 
 class CallAgain(NamedTuple):
-    """The trainer cannot work on the call that it has."""
+    """Tells the server to repeat a trainer's call, because the trainer cannot work on the one that it has."""
 
     task: str
 
@@ -71,16 +73,22 @@ ReceiveResult: TypeAlias = tuple[list[Command], list[ServerEvent]]
 
 
 class PlainStarServerChannel(PlainServerChannel):
-    """Calls carry whole models, and updates come as they are. Its docstrings and those of its base describe the interface of all three forms."""
+    """The channel that sends full models and receives updates unchanged.
+
+    Its docstrings and those of its base class describe the interface of all three kinds of channel.
+    """
 
     __slots__ = ()
 
     defers_updates = False
-    """An Update only says that its trainer is ready. The weights stay there until `collect`, so they are gone with the trainer's instance."""
+    """Whether an Update only says that its trainer is ready.
+
+    The weights then stay on the trainer until `collect`, and are lost if it restarts.
+    """
     min_updates = 0
-    """The number below which a round cannot close."""
+    """The number of updates below which a round cannot close."""
     repeats_updates = False
-    """A trainer answers a repeated call with the same update, so the server need not keep one that comes before its round."""
+    """Whether a trainer answers a repeated call with the same update, so that the server need not store early ones."""
 
     @property
     def takes_late_updates(self) -> bool:
@@ -88,11 +96,14 @@ class PlainStarServerChannel(PlainServerChannel):
         return True
 
     def call(self, task: str, slot: int, call: RoundCall) -> Send:
-        """Return the call of one trainer."""
+        """Return the command that calls one trainer."""
         return Send(task, call, latest=True)
 
     def call_all(self, live: Mapping[str, int], call: RoundCall) -> list[Command]:
-        """Return the call of all live trainers (task -> slot), as one broadcast if they need the same."""
+        """Return the commands that call all trainers in `live`, which maps tasks to slots.
+
+        This is a single broadcast if they all need the same message.
+        """
         return [Broadcast("trainer", call, latest=True)]
 
     def repeat_call(self, task: str, slot: int, call: RoundCall) -> list[Command]:
@@ -100,27 +111,33 @@ class PlainStarServerChannel(PlainServerChannel):
         return []
 
     def receive(self, event: Event, live: Mapping[str, int], template: Ref | None, now: float) -> ReceiveResult:
-        """Take any event before the server does. like: the round's weights; None if it only evaluates."""
+        """Handle an event before the server sees it.
+
+        `template` is the round's weights, or None if the round only evaluates.
+        """
         if isinstance(event, Delivered) and isinstance(event.message, CodedUpdate):
             return [ReportMetric("updates", 1, "bad")], []
         return [], [event]
 
     def is_current(self, update: Update, branch: Branch, is_open: bool) -> bool:
-        """Whether an update of the newest round was made from that round's weights, which are of this branch."""
+        """Whether an update for the newest round was trained from that round's weights, whose branch is `branch`."""
         return update.branch == branch
 
     def base_model_of(self, update: Update) -> HeldModel | None:
-        """Return the `base` for `take`."""
+        """Return the reference model that a compressed update is relative to, or None if there is none."""
         return None
 
     def collect(self, round_number: int, ready_trainers: Iterable[tuple[str, int, int]], now: float) -> list[Command]:
-        """Ask the trainers (task, slot, examples) for the updates that they hold back. Opened, Abandoned or Broken follows if this returns commands."""
+        """Ask the trainers, given as (task, slot, examples), for the updates that they hold back.
+
+        If this returns commands, the server later gets SumUnmasked, AttemptAbandoned or AggregationFailed.
+        """
         return []
 
     def federated_evaluation(
         self, metrics_by_slot: Mapping[int, Metrics], job_metrics: JobMetrics | UnsetType
     ) -> Metrics:
-        """Return the federated evaluation of the closing round. parts: by slot, as the updates have brought them."""
+        """Combine the evaluations that came with the closing round's updates."""
         return federated_metrics(metrics_by_slot, job_metrics)
 
     def waiting(self) -> Waiting | None:
@@ -129,7 +146,11 @@ class PlainStarServerChannel(PlainServerChannel):
 
 
 class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChannel):
-    """Calls carry the changes of a reference model and receipts. A trainer that cannot follow says Behind, and gets a CatchUp."""
+    """The channel that sends compressed changes to a *reference model*, of which the trainers keep a copy.
+
+    Calls also carry receipts, which say which updates have counted. A trainer that has fallen behind sends a
+    CatchUpRequest, and gets a CatchUp.
+    """
 
     repeats_updates = True
 
@@ -140,7 +161,8 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
     def takes_late_updates(self) -> bool:
         return self.up_scheme.codec not in ("tcs", "sign")
 
-    # With `up: auto`, trainers get their codecs as soon as there is a reference model: a roster together, and later ones as they join.
+    # With `up: auto`, trainers are assigned their codecs as soon as there is a reference model. Those that are live
+    # by then are assigned together, and later ones as they join.
 
     def on_first_model(self, refs: Mapping[str, Ref], metrics: Metrics) -> Ref:
         weights = super().on_first_model(refs, metrics)
@@ -158,7 +180,7 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
             self.assign_new_clients()
 
     def call(self, task: str, slot: int, call: RoundCall) -> Send:
-        """A trainer whose model is unknown gets the last change, and asks if that is not enough."""
+        """Return the call for one trainer. One whose model is unknown gets the last change, and asks if it needs more."""
         is_model_unknown = task == self.event_sender
         model = self.delivery_for(slot, self.reference_for(slot).previous_digest if is_model_unknown else None)
         self.held_digests[slot] = model.digest
@@ -187,7 +209,7 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
         ]
 
     def repeat_call(self, task: str, slot: int, call: RoundCall) -> list[Command]:
-        """Only `up: auto` has several reference models, of which a replica keeps one."""
+        """Repeat a call only with `up: auto`, which has several reference models of which a replica keeps just one."""
         return [self.call(task, slot, call)] if self.chooser else []
 
     def receive(self, event: Event, live: Mapping[str, int], template: Ref | None, now: float) -> ReceiveResult:
@@ -210,7 +232,10 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
         return [answer], [] if model.digest == request.wanted_digest else [CallAgain(task)]
 
     def is_current(self, update: Update, branch: Branch, is_open: bool) -> bool:
-        """The references move on while the round closes, and any update is late then."""
+        """Whether the update's reference model is current.
+
+        The references change while the round closes. Any update is late by then, so it is not checked.
+        """
         return not is_open or self.base_model_of(update) is not None
 
     def base_model_of(self, update: Update) -> HeldModel | None:
@@ -225,7 +250,10 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
 
 
 class SecureStarServerChannel:
-    """Collects the updates as a masked sum (ADR 66). All that it does not define, such as sending the models, is left to a channel of another form."""
+    """The channel that collects updates by secure aggregation, as a masked sum (ADR 66).
+
+    It delegates everything else, such as sending models, to the plain or compressed channel that it wraps.
+    """
 
     defers_updates = True
     min_updates = MIN_GROUP_SIZE
@@ -246,9 +274,8 @@ class SecureStarServerChannel:
                 self.state.instance = next(
                     ((peer.since, peer.incarnation) for peer in roster if peer.role == "server"), self.state.instance
                 )
-            case Delivered(sender, Update() as update) if (
-                events
-            ):  # nothing else that a single trainer sends may enter the round
+            # Strip the update to a ready notice, so that no single trainer's values can enter the round.
+            case Delivered(sender, Update() as update) if events:
                 return [], [Delivered(sender, update.as_ready_notice())]
             case Joined(peer) if self.secure_sum.busy:
                 return self.secure_sum.on_joined(peer.task), events
@@ -282,7 +309,7 @@ class SecureStarServerChannel:
     def federated_evaluation(
         self, metrics_by_slot: Mapping[int, Metrics], job_metrics: JobMetrics | UnsetType
     ) -> Metrics:
-        """Only the sum of the parts is known."""
+        """Return the pooled evaluation. It has no metrics by slot, because the server only learns their sum."""
         assert self.state.summed_metrics
         metrics = federated_metrics({0: self.state.summed_metrics.evaluation}, job_metrics)
         return {name: value for name, value in metrics.items() if not name.startswith(PER_SLOT_PREFIX)}
@@ -311,9 +338,9 @@ class ServerWithChannel(Machine, kw_only=True):
     compressed: CompressedStarServerChannel | None = field(default=None, name="coding")
     secure: SecureServerChannel | UnsetType = UNSET
     instance: tuple[int, int] | UnsetType = UNSET
-    """With `secure`: the server's view and incarnation."""
+    """The server's view (placement number) and incarnation (restart count), with secure aggregation."""
     summed_metrics: SummedMetrics | UnsetType = field(default=UNSET, name="metrics")
-    """With `secure`: those of the last sum."""
+    """The metrics of the last sum, with secure aggregation."""
 
     @property
     def channel(self) -> Channel:
@@ -321,5 +348,5 @@ class ServerWithChannel(Machine, kw_only=True):
         return SecureStarServerChannel(channel, self.secure, self) if self.secure else channel
 
     def state_for_replica(self) -> Self | None:
-        """Return the state without the channel's models; None unless the channel rebuilds them."""
+        """Return the state without the channel's models, or None if the channel could not rebuild them."""
         return None if self.compressed is None else replace(self, compressed=self.compressed.state_for_replica())

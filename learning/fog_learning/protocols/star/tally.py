@@ -1,4 +1,4 @@
-"""What the open round of a star has collected so far."""
+"""The updates and errors that the server of a star has collected in the open round."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from fog_learning.strategies.commands import UpdateBatches
 
 
 class ReceivedUpdate(Struct):
-    """One update of the open round, without its weights."""
+    """The server's record of one update in the open round."""
 
     slots: Slots
     examples: int
     metrics: Metrics = field(name="numbers")
     evaluation: Metrics = field(default={}, name="rating")
     refusal_reason: str = field(default="", name="why")
-    """Reason for which the update was refused; '' if it counts."""
+    """Why the update was refused. It is empty if the update counts."""
     weights: Ref | None = None
-    """Until the round closes, if its updates are not added up as they come."""
+    """Kept until the round closes, unless updates are summed as they arrive."""
 
     @property
     def slot(self) -> int:
@@ -30,30 +30,33 @@ class ReceivedUpdate(Struct):
 
 
 class RoundTally(Struct, omit_defaults=True):
-    """A server begins a new one with each round. Only a channel that collects held-back updates makes a checkpoint within a round."""
+    """Everything that one round has collected. The server starts a new tally with each round.
+
+    It is only checkpointed in mid-round under secure aggregation.
+    """
 
     updates: list[ReceivedUpdate] = field(default_factory=list, name="answers")
     sum: Handle | None = None
     batches: UpdateBatches = field(default_factory=UpdateBatches)
     errors_by_slot: dict[int, str] = field(default_factory=dict, name="troubled")
-    """slot -> reason for which it has no update in this round."""
+    """Why each of these slots has no update in this round."""
     refused_slots: list[int] = field(default_factory=list, name="refused")
     """Slots whose update was refused."""
     late_updates: list[UpdateKey] = field(default_factory=list, name="mixed")
-    """Late updates in the sum."""
+    """The updates of earlier rounds that were added to the sum."""
     max_staleness: int = field(default=0, name="stale")
-    """Rounds by which the oldest of them is late."""
+    """The number of rounds by which the oldest of them is late."""
     update_ids: UpdateIds = field(default_factory=dict, name="stamps")
-    """Of the updates that were taken."""
+    """The IDs of the compressed updates that were added."""
     interrupted: dict[str, Instance] = field(default_factory=dict)
-    """Trainers that left with the round's call. The runtime completes that call if the same instance returns."""
+    """Trainers that disconnected while they were called. The runtime delivers the call if the same instance returns."""
 
     @property
     def first_error(self) -> str:
         return next((f"slot {slot}: {self.errors_by_slot[slot]}" for slot in sorted(self.errors_by_slot)), "")
 
     def accepted_updates(self) -> list[ReceivedUpdate]:
-        """Return the answers that count, by slot: no result depends on the order in which they came."""
+        """Return the updates that count, sorted by slot so that no result depends on their order of arrival."""
         return sorted((update for update in self.updates if not update.refusal_reason), key=lambda update: update.slot)
 
     def mean_loss(self) -> float:

@@ -1,4 +1,4 @@
-"""Bytes of a star by formula. Payload of tensors only, without headers and repairs."""
+"""Formulas for the network traffic of a star. They count tensor payloads only, without headers or retransmissions."""
 
 from __future__ import annotations
 
@@ -24,8 +24,12 @@ def traffic_per_step(
     layers: Sequence[str] = (),
     sampled: bool = False,
 ) -> Traffic:
-    """Bytes of one local step: a round's weights up and down, divided by its local steps. layers: blocks that travel; empty: all.
-    sampled: the nodes are chosen from more, so each gets the weights in a message of its own."""
+    """Return the bytes of one round's weights in both directions, divided by its local steps.
+
+    Args:
+        layers: The model blocks that are sent. If it is empty, all are.
+        sampled: Whether the nodes are a sample of the trainers, so that each gets its own message and no broadcast.
+    """
     weight_bytes = value_bytes * shared_parameter_count(spec, layers) / local_steps
     return Traffic(
         up=nodes * weight_bytes,
@@ -35,18 +39,19 @@ def traffic_per_step(
 
 
 def paper_values_per_step(spec: ModelSpec, nodes: int) -> int:
-    """Values per step by the formula of the FCDDT paper: 2 p |w|, for p nodes."""
+    """Return the values sent per step by the formula of the FCDDT paper, 2 p |w| for p nodes and weights w."""
     return 2 * nodes * spec.parameters
 
 
 def traffic(
     job: JobFile, plan: StarSettings, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None
 ) -> TrafficEstimate | None:
+    """Estimate the traffic of a job from the records of its closed rounds."""
     slots = job.nodes.count or max(
         (record.updates + int.from_bytes(record.unchosen).bit_count() for record in records), default=1
     )
     bytes_per_value, steps = job_value_bytes(job), expected_steps(job, plan.nominal_steps, slots)
-    rounds_by_updates = Counter(record.updates for record in records).items()  # (updates, rounds with so many)
+    rounds_by_updates = Counter(record.updates for record in records).items()  # (updates, number of such rounds)
     formula_bytes = sum(
         round_count
         * steps

@@ -1,4 +1,7 @@
-"""The trainer of a star: a node with data (protocol and ops: fog_learning.protocols.star.descriptor)."""
+"""The trainer of a star, which trains on one node's data whenever the server asks.
+
+`fog_learning.protocols.star.descriptor` describes the protocol and its ops (named tensor computations).
+"""
 
 from __future__ import annotations
 
@@ -54,19 +57,25 @@ from fog_learning.protocols.star.trainer_channel import (
 
 
 class TrainerOps(Struct, frozen=True):
-    """Both ops take the inputs and numbers of their defaults, and give their outputs (fog_learning.protocols.star.descriptor)."""
+    """The ops with which a trainer trains and evaluates. A personalised method substitutes its own.
+
+    `train` and `rate` (the evaluation op) must have the same inputs, params and outputs as their defaults.
+    """
 
     train: str = "train"
     rate: str = "evaluate_local"
     numbers: OpParams = {}
-    """Further numbers of both ops."""
+    """Extra params for both ops."""
     keeps: bool = False
-    """The training op gives `state_before`, a state that stays on its node, even without `layers`."""
+    """Whether the training op returns a local state, as its output "own", even if the job sets no `layers`."""
     derive: str = ""
-    """The op that makes a node's own model of the job's result, with the numbers of the others; '': the trainer's state is that model."""
+    """The op that derives a node's personalised model from the job's result. It takes the same params as the others.
+
+    If this is empty, the trainer's local state is that model.
+    """
 
     def personalised_model(self, shared: Ref | None, state: Ref | None, params: OpParams) -> Ref | RunOp | None:
-        """Answer `Machine.personalised_model` for a trainer with this personalised state."""
+        """Implement `Machine.personalised_model` for a trainer with this local state."""
         return RunOp(self.derive, {"weights": shared}, (), params) if self.derive and shared is not None else state
 
 
@@ -74,13 +83,13 @@ FEDAVG_OPS: Final = TrainerOps()
 
 
 CONSUMED: Final = Handle("~consumed")
-"""Stands for the weights of a call after the training op has taken them."""
+"""A placeholder for the weights of a call after the training op has taken ownership of them."""
 MAX_UNDO_ROUNDS: Final = MAX_SPOOLED_PER_TYPE
-"""Newest trainings that a trainer can undo; as many updates stay in its spool."""
+"""How many of its latest trainings a trainer can undo. Its spool of outgoing messages keeps as many updates."""
 
 
 class UndoEntry(Struct, frozen=True, array_like=True):
-    """A training that has changed the state."""
+    """The local state from before one training, which is needed to repeat that round."""
 
     round: int
     branch: Branch
@@ -88,10 +97,27 @@ class UndoEntry(Struct, frozen=True, array_like=True):
 
 
 class Trainer(TrainerWithChannel):
-    """A trainer may keep a state that it never sends: blocks that are not averaged, a personalised model, or a Learner's `round.state`.
+    """Answers the server's calls. A *call* is a request to train or evaluate the weights of one round.
 
-    A round that is called again begins with the same state as the first time, so the state takes each round once (ADR 9). None stands for an empty
-    state. A server that falls back by more than UNDONE trainings gets the oldest one.
+    The trainer is a pure state machine. It may keep a *local state* that it never sends: model blocks that are not
+    averaged, a personalised model, or the `round.state` of a Learner (user code). Ops take and return that state under
+    the name "own". None stands for an empty state.
+
+    Phases:
+
+    - Idle: `current_call` is None, until a call arrives.
+    - Fetching: with compression, the channel reconstructs the call's model, and may have to ask the server for it.
+    - Working: the evaluation (tagged "scored"), the training and any compression run as ops. The trainer then sends an
+      update, or NoUpdate if an op failed, and begins `next_call` if there is one.
+
+    Invariants:
+
+    - One call runs at a time, and only the newest other call waits.
+    - A round that is called again starts from the same local state as the first time, so the state reflects each round
+      once (ADR 9). If the server rolls back by more than MAX_UNDO_ROUNDS trainings, the oldest kept state is used.
+    - A checkpoint is saved before an update is sent, unless the call alone is enough to compute the update again.
+
+    After either side restarts, the server may have rolled back, so the trainer accepts a call for an earlier round.
     """
 
     plan: StarSettings
@@ -99,31 +125,30 @@ class Trainer(TrainerWithChannel):
     late_policy: Literal["drop", "accept"] = field(default="drop", name="late")
     late_rounds: int = 0
     newest_round: int = field(default=0, name="newest")
-    """The newest round begun."""
+    """The newest round that the trainer has begun."""
     branch: Branch = ""
-    """Branch of the weights with which `newest` was begun."""
+    """The branch (a hash of the model's history) of the weights from which `newest_round` began."""
     current_call: ReceivedCall | None = field(default=None, name="doing")
     next_call: ReceivedCall | None = field(default=None, name="next")
-    """The newest call that came during a training; older ones are dropped, so that a slow node never falls further behind."""
+    """The newest call that arrived during a training. Older ones are dropped, so that a slow node builds no backlog."""
     evaluation_metrics: Metrics = field(default_factory=dict, name="scores")
     server_restarted: bool = field(default=False, name="renewed")
-    """The server is a new instance and may have fallen back, so that a lower round number may be current."""
+    """Whether the server may have restarted and rolled back, so that a lower round number may be current."""
     waiting_since: float = field(default=0.0, name="since")
     sharer: SampleSharer | None = None
-    """Rows that nodes share; None: each trains on its own."""
+    """Exchanges training rows with other nodes. It is None if each node trains on its own rows only."""
     ops: TrainerOps | UnsetType = UNSET
-    """UNSET: those of federated averaging."""
+    """UNSET means the ops of federated averaging."""
     adaptation: Adaptation | UnsetType = UNSET
     state_before: Ref | None = field(default=None, name="own")
-    """The state before round `last_trained_round`."""
+    """The local state before round `last_trained_round`."""
     state_after: Ref | None = field(default=None, name="grown")
-    """The state after round `last_trained_round`."""
+    """The local state after round `last_trained_round`."""
     last_trained_round: int = field(default=0, name="at")
-    """The newest round trained."""
     state_in_use: Ref | None = field(default=None, name="using")
     """The state with which the running round began."""
     undo_log: list[UndoEntry] | UnsetType = field(default=UNSET, name="undo")
-    """The newest trainings, up to that of round `last_trained_round`."""
+    """The latest trainings, up to and including that of `last_trained_round`."""
     last_sent_round: int = field(default=0, name="answered")
     """The round of the last update that was sent."""
 
@@ -157,10 +182,11 @@ class Trainer(TrainerWithChannel):
             case Started():
                 self.waiting_since = now
             case Restored():
+                # The server may have rolled back together with this trainer.
                 self.waiting_since, self.server_restarted = (
                     now,
                     True,
-                )  # the server may have fallen back together with us
+                )
             case Joined(peer) if peer.role == "server":
                 self.server_restarted = True
             case ReceivedCall():
@@ -204,12 +230,13 @@ class Trainer(TrainerWithChannel):
         return self.newest_round
 
     def personalised_model(self, shared: Ref | None) -> Ref | RunOp | None:
+        # A Learner's state is not a model, so it is not passed on.
         return (self.ops or FEDAVG_OPS).personalised_model(
             shared, self.state_after if self.keeps_local_state else None, self._op_params
-        )  # a Learner's state is no model
+        )
 
     def state_before_round(self, round_number: int) -> Ref | None:
-        """The state with which that round begins."""
+        """Return the local state from which that round begins."""
         if round_number > self.last_trained_round:
             return self.state_after
         return next(
@@ -217,7 +244,10 @@ class Trainer(TrainerWithChannel):
         )
 
     def _commit_local_state(self, round_number: int, branch: Branch, state: Ref | None) -> None:
-        """A training has made `state` of `state_in_use`. The same training again leaves the later ones, whose updates may still count."""
+        """Store the state that a training has produced from `state_in_use`.
+
+        An exact repeat of an earlier training changes nothing, because the updates of later ones may still count.
+        """
         undo_log = self.undo_log or []
         if any((entry.round, entry.branch) == (round_number, branch) for entry in undo_log):
             return
@@ -233,9 +263,8 @@ class Trainer(TrainerWithChannel):
 
     def _on_call(self, call: ReceivedCall) -> list[Command]:
         round_number, is_on_new_branch = call.message.round_number, self._is_on_new_branch(call.message)
-        if self.channel.blocked and (
-            round_number >= self.newest_round or self.server_restarted
-        ):  # nothing has run for the call that this one replaces
+        # A call that still waits for its model has run nothing, so it can simply be replaced.
+        if self.channel.blocked and (round_number >= self.newest_round or self.server_restarted):
             return self._begin_call(call)
         if ready_notice := self.channel.held_update_for(call.message):
             return [Send(call.sender, ready_notice)]
@@ -254,7 +283,7 @@ class Trainer(TrainerWithChannel):
         return []
 
     def _is_on_new_branch(self, call: AnyCall) -> bool:
-        """Whether the call voids the training that was begun: the server fell back and closed the previous round again."""
+        """Whether the call invalidates the training that was begun, because the server redid the previous round."""
         return call.round_number == self.newest_round and call.branch != self.branch
 
     def _begin_call(self, call: ReceivedCall) -> list[Command]:
@@ -268,7 +297,7 @@ class Trainer(TrainerWithChannel):
         return self._fetch_model()
 
     def _fetch_model(self) -> list[Command]:
-        """Work on the running call if its model is here, and otherwise take the channel's next step towards it."""
+        """Start the current call's ops if its model is available, and otherwise take the next step to obtain it."""
         assert self.current_call is not None
         match self.channel.resolve_model(self.current_call):
             case RunOp() as run:
@@ -307,7 +336,7 @@ class Trainer(TrainerWithChannel):
         return commands
 
     def _training_ops(self, call: AnyCall, inputs: dict[str, Ref]) -> list[Command]:
-        """The ops of a training; the last has the tag ("trained", round)."""
+        """Return the ops of one training. The last has the tag ("trained", round)."""
         params: OpParams = {
             **self._op_params,
             "round": call.round_number,
@@ -381,10 +410,11 @@ class Trainer(TrainerWithChannel):
             and next_call_commands
             and (self.newest_round, self.branch) != (round_number, branch)
         ):
+            # The round has closed or has restarted from other weights, so the update would not count.
             return [
                 ReportMetric("updates", 1, "late"),
                 *next_call_commands,
-            ]  # the round is closed or called anew, so the update would not count
+            ]
         keep_until_round = round_number + self.late_rounds if self.late_policy == "accept" else round_number
         if self._is_repeatable and call.model == CONSUMED:
             send = Send(sender, update, latest=True, once=True)
@@ -394,25 +424,25 @@ class Trainer(TrainerWithChannel):
         return [*checkpoint, send, *follow_up_commands, *self.channel.metric_commands(metrics), *next_call_commands]
 
     def _next_queue_length(self, round_number: int) -> int:
-        """Record that the update of this round leaves, and return its `Send.newest`."""
+        """Record that this round's update is being sent, and return the value for its `Send.newest`."""
         previous_round, self.last_sent_round = self.last_sent_round, round_number
         return queue_length(previous_round, round_number, self.late_rounds if self.late_policy == "accept" else 0)
 
     def _complete_update(self, update: Update) -> tuple[Update, list[Command]]:
-        """The update with what a method adds to it, and the messages that follow it."""
+        """Return the update and any messages to send after it. Subclasses override this to add to both."""
         return update, []
 
     def _checkpoint_label(self, round_number: int) -> int:
-        """The label of the checkpoint after a round's training."""
+        """Return the label of the checkpoint that follows a round's training."""
         return round_number
 
     @property
     def _is_repeatable(self) -> bool:
-        """Whether a call is all that it takes to make its update again, which is then never saved (ADR 27)."""
+        """Whether a call alone is enough to compute its update again, so that no checkpoint is needed (ADR 27)."""
         return self.late_policy == "drop" and not self.keeps_local_state and not self.undo_log and self.sharer is None
 
     def _should_release_model(self, model: Ref) -> bool:
-        """Whether the trainer lets go of the model once it is loaded, and of the update once it has arrived (ADR 65)."""
+        """Whether to free a large model as soon as it is loaded, and its update as soon as it is delivered (ADR 65)."""
         return (
             isinstance(model, Blob)
             and is_large(model.size)
@@ -443,7 +473,11 @@ class Trainer(TrainerWithChannel):
         return [] if call is None else self._begin_call(call)
 
     def _on_encoded(self, sent: SentUpdate, now: float) -> list[Command]:
-        """The residual is durable before its update leaves. An update that can count no more only returns to the residual."""
+        """Save a checkpoint and send a compressed update.
+
+        The error-feedback residual must be on disk before the update leaves. An update that can no longer count is not
+        sent, and its values return to the residual.
+        """
         assert self.current_call is not None
         sent.evaluation, is_late = self.evaluation_metrics, sent.status == "returned" and self.next_call is not None
         send_or_count = (

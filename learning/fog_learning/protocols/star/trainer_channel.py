@@ -1,6 +1,8 @@
-"""A trainer's end of a star's channel: plain, compressed or secure (ADR 82). Pure.
+"""A trainer's end of a star's channel, which receives models and sends updates (ADR 82).
 
-The trainer decides which call it works on. Its channel gets that call's model, turns the result into what travels, and takes its own messages.
+A channel is plain, compressed or secure. The trainer decides which call (the server's request for one round) it works
+on. The channel obtains that call's model, prepares the result for sending, and handles its own messages. Nothing here
+does I/O.
 """
 
 from __future__ import annotations
@@ -45,47 +47,53 @@ class ReceivedCall(Struct, frozen=True):
 
 
 class ModelUnavailable(NamedTuple):
-    """The model of a call cannot be made yet. question: for the server, unless one is on its way."""
+    """Says that a call's model cannot be reconstructed yet.
+
+    `request` asks the server for it, and is empty if the trainer only has to wait.
+    """
 
     request: list[Command]
 
 
 class RetryFetch(Struct, frozen=True):
-    """The model of the running call may be nearer now, so `resolve_model` is due again."""
+    """Tells the trainer to try `resolve_model` again, because more of the current call's model may be available."""
 
 
 class CallObsolete(Struct, frozen=True):
-    """The server has left the model of the running call."""
+    """Tells the trainer to drop the current call, because the server has moved on from its model."""
 
 
 TrainerEvent: TypeAlias = Event | ReceivedCall | RetryFetch | CallObsolete | SentUpdate
 ReceiveResult: TypeAlias = tuple[list[Command], list[TrainerEvent]]
-"""The channel's own commands, and the events that it passes on to the trainer. A SentUpdate is the result of `encode`."""
+"""The channel's commands, and the events that it passes on to the trainer. A SentUpdate is the result of `encode`."""
 
 
 class PlainTrainerChannel(PlainClientChannel):
-    """Calls carry whole models, and updates leave as they are. Its docstrings and those of its base describe the interface of all three forms."""
+    """The channel that receives full models and sends updates unchanged.
+
+    Its docstrings and those of its base class describe the interface of all three kinds of channel.
+    """
 
     __slots__ = ()
 
     blocked = False
-    """`resolve_model` has last returned Blocked."""
+    """Whether `resolve_model` last returned ModelUnavailable."""
     keeps_model = False
-    """The channel needs the model of a call after the training, which therefore must not consume it."""
+    """Whether the channel needs a call's model after the training, so that the training must not overwrite it."""
 
     def receive(self, event: Event, current_call: ReceivedCall | None, layers: str, now: float) -> ReceiveResult:
-        """Take any event before the trainer does. doing: the running call."""
+        """Handle an event before the trainer sees it."""
         if isinstance(event, Delivered) and isinstance(event.message, RoundCall):
             return [], [ReceivedCall(event.sender, event.message)]
         return [], [event]
 
     def resolve_model(self, call: ReceivedCall) -> Ref | RunOp | ModelUnavailable | SentUpdate:
-        """Return the weights of a call, or the next op towards them, or the update that was made of them already."""
+        """Return a call's weights, the next op that reconstructs them, or the update already trained from them."""
         assert isinstance(call.message, RoundCall)
         return call.message.weights
 
     def prepare_update(self, update: Update) -> Update:
-        """Return what the server gets of an evaluation, or of an update for which `encode` had no op."""
+        """Return what to send to the server for an evaluation, or for an update that `encode` did not compress."""
         return update
 
     def held_update_for(self, call: AnyCall) -> Update | None:
@@ -93,7 +101,7 @@ class PlainTrainerChannel(PlainClientChannel):
         return None
 
     def metric_commands(self, metrics: Metrics) -> list[Command]:
-        """Return the gauges of a training, which the node's heartbeats carry."""
+        """Return the commands that report a training's metrics, which the node's heartbeats carry."""
         return report_loss(metrics)
 
     def cancel_round(self, round_number: int) -> list[Command]:
@@ -109,7 +117,10 @@ class PlainTrainerChannel(PlainClientChannel):
 
 
 class CompressedTrainerChannel(CompressedClientChannel, PlainTrainerChannel):
-    """Makes each call's model from the server's changes. It says Behind if it lacks some, or the receipt of its last update."""
+    """The channel that reconstructs each call's model from the server's compressed changes.
+
+    It sends a CatchUpRequest if it lacks a change, or the receipt that says whether its last update counted.
+    """
 
     keeps_model = True
 
@@ -121,7 +132,7 @@ class CompressedTrainerChannel(CompressedClientChannel, PlainTrainerChannel):
             case OpCompleted(("first",)):
                 self.on_fetched(event)
                 return [], retry_events
-            case OpFailed(("first",)):  # the trainer asks for a whole model instead
+            case OpFailed(("first",)):  # the trainer asks for the full model instead
                 self.first_model_done = True
                 return [], retry_events
             case OpCompleted(("followed", _)):
@@ -129,7 +140,8 @@ class CompressedTrainerChannel(CompressedClientChannel, PlainTrainerChannel):
                 return [], [RetryFetch()]
             case OpFailed(("followed", _)) if current_call is not None:
                 return [], [RetryFetch() if self.on_fetch_failed(current_call.message.model) else event]
-            case Restored() | Joined(Peer(role="server")):  # a question or its answer may be lost
+            # A CatchUpRequest or its answer may have been lost.
+            case Restored() | Joined(Peer(role="server")):
                 self.pending_request_round = 0
                 return [], [event, *retry_events]
             case Delivered(sender, CodedCall() as call):
@@ -194,7 +206,10 @@ class CompressedTrainerChannel(CompressedClientChannel, PlainTrainerChannel):
 
 
 class SecureTrainerChannel:
-    """Holds each update back for a masked sum (ADR 66). All that it does not define, such as getting the models, is left to a channel of another form."""
+    """The channel that holds each update back for secure aggregation (ADR 66).
+
+    It delegates everything else, such as obtaining models, to the plain or compressed channel that it wraps.
+    """
 
     keeps_model = True
 
@@ -216,14 +231,13 @@ class SecureTrainerChannel:
         return model
 
     def encode(self, *_: object) -> None:
-        """Only models may be compressed."""
+        """Return no op, because secure aggregation allows models to be compressed but not updates."""
 
     def prepare_update(self, update: Update) -> Update:
         base, self.state.base_weights = self.state.base_weights, None
         assert base
-        model_digest = (
-            base.digest if isinstance(base, Blob) and self.inner is _PLAIN_CHANNEL else update.branch
-        )  # a reference model's digest is its branch
+        # With compression, the branch already is the reference model's digest.
+        model_digest = base.digest if isinstance(base, Blob) and self.inner is _PLAIN_CHANNEL else update.branch
         self.secure_sum.hold(
             LocalUpdate(update.round, model_digest, update.examples, SummedMetrics(update.metrics, update.evaluation)),
             update.weights,
@@ -243,7 +257,7 @@ class SecureTrainerChannel:
         )
 
     def metric_commands(self, metrics: Metrics) -> list[Command]:
-        """The node's own loss is as private as its update."""
+        """Report nothing, because the node's loss is as private as its update."""
         return []
 
 
@@ -256,9 +270,9 @@ class TrainerWithChannel(Machine, kw_only=True):
     compressed: CompressedTrainerChannel | None = field(default=None, name="coding")
     secure: SecureClientChannel | UnsetType = UNSET
     base_weights: Ref | UnsetType | None = field(default=UNSET, name="base")
-    """With `secure`: the weights from which the running round began."""
+    """The weights from which the current round began, with secure aggregation."""
     ready_notice: Update | UnsetType | None = field(default=UNSET, name="ready")
-    """With `secure`: stands for the update that is held back."""
+    """The message that is sent in place of the update that secure aggregation holds back."""
 
     @property
     def channel(self) -> PlainTrainerChannel | SecureTrainerChannel:

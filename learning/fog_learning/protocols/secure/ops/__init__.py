@@ -1,1 +1,5 @@
-"""The cryptography of secure aggregation: the ops of a `member` and of the `head`, on the `encoding` of an update, its `masks`, and `shamir`."""
+"""The cryptography of secure aggregation.
+
+`member` and `head` have the ops of the two sides. They build on the fixed-point `encoding` of an update, the `masks`
+that hide it, and the secret sharing in `shamir`.
+"""

@@ -1,10 +1,20 @@
-"""An update as whole numbers that add up without overflow, so that uniform masks hide it completely.
+"""Encodes an update as integers whose sum cannot overflow, so that uniform random masks hide it completely.
 
-| array   | holds                                                         | modulo         | step                       |
-|---------|---------------------------------------------------------------|----------------|----------------------------|
-| values  | change of the trained weights × the node's share of the rows  | 2³² each       | bound / (2³¹ − 1 − nodes)  |
-| buffers | the same for counters and running statistics, which are large | 2⁶⁴ each       | 2⁻²⁸                       |
-| metrics | sums and counts, as the signed digits of one long number      | its own length | 2⁻⁹⁶ for sums, 1 for counts |
+An encoded update has three arrays:
+
+| array   | holds                                                         | modulo         | resolution
+|
+|---------|---------------------------------------------------------------|----------------|-----------------------------|
+| values  | change of the trained weights × the node's share of the rows  | 2³² each       | bound / (2³¹ − 1 − nodes)
+|
+| buffers | the same for counters and running statistics, which are large | 2⁶⁴ each       | 2⁻²⁸
+|
+| metrics | sums and counts, packed into one big integer                  | its own length | 2⁻⁹⁶ for sums, 1 for counts
+|
+
+A *digit* is one signed bit field of that big integer. Each metric has a digit for its sum, and one, named with
+ROWS_PREFIX, for the rows behind that sum. The digit MEMBERS counts the updates, which shows whether the masks have
+cancelled.
 """
 
 from __future__ import annotations
@@ -30,7 +40,6 @@ VECTORS: Final = (VALUES, BUFFERS)
 BUFFER_BOUND, BUFFER_STEP = 2.0**34, 2.0**-28
 SUM_BITS, COUNT_BITS, SUM_UNIT = 352, 48, 2**96
 ROWS_PREFIX, MEMBERS = "n:", "members"
-"""The prefix of the digits for the rows behind a sum, and the digit that counts the members."""
 COUNT_TABLES: Final = {
     "confusion": [
         f"{COUNT_PREFIX}confusion/{true}/{predicted}"
@@ -40,19 +49,19 @@ COUNT_TABLES: Final = {
     "classes": [f"{COUNT_PREFIX}{kind}/{number}" for kind in ClassTotals._fields for number in range(MAX_CLASSES)],
     "scores": [f"{SCORES_PREFIX}{number}" for number in range(LOWEST_BIN, HIGHEST_BIN + 1)],
 }
-"""Counts that travel all together, because it would be telling which of them a node has."""
+"""Tables of counts that are always sent in full, because the entries that a node has would reveal its data."""
 _TABLE_OF: Final = {name: table for table, names in COUNT_TABLES.items() for name in names}
 
 
 def metric_names(update: LocalUpdate) -> tuple[str, ...]:
-    """Return what a member announces: exactly the metrics to which it adds a value."""
+    """Return the names that a member announces, which are exactly the metrics to which it adds a value."""
     return tuple(
         sorted({_TABLE_OF.get(digit, digit) for digit in _metric_digits(update) if not digit.startswith(ROWS_PREFIX)})
     )
 
 
 def add_to_big_int(big_int_bytes: Array, addend: int) -> None:
-    """Add to the long number in these bytes, in place."""
+    """Add to the big-endian integer in these bytes, in place and with wrap-around."""
     big_int_bytes[:] = np.frombuffer(
         ((int.from_bytes(big_int_bytes.tobytes()) + addend) & ((1 << 8 * len(big_int_bytes)) - 1)).to_bytes(
             len(big_int_bytes)
@@ -62,7 +71,13 @@ def add_to_big_int(big_int_bytes: Array, addend: int) -> None:
 
 
 class FixedPointEncoding:
-    """like: the weights with which the round began; empty if it only evaluates. untrained: the names of their buffers."""
+    """Converts between updates and their integer form, in the same way for all members of one sum.
+
+    Args:
+        template: The weights with which the round began. It is empty if the round only evaluates.
+        untrained: The names of the tensors that no gradient changes.
+        bound: The magnitude at which the change of a trained weight is clipped.
+    """
 
     def __init__(
         self, template: Mapping[str, Array], untrained: Container[str], scale: EncodingScale, bound: float = 1.0
@@ -99,7 +114,7 @@ class FixedPointEncoding:
         return Arrays.packed({name: (np.dtype(kind), (size,)) for name, (kind, size) in sizes.items()})
 
     def encode(self, weights: Mapping[str, Array], update: LocalUpdate, rng: np.random.Generator) -> Arrays:
-        """Rounds at random, so that the sum has no bias."""
+        """Encode the change from the template to `weights`, and the metrics. Rounding is stochastic, to avoid bias."""
         encoded, clipped_count, dither = (
             self.zeros(),
             0,
@@ -126,7 +141,7 @@ class FixedPointEncoding:
         return encoded
 
     def decode_mean(self, total: Arrays, examples: int) -> Arrays:
-        """Return the mean model of an unmasked sum whose members have so many examples."""
+        """Return the mean model of an unmasked sum whose members have `examples` examples in total."""
         weights = Arrays({name: array.copy() for name, array in self._template.items()})
         for name, vector, span, block in self._blocks(total):
             if block.any():
@@ -137,7 +152,7 @@ class FixedPointEncoding:
         return weights
 
     def decode_metrics(self, total: Arrays, members: int) -> SummedMetrics:
-        """Return the metrics of an unmasked sum. OpError if masks are left in it."""
+        """Return the metrics of an unmasked sum. Raise OpError if masks are left in it."""
         packed, digits = int.from_bytes(total[METRICS].tobytes()), {}
         for name, bits in reversed(self._digit_bits.items()):
             half = 1 << (bits - 1)
@@ -150,7 +165,7 @@ class FixedPointEncoding:
         return _metrics_from_digits(digits)
 
     def _blocks(self, encoded: Arrays) -> Iterator[tuple[str, str, slice, Array]]:
-        """Yield (tensor, its vector, a part of its flat values, their place in `encoded`)."""
+        """Yield each block as (tensor name, name of its array in `encoded`, slice of the flat tensor, encoded block)."""
         starts = dict.fromkeys(VECTORS, 0)
         for name, vector in self._vector_by_tensor.items():
             flat = encoded[vector][starts[vector] :][: self._template[name].size]
@@ -164,7 +179,7 @@ def _is_mean(digit: str) -> bool:
 
 
 def _metric_digits(update: LocalUpdate) -> dict[str, int]:
-    """A variance travels as the mean square, which adds up over nodes."""
+    """Return an update's metrics as digits. A variance is sent as the mean square, which can be summed over nodes."""
     digits, metrics = {}, update.metrics
     held_out = metrics.evaluation.get(EXAMPLES, 0.0)
     for prefix, values, rows in (

@@ -1,4 +1,4 @@
-"""The ops of the head: add masked updates as they come, and take the masks off their sum."""
+"""The ops of the head, the aggregator of a secure sum. They add up masked updates and then remove the masks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,13 @@ from fog_learning.strategies.fedavg import round_to_grid
 
 
 def add_masked(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """sum += add, in place; sum None: a new one. argument: the Scale. OpError unless `masked_update` has the form of a masked update of `like`."""
+    """Add the masked update `add` to `sum` in place, or to a new sum if `sum` is None.
+
+    The input `like` is the round's weights, and `argument` is the EncodingScale.
+
+    Raises:
+        OpError: The update does not have the shapes and dtypes of an encoded update of these weights.
+    """
     total, masked_update = (
         inputs["sum"]
         or FixedPointEncoding(inputs.get("like", {}), backend.untrained_tensors, inputs["argument"]).zeros(),
@@ -34,11 +40,17 @@ def add_masked(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
 
 
 def unmask(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights: `like`, if given, + the mean change in `sum`. result: its Metrics. argument: (attempt, scale, groups)."""
+    """Remove the masks from `sum`, and decode it.
+
+    The input `argument` is (attempt, scale, groups). The output `result` holds the summed metrics. If the round's
+    weights are given as `like`, the output `weights` is those weights plus the mean change.
+    """
     attempt, scale, groups = inputs["argument"]
     total = Arrays(inputs["sum"], frozen=True).own()
     for group in groups:
         keys, masks = GroupKeys(inputs["secrets"].job, attempt, str(params["model"]), group.keys), []
+        # For a member in the sum, the secret is its seed, which removes its self mask. For one that dropped out, it is
+        # its mask key, which cancels the pairwise masks that the others added for it.
         for owner in group.sharing_slots:
             secret = shamir.combine({holder: shares[owner] for holder, shares in group.revealed_shares.items()})
             masks += (

@@ -1,4 +1,4 @@
-"""The keys of one group in one attempt, and the masks that follow from them."""
+"""Derives the keys and masks of one group of members in one attempt at secure aggregation."""
 
 from __future__ import annotations
 
@@ -20,6 +20,8 @@ _ZEROS: Final = memoryview(bytes(8 * BLOCK_VALUES))
 
 
 class Mask(NamedTuple):
+    """The key of a pseudorandom stream, and whether the stream is added (1) or subtracted (-1)."""
+
     key: bytes
     sign: int
 
@@ -29,7 +31,10 @@ def public_key(secret: bytes) -> bytes:
 
 
 class GroupKeys:
-    """Derives keys by HKDF over the job, the attempt, the digest of the weights and the members, so that none serves in another setting."""
+    """Derives a group's keys by HKDF.
+
+    Each key is bound to the job, the attempt, the digest of the weights and the members, so it is useless elsewhere.
+    """
 
     def __init__(self, job: str, attempt: Attempt, model_digest: str, members: Sequence[MemberKeys]) -> None:
         self._members = {member.slot: member for member in members}
@@ -53,7 +58,7 @@ class GroupKeys:
         ]
 
     def share_keys(self, slot: int, secret: bytes, sending: bool) -> dict[int, bytes]:
-        """Return the keys of the shares that a member sends to each member, or gets from each. A key encrypts one message."""
+        """Return the keys for the shares that a member sends to, or receives from, each member. Each is used only once."""
         key = X25519PrivateKey.from_private_bytes(secret)
         return {
             other: self._agree_key(key, member.share_key, f"shares of {slot if sending else other}")

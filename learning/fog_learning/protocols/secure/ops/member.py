@@ -1,8 +1,10 @@
-"""The op with which a member answers its head, and the only code that sees its secrets.
+"""The op with which a member answers the requests of secure aggregation, and the only code that sees its secrets.
 
-They are in the task's log, which stays on this node and is never rewound. That keeps two of the four crash rules of ADR 66: an answer is on the
-disk before it leaves, and a repeated request gets the same answer or none. Even entries of the log hold a Vault, and the odd one before
-it the masked update.
+The requests come from the *head*, the task that learns the sum. `secure.messages` describes the four steps.
+
+The secrets are stored in the task's log, which stays on this node and is never rolled back. That upholds two of the
+four crash rules of ADR 66: an answer is on disk before it is sent, and a repeated request gets the same answer or none.
+Each even entry of the log holds a MemberState, and the odd entry before it may hold the masked update.
 """
 
 from __future__ import annotations
@@ -60,12 +62,12 @@ ALREADY_UNMASKED_REASON: Final = (
 class MemberBackend(ArrayBackend, Protocol):
     @property
     def examples(self) -> ExampleSummary | None:
-        """What the node tells the coordinator of its rows."""
+        """The summary of its rows that the node reports to the coordinator."""
         ...
 
 
 class MemberState(Struct, frozen=True):
-    """A member's part in its newest attempt. Each step adds fields, and the last one leaves only its answer."""
+    """A member's state in its newest attempt. Each step adds fields, and the last one erases all but its answer."""
 
     head: str = ""
     attempt: Attempt = (0, 0, 0, 0)
@@ -78,15 +80,19 @@ class MemberState(Struct, frozen=True):
     group: tuple[MemberKeys, ...] = ()
     sealed_shares: SealedShares | None = field(default=None, name="sealed")
     held_shares: dict[int, bytes] = field(default={}, name="held")
-    """Owner -> share of its mask key + share of its seed. The member has them once it has masked its update."""
+    """For each owner, a share of its mask key followed by a share of its seed. It is set once the update is masked."""
     counted_slots: tuple[int, ...] = field(default=(), name="counted")
     revealed_shares: RevealedShares | None = field(default=None, name="revealed")
 
 
 def answer_head(backend: MemberBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """result: the answer to a request, or `masked` for a MaskRequest. argument: (request, the LocalUpdate or None). weights, like: of that update.
+    """Answer one request of the head.
 
-    OpError for a request that would make the member break the protocol.
+    The input `argument` is (request, LocalUpdate or None). `weights` and `like` are the trained and the initial weights
+    of that update. The output is `masked` for a masked update, and `result` for any other answer.
+
+    Raises:
+        OpError: Answering would make the member break the protocol.
     """
     (request, update), log, secrets, head = inputs["argument"], inputs["log"], inputs["secrets"], str(params["head"])
     state = previous_state = load_state(log)
@@ -135,7 +141,10 @@ def answer_head(backend: MemberBackend, task: str, inputs: dict[str, Any], param
 
 
 def load_state(log: TaskLog) -> MemberState:
-    """An older entry never stands in for a damaged one, because it lacks an answer that may have left."""
+    """Return the newest state, or an empty one if that is damaged.
+
+    An older entry must not stand in for it, because it lacks an answer that may already have been sent.
+    """
     content = log.read(_newest_entry(log))
     return MemberState() if content is None else msgspec.msgpack.decode(content, type=MemberState)
 
@@ -145,6 +154,7 @@ def load_masked_update(log: TaskLog) -> bytes | None:
 
 
 def store_state(log: TaskLog, state: MemberState, masked: Arrays | None) -> bool:
+    """Append the state and any masked update, erase the older entries, and return whether the writes succeeded."""
     entry_number = _newest_entry(log) + 2
     if stored := (masked is None or log.append(entry_number - 1, masked.encode())) and log.append(
         entry_number, msgspec.msgpack.encode(state)
@@ -158,13 +168,14 @@ def _newest_entry(log: TaskLog) -> int:
 
 
 def _refusal(state: MemberState, head: str, request: Request, update: LocalUpdate | None) -> Declined | None:
+    """Return the answer with which to decline a request, or None if the member can go ahead."""
     attempt = request.attempt
     has_update = update is not None and update.round == attempt[0]
     lost = Declined(attempt, "lost", LOST_REASON)
     if (head, attempt) == (state.head, state.attempt):
         if state.offer is None:  # it has revealed its shares, so any other request is a late copy
             return None if isinstance(request, UnmaskRequest) else Declined(attempt, "busy", "it is past this step")
-        # after a crash, the update may be another one than that whose metrics the head has counted
+        # After a crash, the update may differ from the one whose metrics the member announced.
         matches_offer = (
             has_update
             and update is not None
@@ -207,7 +218,7 @@ def _with_keys(
 
 
 def _check_group(own_keys: MemberKeys, request: ShareRequest, secrets: NodeSecrets) -> None:
-    """Signatures keep a head from filling a group with members that it has made up."""
+    """Raise OpError unless the group is valid. Signatures stop a head from filling it with invented members."""
     group, nodes = request.group, set()
     if own_keys not in group or not MIN_GROUP_SIZE <= len(group) == len({each.slot for each in group}):
         raise OpError(f"a group must have this node's keys, and at least {MIN_GROUP_SIZE} different slots")
@@ -244,7 +255,10 @@ def _with_shares(state: MemberState, request: ShareRequest, secrets: NodeSecrets
 
 
 def _check_row_share(state: MemberState, request: MaskRequest, examples: int, limit: float) -> None:
-    """Masking is the last step that a member can refuse to any effect, because the others can unmask a sum without it."""
+    """Raise OpError if too much of the sum would come from this member.
+
+    Masking is the last step at which a refusal has any effect, because the others can unmask a sum without it.
+    """
     assert state.offer is not None
     if request.examples.keys() != request.shares.keys():
         raise OpError(

@@ -1,4 +1,7 @@
-"""Shamir's secret sharing (1979) of 32 bytes, in a prime field. The holder in slot s has the polynomial's value at s + 1."""
+"""Shamir's secret sharing (1979) of 32-byte secrets, in a prime field.
+
+Holders are numbered from 0, and the share of holder s is the polynomial's value at s + 1.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ def split(
 
 
 def combine(shares: Mapping[int, bytes]) -> bytes:
-    """Return the secret of at least `threshold` shares, by holder."""
+    """Recover the secret from at least `threshold` shares, which are keyed by their holder."""
     terms = (
         weight * int.from_bytes(share)
         for weight, share in zip(_lagrange_weights(tuple(shares)), shares.values(), strict=True)
