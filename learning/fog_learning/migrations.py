@@ -82,7 +82,8 @@ class _V1Checkpoint(Struct):
             msgspec.convert([*self.state["history"], *never_evaluated], list[RoundRecord]),
             key=lambda record: record.round,
         )
-        round_log.round, round_log.newest = round_number, history[-1] if history else None
+        round_log.round = round_number
+        round_log.newest = history[-1] if history else None
         round_log.unrated = {
             record.round: record
             for record in msgspec.convert([each for each in awaiting_evaluation if each], list[RoundRecord])
@@ -118,7 +119,8 @@ def _convert_trainer(trainer: Trainer, old: _V1Checkpoint) -> None:
 
 def _convert_center(center: Center, old: _V1Checkpoint) -> None:
     old.copy_fields(center, "weights", "opt", "sources", "samples", "counts")
-    center.phase, center.task_by_slot = "training", {slot: task for task, slot in center.sources.items()}
+    center.phase = "training"
+    center.task_by_slot = {slot: task for task, slot in center.sources.items()}
     old.fill_round_log(center.round_log, old.state["round"], [old.state["unrated"]])
 
 
@@ -130,10 +132,8 @@ def _convert_trunk(trunk: Trunk, old: _V1Checkpoint) -> None:
 
 def _convert_root(root: Root, old: _V1Checkpoint) -> None:
     old.copy_fields(root, "weights", "base")
-    root.head.size_bytes, root.head.closing_policy.recent_arrivals = (
-        old.state["head"]["size_bytes"],
-        old.state["head"]["recent"],
-    )
+    root.head.size_bytes = old.state["head"]["size_bytes"]
+    root.head.closing_policy.recent_arrivals = old.state["head"]["recent"]
     root.phase = "rating" if old.state["phase"] == "rating" else "idle"
     _keep_child_heads(root.head, old)
     awaiting_evaluation = old.state["unrated"]
@@ -182,10 +182,8 @@ def _convert_peer(peer: GossipPeer, old: _V1Checkpoint) -> None:
         for each in (*old.spooled_sends, *old.remaining_commands)
         if isinstance(each, Send) and isinstance(each.message, RoundReport)
     ]
-    old.remaining_commands, old.spooled_sends = (
-        [],
-        [replace(send, message=_without_sketch(send.message)) for send in reports],
-    )
+    old.remaining_commands = []
+    old.spooled_sends = [replace(send, message=_without_sketch(send.message)) for send in reports]
 
 
 def _without_sketch(report: RoundReport) -> RoundReport:
@@ -244,10 +242,8 @@ def _convert_fog_channels(state: dict[str, Any], job: JobFile) -> None:
     if member_coding := state.get("head", {}).get("intake", {}).get("coding"):
         member_coding["allowed"] = [member_coding["up"]]
     if "accounts" in old:
-        state["coding"], state["senders"] = (
-            _stored_server_channel(job, old, receipts=old["accounts"]["receipts"]),
-            old["accounts"],
-        )
+        state["coding"] = _stored_server_channel(job, old, receipts=old["accounts"]["receipts"])
+        state["senders"] = old["accounts"]
         return
     member = old["member"]
     slot = state["slot"] if "slot" in state else zlib.crc32(state["me"].encode())
@@ -258,7 +254,8 @@ def _convert_fog_channels(state: dict[str, Any], job: JobFile) -> None:
         channel["residual"] = old["residual"]
         # The commands that follow the checkpoint may include an op that encodes only the residual.
         if model := (state["doing"] or {}).get("model"):
-            base, last_sent = msgspec.convert(model, ModelDelivery), (old["residual"]["sent"] or [{}])[-1]
+            base = msgspec.convert(model, ModelDelivery)
+            last_sent = (old["residual"]["sent"] or [{}])[-1]
             channel |= {
                 "base": (base.digest, base.full_model, base.last_change),
                 "examples": last_sent.get("examples", 0),

@@ -34,9 +34,8 @@ def _model_bytes(
     job: JobFile, plan: StarSettings, spec: ModelSpec, buffer_size: int
 ) -> tuple[float, tuple[float, float] | None]:
     """Return the full size of the averaged blocks, and their compressed (up, down) sizes if the job compresses."""
-    return float(shared_parameter_count(spec, plan.layers) * value_bytes(job)), link_bytes(
-        job, spec, buffer_size, plan.layers
-    )
+    full_bytes = float(shared_parameter_count(spec, plan.layers) * value_bytes(job))
+    return full_bytes, link_bytes(job, spec, buffer_size, plan.layers)
 
 
 def _bytes_per_update(
@@ -47,11 +46,10 @@ def _bytes_per_update(
     With compression a trainer gets the changes of all rounds since it last trained, or the model if that is smaller.
     """
     full_bytes, coded_bytes = _model_bytes(job, plan, spec, buffer_size)
-    return (
-        (full_bytes, full_bytes)
-        if coded_bytes is None
-        else (coded_bytes[0], min(full_bytes, slots / buffer_size * coded_bytes[1]))
-    )
+    if coded_bytes is None:
+        return full_bytes, full_bytes
+    up_bytes, down_bytes = coded_bytes
+    return up_bytes, min(full_bytes, slots / buffer_size * down_bytes)
 
 
 def _bytes_per_evaluation(job: JobFile, plan: StarSettings, spec: ModelSpec, buffer_size: int) -> float:
@@ -62,11 +60,9 @@ def _bytes_per_evaluation(job: JobFile, plan: StarSettings, spec: ModelSpec, buf
     full_bytes, coded_bytes = _model_bytes(job, plan, spec, buffer_size)
     if job.evaluation.where != "federated":
         return 0.0
-    return (
-        full_bytes
-        if coded_bytes is None or job.evaluation.every > MAX_KEPT_CHANGES
-        else min(full_bytes, job.evaluation.every * coded_bytes[1])
-    )
+    if coded_bytes is None or job.evaluation.every > MAX_KEPT_CHANGES:
+        return full_bytes
+    return min(full_bytes, job.evaluation.every * coded_bytes[1])
 
 
 def requirements(
@@ -78,18 +74,15 @@ def requirements(
     """
     assert job.rounds is not None
     assert synchronous.demands is not None
-    buffer_size, compresses = max(1, min(job.rounds.buffer, slots - job.held_out)), job.compression is not None
+    buffer_size = max(1, min(job.rounds.buffer, slots - job.held_out))
+    compresses = job.compression is not None
     (sync_requirements,) = synchronous.demands(
         _equivalent_synchronous_job(job, buffer_size), plan, spec, slots, test_examples
     )
-    slots, local_state_bytes = (
-        max(1, slots - job.held_out),
-        sync_requirements.memory["trainer"] - role_memory_bytes(job, spec, 4, trains=True),
-    )
-    (trainer, server), (up_bytes, down_bytes) = (
-        sync_requirements.cycle,
-        _bytes_per_update(job, plan, spec, buffer_size, slots),
-    )
+    slots = max(1, slots - job.held_out)
+    local_state_bytes = sync_requirements.memory["trainer"] - role_memory_bytes(job, spec, 4, trains=True)
+    trainer, server = sync_requirements.cycle
+    up_bytes, down_bytes = _bytes_per_update(job, plan, spec, buffer_size, slots)
     evaluation_copies = MAX_OPEN_EVALUATIONS if job.evaluation.where == "federated" else 0
     memory = {
         "trainer": role_memory_bytes(
@@ -145,20 +138,14 @@ def traffic(
     round costs a model. A federated evaluation sends a model to each trainer, which is uncompressed the first time.
     """
     assert job.rounds is not None
-    if (
-        not records
-        or (
-            count := star_traffic.traffic(
-                _equivalent_synchronous_job(job, job.rounds.buffer), plan, spec, records, stored
-            )
-        )
-        is None
-    ):
+    if not records:
         return None
-    updates, other_trainers = (
-        sum(record.updates for record in records),
-        max(0, int.from_bytes(records[-1].unchosen).bit_count() - job.held_out),
-    )
+    synchronous_job = _equivalent_synchronous_job(job, job.rounds.buffer)
+    estimate = star_traffic.traffic(synchronous_job, plan, spec, records, stored)
+    if estimate is None:
+        return None
+    updates = sum(record.updates for record in records)
+    other_trainers = max(0, int.from_bytes(records[-1].unchosen).bit_count() - job.held_out)
     buffer_size = max(1, records[-1].updates)
     full_bytes = _model_bytes(job, plan, spec, buffer_size)[0]
     still_training = (
@@ -167,7 +154,7 @@ def traffic(
         else min(other_trainers, job.participation.sample_size(buffer_size + other_trainers) - 1)
     )
     up_bytes, down_bytes = _bytes_per_update(job, plan, spec, buffer_size, buffer_size + other_trainers)
-    evaluation_bytes = count.formula_bytes - 2 * updates * full_bytes
+    evaluation_bytes = estimate.formula_bytes - 2 * updates * full_bytes
     evaluations = sum(
         record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records
     )
@@ -175,4 +162,6 @@ def traffic(
         evaluation_bytes += (buffer_size + other_trainers) * (
             full_bytes + (evaluations - 1) * _bytes_per_evaluation(job, plan, spec, buffer_size)
         ) + job.held_out * full_bytes * (records[-1].round >= job.train.rounds)
-    return replace(count, formula_bytes=evaluation_bytes + updates * up_bytes + (updates + still_training) * down_bytes)
+    return replace(
+        estimate, formula_bytes=evaluation_bytes + updates * up_bytes + (updates + still_training) * down_bytes
+    )

@@ -121,13 +121,8 @@ class ServerEvaluations(Struct):
             return []
         if answer.needs_full_model:
             evaluation.sent_full_model[slot] = True
-            return [
-                Send(
-                    task,
-                    EvaluationCall(answer.base, ModelDelivery(answer.digest, full_model=evaluation.weights)),
-                    newest=MAX_OPEN_EVALUATIONS,
-                )
-            ]
+            full_call = EvaluationCall(answer.base, ModelDelivery(answer.digest, full_model=evaluation.weights))
+            return [Send(task, full_call, newest=MAX_OPEN_EVALUATIONS)]
         evaluation.metrics_by_slot[slot] = answer.metrics
         if not answer.metrics:
             evaluation.last_error = f"slot {slot}: {printable(answer.reason, 200)}"
@@ -148,10 +143,8 @@ class ServerEvaluations(Struct):
                 reason = "the slowest nodes cannot keep up; raise evaluation.every"
             else:
                 break
-            round_number, metrics_by_slot = (
-                self.pending.pop(0).call.base.version,
-                {slot: metrics for slot, metrics in sorted(oldest.metrics_by_slot.items()) if metrics},
-            )
+            round_number = self.pending.pop(0).call.base.version
+            metrics_by_slot = {slot: metrics for slot, metrics in sorted(oldest.metrics_by_slot.items()) if metrics}
             if reason:
                 self.status_note = f"round {round_number} was evaluated on {len(metrics_by_slot)} of {len({*oldest.participating_slots(live), *oldest.metrics_by_slot})} nodes: {reason}"
             if self.adaptation and round_number >= round_log.rounds:
@@ -170,10 +163,10 @@ class ServerEvaluations(Struct):
         if round_log.over or not self.pending or round_log.record(round_log.rounds) is None:
             return None
         oldest = self.pending[0]
-        awaited_tasks, answer_count = (
-            tuple(tasks[slot] for slot in oldest.participating_slots(tasks) if slot not in oldest.metrics_by_slot),
-            len(oldest.metrics_by_slot),
+        awaited_tasks = tuple(
+            tasks[slot] for slot in oldest.participating_slots(tasks) if slot not in oldest.metrics_by_slot
         )
+        answer_count = len(oldest.metrics_by_slot)
         until = oldest.started_at + round_log.evaluation.wait_s
         return Waiting(
             "the evaluation",
@@ -240,24 +233,16 @@ class TrainerEvaluations(Struct, omit_defaults=True):
             ):
                 if op_kind == "evaluation model":
                     self.follower.on_follow_failed()
-                return [
-                    self._finish_with_answer(
-                        running_call,
-                        {},
-                        reason,
-                        needs_full_model=op_kind == "evaluation model" and running_call.model.full_model is None,
-                    )
-                ]
+                needs_full_model = op_kind == "evaluation model" and running_call.model.full_model is None
+                return [self._finish_with_answer(running_call, {}, reason, needs_full_model=needs_full_model)]
         return []
 
     def _find_call(self, call_key: tuple[str | int, ...]) -> EvaluationCall | None:
         return next((call for call in self.running if _call_key(call) == call_key), None)
 
     def _begin_evaluation(self, call: EvaluationCall, state: Ref | None) -> list[Command]:
-        evicted_calls, self.running = (
-            self.running[: 1 - MAX_OPEN_EVALUATIONS],
-            [*self.running[1 - MAX_OPEN_EVALUATIONS :], call],
-        )
+        evicted_calls = self.running[: 1 - MAX_OPEN_EVALUATIONS]
+        self.running = [*self.running[1 - MAX_OPEN_EVALUATIONS :], call]
         cancelled: list[Command] = [
             Cancel((op_kind, *_call_key(evicted)))
             for evicted in evicted_calls
@@ -276,11 +261,9 @@ class TrainerEvaluations(Struct, omit_defaults=True):
         refs = {"weights": weights} if state is None else {"weights": weights, "own": state}
         ops = self.ops or FEDAVG_OPS
         params: OpParams = {"slot": self.slot, **ops.numbers}
-        adaptation_commands = (
-            adaptation_ops(self.adaptation, refs, ("adapted", *_call_key(call)), params)
-            if call.base.version == self.last_round
-            else []
-        )
+        adaptation_commands: list[Command] = []
+        if call.base.version == self.last_round:
+            adaptation_commands = adaptation_ops(self.adaptation, refs, ("adapted", *_call_key(call)), params)
         final_params = {FINAL_PARAM: 1} if call.base.version == self.last_round else {}
         return [
             *adaptation_commands,

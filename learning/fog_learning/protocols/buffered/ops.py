@@ -48,7 +48,8 @@ def advance(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Ar
         OpError: The result is not finite.
     """
     old_weights, count = inputs["weights"], int(params["updates"])
-    changes, factors = [inputs[f"add{i}"] for i in range(count)], [float(params[f"factor{i}"]) for i in range(count)]
+    changes = [inputs[f"add{i}"] for i in range(count)]
+    factors = [float(params[f"factor{i}"]) for i in range(count)]
     if allowed := str(params.get("allowed", "")):
         layout = VectorLayout(old_weights, backend.untrained_tensors)
         changes = [layout.unflatten(*decode_update(layout, change, None, allowed)) for change in changes]
@@ -60,11 +61,9 @@ def advance(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Ar
         return outputs | (client_models if params["rule"] == "each" else {}), metrics
     examples = [float(params[f"n{i}"]) for i in range(count)]
     weights = _apply_changes(backend, old_weights, changes, [n / sum(examples) for n in examples], factors)
-    if non_finite_name := next(
-        (name for name, tensor in weights.items() if name not in backend.untrained_tensors and not is_finite(tensor)),
-        None,
-    ):
-        raise OpError(f"{non_finite_name} is not finite after the round's changes; lower rounds.server_lr or train.lr")
+    for name, tensor in weights.items():
+        if name not in backend.untrained_tensors and not is_finite(tensor):
+            raise OpError(f"{name} is not finite after the round's changes; lower rounds.server_lr or train.lr")
     return {"weights": weights}, {"bytes": float(weights.size_bytes)}
 
 

@@ -34,7 +34,8 @@ class ConcurrencySampler(Struct):
 
     def draw(self, idle_slots: Collection[int], training_count: int, live_count: int, now: float) -> list[int]:
         """Choose idle slots to fill the vacancies while `training_count` of the `live_count` nodes are training."""
-        vacancies, rule = self.participation.sample_size(live_count) - training_count, self.participation.rule
+        vacancies = self.participation.sample_size(live_count) - training_count
+        rule = self.participation.rule
         if vacancies <= 0 or not idle_slots:
             return []
         standings = {slot: self.standings.get(slot) or SlotSamplingStats(self.draw_count) for slot in idle_slots}

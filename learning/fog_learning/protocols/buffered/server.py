@@ -168,7 +168,8 @@ def advance_op(
         "clip": aggregation.clip or 0.0,
         "updates": len(arrivals),
     }
-    params |= {"allowed": scheme} if scheme else {}
+    if scheme:
+        params["allowed"] = scheme
     for index, arrival in enumerate(sorted(arrivals, key=lambda arrival: arrival.slot)):
         refs[f"add{index}"] = arrival.update.change
         params[f"n{index}"] = arrival.update.examples
@@ -193,7 +194,8 @@ def strategy_op(
         for i, arrival in enumerate(ordered)
         if f"add{i}" in advance_outputs
     ]
-    examples, round_number = sum(arrival.update.examples for arrival in arrivals), version + 1
+    examples = sum(arrival.update.examples for arrival in arrivals)
+    round_number = version + 1
     run = strategy.step_op(
         weights,
         advance_outputs["weights"],
@@ -362,9 +364,8 @@ class BufferServer(ServerWithChannel):
             case OpCompleted(("advanced", round_number), refs, metrics) if (
                 self.aggregating_count and round_number == self.round_log.round
             ):
-                self.last_underfilled_round = (
-                    self.round_log.round if metrics.get("median") else self.last_underfilled_round
-                )
+                if metrics.get("median"):  # too few updates for the job's rule, so the op took the median
+                    self.last_underfilled_round = self.round_log.round
                 if self.strategy and self.weights is not None:
                     return [
                         strategy_op(self.strategy, self.base.version, self.weights, refs, self._aggregating_updates)
@@ -378,11 +379,9 @@ class BufferServer(ServerWithChannel):
                 if (weights := self.channel.on_op_completed(event)) is not None:
                     return self._close_round(weights, now)
                 if op_kind == "rebuilt":
-                    return (
-                        self.round_log.finish(self._model)
-                        if self.stopping
-                        else self._invite_slots(self.local_rounds.live)
-                    )
+                    if self.stopping:
+                        return self.round_log.finish(self._model)
+                    return self._invite_slots(self.local_rounds.live)
             case OpCompleted(("rated", round_number), _, metrics):
                 return self._on_evaluated(int(round_number), evaluation_metrics(metrics))
             case OpFailed((str(op_kind), *_), reason) if op_kind in _OP_DESCRIPTIONS:
@@ -398,7 +397,8 @@ class BufferServer(ServerWithChannel):
             if self.evaluations:
                 return self.evaluations.waiting(self.round_log, self._evaluators)
             return None if self.remote_evaluation is None else self.remote_evaluation.waiting(self.round_log)
-        received_count, training = len(self.buffer) + len(self.unchecked), self.local_rounds.training
+        received_count = len(self.buffer) + len(self.unchecked)
+        training = self.local_rounds.training
         if not received_count and not training:
             return Waiting(
                 "trainers that are not held out" if self._held_out_count else "trainers", 0, 1, (), self.opened_at
@@ -455,10 +455,9 @@ class BufferServer(ServerWithChannel):
         self.aggregating_count, rebuild_ops = 0, self._rebuild_weights()
         if self.evaluations and rebuild_ops:  # a replica lacks the models of the open evaluations
             return [*rebuild_ops, *self.round_log.skip_evaluations()]
-        return [
-            *rebuild_ops,
-            *(() if self.remote_evaluation or self.evaluations else self._start_evaluation(label, self.opened_at)),
-        ]
+        if self.remote_evaluation or self.evaluations:
+            return rebuild_ops
+        return [*rebuild_ops, *self._start_evaluation(label, self.opened_at)]
 
     def status_note(self) -> str:
         live_count, buffer_size = len(self._trainer_slots), self.settings.buffer
@@ -572,11 +571,8 @@ class BufferServer(ServerWithChannel):
     def _receive_update(self, arrival: SlotUpdate, now: float) -> list[Command]:
         slot, update = arrival.slot, arrival.update
         if not self.local_rounds.expects(slot, update):
-            return [
-                ReportMetric(
-                    "updates", 1, "repeated" if update.local_round < self.local_rounds.by_slot[slot].number else "late"
-                )
-            ]
+            is_repeated = update.local_round < self.local_rounds.by_slot[slot].number
+            return [ReportMetric("updates", 1, "repeated" if is_repeated else "late")]
         self.local_rounds.finish(slot)
         if self.sampler:
             self.sampler.record_answer(slot, now)
@@ -635,15 +631,11 @@ class BufferServer(ServerWithChannel):
 
     def _drop_stale_updates(self, now: float) -> list[Command]:
         """Refuse the updates that became too stale in the buffer, before a round takes them."""
-        stale = (
-            [
-                slot
-                for slot, arrival in self.buffer.items()
-                if arrival.update.base.version < self._oldest_allowed_version
-            ]
-            if self._is_ready_to_aggregate(now)
-            else []
-        )
+        if not self._is_ready_to_aggregate(now):
+            return []
+        stale = [
+            slot for slot, arrival in self.buffer.items() if arrival.update.base.version < self._oldest_allowed_version
+        ]
         return [command for slot in stale for command in self._drop_stale_update(slot)]
 
     def _advance_if_ready(self, now: float) -> list[Command]:
@@ -673,9 +665,10 @@ class BufferServer(ServerWithChannel):
             return False
         if self.buffer and (len(self.buffer) >= self.settings.buffer or self._is_overdue(now)):
             return True
-        return bool(self.buffer or self.local_rounds.errors_by_slot) and not (
-            self.local_rounds.training or self.unchecked or self._idle_slots
-        )
+        if not (self.buffer or self.local_rounds.errors_by_slot):
+            return False
+        more_may_come = self.local_rounds.training or self.unchecked or self._idle_slots
+        return not more_may_come
 
     @property
     def _aggregating_updates(self) -> list[SlotUpdate]:
@@ -698,7 +691,9 @@ class BufferServer(ServerWithChannel):
 
     def _close_round(self, weights: Ref, now: float) -> list[Command]:
         """Close the round whose model is ready, save a checkpoint, and open the next round or finish the job."""
-        arrivals, previous_base, round_log = self._aggregating_updates, self.base, self.round_log
+        arrivals = self._aggregating_updates
+        previous_base = self.base
+        round_log = self.round_log
         record = self._round_record(arrivals, now)
         for arrival in arrivals:
             self.channel.count_update(arrival.slot, self.buffer.pop(arrival.slot).update)
@@ -706,11 +701,9 @@ class BufferServer(ServerWithChannel):
             (arrival.update.local_round, (arrival.slot,), arrival.update.base.branch) for arrival in arrivals
         ]
         round_number = record.round
-        self.weights, self.base, self.aggregating_count = (
-            weights,
-            ModelVersion(round_number, next_branch(previous_base.branch, update_keys)),
-            0,
-        )
+        self.weights = weights
+        self.base = ModelVersion(round_number, next_branch(previous_base.branch, update_keys))
+        self.aggregating_count = 0
         close_commands = round_log.close(record, rate=round_log.is_evaluated(round_number), weights=self._model)
         metric_commands = [
             *report_loss(record.numbers),

@@ -120,7 +120,9 @@ class BufferTrainer(TrainerWithChannel):
                     return [self._fetch_model(self.wanted_model)]
                 return [self._on_trained(event)] if op_kind == "trained" else self._on_encoded(event, now)
             case OpFailed((op_kind, *_), reason) if event.tag == self.running_tag:
-                self.running_tag, self.base_weights, self.waiting_since = (), None, now
+                self.running_tag = ()
+                self.base_weights = None
+                self.waiting_since = now
                 if op_kind == "fetched" and self.wanted_model and self.channel.on_fetch_failed(self.wanted_model):
                     return [Send(SERVER, FullModelRequest(self.local_round), latest=True)]
                 return [Send(SERVER, LocalRoundFailed(self.local_round, f"training failed: {reason}"), latest=True)]
@@ -133,11 +135,9 @@ class BufferTrainer(TrainerWithChannel):
         return self.base.version + 1 if self.local_round else 0
 
     def personalised_model(self, shared: Ref | None) -> Ref | RunOp | None:
-        return (
-            self.ops.personalised_model(shared, self.state.latest if self.state else None, self._op_params)
-            if self.ops
-            else None
-        )
+        if not self.ops:
+            return None
+        return self.ops.personalised_model(shared, self.state.latest if self.state else None, self._op_params)
 
     @property
     def _op_params(self) -> OpParams:
@@ -158,19 +158,13 @@ class BufferTrainer(TrainerWithChannel):
             ),
             None,
         )
-        if (
-            existing_update is None
-            and self.base_weights is not None
-            and call.local_round == self.local_round
-            and self.base in call.bases
-        ):
+        is_running = self.base_weights is not None and call.local_round == self.local_round and self.base in call.bases
+        if existing_update is None and is_running:
             return []
         cancellations = self._abandon_local_round()
-        self.local_round, self.base, self.update = (
-            call.local_round,
-            existing_update.base if existing_update else call.bases[-1],
-            existing_update,
-        )
+        self.local_round = call.local_round
+        self.base = existing_update.base if existing_update else call.bases[-1]
+        self.update = existing_update
         if existing_update is not None:
             return [*cancellations, Send(SERVER, existing_update, latest=True)]
         self.wanted_model = wanted_model
@@ -178,7 +172,9 @@ class BufferTrainer(TrainerWithChannel):
 
     def _abandon_local_round(self) -> list[Command]:
         """Cancel the running local round, which then leaves no trace in the state."""
-        tag, self.running_tag, self.base_weights = self.running_tag, (), None
+        tag = self.running_tag
+        self.running_tag = ()
+        self.base_weights = None
         if self.state:
             self.state.discard_training()
         return [Cancel(tag)] if tag else []
@@ -211,7 +207,9 @@ class BufferTrainer(TrainerWithChannel):
     def _on_trained(self, event: OpCompleted) -> RunOp:
         """Return the op that computes the update, which is the change of the weights, compressed or not."""
         assert self.base_weights is not None
-        self.training_metrics, trained_weights, tag = event.numbers, event.refs["weights"], self._op_tag("encoded")
+        self.training_metrics = event.numbers
+        trained_weights = event.refs["weights"]
+        tag = self._op_tag("encoded")
         if self.state:
             self.state.on_trained(event.refs)
         encode_op = self.channel.encode(
@@ -227,11 +225,9 @@ class BufferTrainer(TrainerWithChannel):
         )
 
     def _on_encoded(self, event: OpCompleted, now: float) -> list[Command]:
-        change, examples, metrics = (
-            event.refs.get("change") or event.refs["coded"],
-            int(self.training_metrics["examples"]),
-            train_metrics(self.training_metrics),
-        )
+        change = event.refs.get("change") or event.refs["coded"]
+        examples = int(self.training_metrics["examples"])
+        metrics = train_metrics(self.training_metrics)
         update = LocalRoundUpdate(
             self.local_round,
             self.base,

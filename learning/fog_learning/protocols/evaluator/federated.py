@@ -55,7 +55,8 @@ class PeerEvaluations(Struct):
         if request is None or peer in request.metrics_by_peer:
             return []
         request.absent_until.pop(peer, None)
-        request.awaited_peers, request.deadline_at = sorted({*request.awaited_peers, peer}), now + self.wait_s
+        request.awaited_peers = sorted({*request.awaited_peers, peer})
+        request.deadline_at = now + self.wait_s
         return [Send(peer, EvaluationRequest(request.request_id, round_number, weights))]
 
     def on_left(self, peer: str, last_round: int, now: float) -> None:
@@ -63,13 +64,15 @@ class PeerEvaluations(Struct):
         for round_number, request in self.pending.items():
             if peer in request.awaited_peers:
                 request.awaited_peers.remove(peer)
-                request.absent_until |= {peer: now + RESTART_GRACE_S} if round_number == last_round else {}
+                if round_number == last_round:
+                    request.absent_until[peer] = now + RESTART_GRACE_S
 
     def receive_answer(self, peer: str, answer: EvaluationResult, now: float) -> None:
         for request in self.pending.values():
             if request.request_id == answer.request_id and peer in request.awaited_peers:
                 request.awaited_peers.remove(peer)
-                request.metrics_by_peer[peer], request.deadline_at = answer.metrics, now + self.wait_s
+                request.metrics_by_peer[peer] = answer.metrics
+                request.deadline_at = now + self.wait_s
 
     def pop_finished(self, now: float) -> dict[int, dict[str, Metrics]]:
         """Remove the evaluations that wait no more, and return their answers by round and peer."""
@@ -93,7 +96,8 @@ class PeerEvaluations(Struct):
         if not self.pending:
             return None
         request = self.pending[max(self.pending)]
-        answer_count, awaited_tasks = len(request.metrics_by_peer), (*request.awaited_peers, *request.absent_until)
+        answer_count = len(request.metrics_by_peer)
+        awaited_tasks = (*request.awaited_peers, *request.absent_until)
         return Waiting(
             f"the {role}s' evaluations",
             answer_count,

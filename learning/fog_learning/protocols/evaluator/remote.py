@@ -112,18 +112,11 @@ class RemoteEvaluation(Struct):
                 self.evaluator_is_live = isinstance(event, Joined)
                 commands += self._send_oldest_request()
             case Delivered(sender, EvaluationResult(request_id, metrics, reason)):
-                is_expected = sender == EVALUATOR and in_flight and request_id == in_flight[0].request_id
-                events = (
-                    [
-                        self._finish_request(
-                            in_flight[0],
-                            sanitise_evaluation(metrics, round_log.metrics),
-                            printable(reason, 200) or "its metrics are out of range",
-                        )
-                    ]
-                    if is_expected
-                    else []
-                )
+                events = []
+                if sender == EVALUATOR and in_flight and request_id == in_flight[0].request_id:
+                    checked_metrics = sanitise_evaluation(metrics, round_log.metrics)
+                    failure = printable(reason, 200) or "its metrics are out of range"
+                    events.append(self._finish_request(in_flight[0], checked_metrics, failure))
         wait_s = round_log.evaluation.wait_s
         if in_flight and in_flight == self.requests[:1] and now >= self.waiting_since + wait_s:
             events += [
@@ -133,18 +126,14 @@ class RemoteEvaluation(Struct):
         for each in events:
             commands += [command for command in step(each) if not self._intercept_evaluation(command)]
         while len(self.requests) > MAX_OPEN_EVALUATIONS:
-            oldest = min(
-                self.requests[1:] if self.evaluator_is_live else self.requests, key=lambda request: request.round
-            )
-            commands += step(
-                self._finish_request(
-                    oldest,
-                    {},
-                    "the evaluator cannot keep up; raise evaluation.every"
-                    if self.evaluator_is_live
-                    else "the evaluator is offline",
-                )
-            )
+            if self.evaluator_is_live:  # it is working on the first request
+                droppable = self.requests[1:]
+                drop_reason = "the evaluator cannot keep up; raise evaluation.every"
+            else:
+                droppable = self.requests
+                drop_reason = "the evaluator is offline"
+            oldest = min(droppable, key=lambda request: request.round)
+            commands += step(self._finish_request(oldest, {}, drop_reason))
         if in_flight != self.requests[:1]:
             self.waiting_since = now
             commands += self._send_oldest_request()

@@ -48,9 +48,10 @@ class ContributionEstimator(Struct):
             examples: The weight of each update in the mean. By default it is the sum over its slots.
         """
         self.rows, self.op_metrics = [], {}
-        if (round_number - 1) % self.settings.every or not 0 < sum(
-            len(rows) for _, rows in updates
-        ) <= MAX_REPORTED_SLOTS:
+        if (round_number - 1) % self.settings.every:
+            return []
+        slot_count = sum(len(rows) for _, rows in updates)
+        if not 0 < slot_count <= MAX_REPORTED_SLOTS:
             return []
         self.rows = [rows for _, rows in updates]
         weighted = zip(

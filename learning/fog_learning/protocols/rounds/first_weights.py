@@ -112,18 +112,17 @@ class FirstWeightsRequest(Struct):
         return [*commands, *self._ask_next_trainer(step, now)]
 
     def waiting(self) -> Waiting | None:
-        return (
-            None
-            if self.answers
-            else Waiting(
-                "the initial weights from a node with data", 0, 1, tuple(self.awaited_trainers), self.waiting_since
-            )
+        if self.answers:
+            return None
+        return Waiting(
+            "the initial weights from a node with data", 0, 1, tuple(self.awaited_trainers), self.waiting_since
         )
 
     def _track_trainers(self, event: Event, now: float) -> None:
         match event:
             case Started(roster):
-                self.live, self.waiting_since = {peer.task: peer.slot for peer in roster if peer.role == TRAINER}, now
+                self.live = {peer.task: peer.slot for peer in roster if peer.role == TRAINER}
+                self.waiting_since = now
             case Joined(peer) if peer.role == TRAINER:
                 self.live[peer.task] = peer.slot
                 # Any request was lost with the old instance.
@@ -143,9 +142,8 @@ class FirstWeightsRequest(Struct):
         candidates = [
             task for task in self.live if task not in self.refusal_reasons and task not in self.awaited_trainers
         ]
-        if self.refusal_reasons and (
-            len(self.refusal_reasons) >= MAX_ATTEMPTS or not (candidates or self.awaited_trainers)
-        ):
+        nobody_is_left = not (candidates or self.awaited_trainers)
+        if self.refusal_reasons and (len(self.refusal_reasons) >= MAX_ATTEMPTS or nobody_is_left):
             task, reason = next(iter(self.refusal_reasons.items()))
             return step(OpFailed(INIT_TAG, f"{task}: {reason}"))
         if (

@@ -58,7 +58,8 @@ class LearnerState(Struct):
     def begin(self, round_number: int, subround: int = 0) -> dict[str, Ref]:
         """Begin a training, and return the extra inputs for its op."""
         inputs = self.inputs_before(round_number, subround)
-        self.running, self.uncommitted = TrainingRecord(round_number, subround, inputs.get("own")), None
+        self.running = TrainingRecord(round_number, subround, inputs.get("own"))
+        self.uncommitted = None
         return inputs
 
     def inputs_before(self, round_number: int, subround: int = 0) -> dict[str, Ref]:
@@ -85,9 +86,8 @@ class LearnerState(Struct):
             return
         (finished, self.latest), self.uncommitted = self.uncommitted, None
         history = [*self.history[: self._count_earlier(finished.round, finished.subround)], finished]
-        first_of_each_round = list({training.round: training for training in reversed(history)}.values())[
-            : self.max_undo_rounds
-        ]
+        first_by_round = {training.round: training for training in reversed(history)}  # newest round first
+        first_of_each_round = list(first_by_round.values())[: self.max_undo_rounds]
         self.history = [
             training for training in history if training.round == finished.round or training in first_of_each_round
         ]

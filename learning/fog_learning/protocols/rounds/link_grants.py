@@ -67,10 +67,8 @@ class LinkGrants(Struct):
 
     def on_answer(self, round_number: int, metrics: Metrics) -> Slots:
         """Record the result of the op, and return the slots that may send."""
-        granted, self.requested = (
-            Slots.of(*(slot for slot in self.requested or () if f"silent{slot}" not in metrics)),
-            None,
-        )
+        granted = Slots.of(*(slot for slot in self.requested or () if f"silent{slot}" not in metrics))
+        self.requested = None
         self.garbled[round_number] = Slots.of(
             *self.garbled.get(round_number, ()), *(slot for slot in granted if f"garbled{slot}" in metrics)
         )

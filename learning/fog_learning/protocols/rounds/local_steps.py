@@ -58,11 +58,9 @@ def pacing_metrics(updates: Iterable[tuple[int, Metrics]]) -> Metrics:
 
 def local_steps_of(record: RoundRecord, default_steps: int) -> int:
     """Return the local steps of a closed round."""
-    return (
-        int(record.numbers["local_steps"])
-        if is_plausible(record.numbers.get("local_steps"), 1, MAX_STEPS)
-        else default_steps
-    )
+    if is_plausible(record.numbers.get("local_steps"), 1, MAX_STEPS):
+        return int(record.numbers["local_steps"])
+    return default_steps
 
 
 class StepChooser(Struct):
@@ -108,26 +106,27 @@ class StepChooser(Struct):
 
     def close_round(self, metrics: Metrics, round_s: float, now: float, nodes: int) -> Metrics:
         """Choose the next round's steps from this round's loss and `pacing_metrics`, and return metrics for its record."""
-        steps_taken, loss, start_loss = self.steps, metrics.get("loss", 0.0), metrics.get(START_LOSS, 0.0)
+        steps_taken = self.steps
+        loss = metrics.get("loss", 0.0)
+        start_loss = metrics.get(START_LOSS, 0.0)
         retained_progress = min(1.0, max(0.01, (self.last_loss or loss) / start_loss)) if start_loss > 0 else 1.0
-        self.retained_progress, self.last_loss = (
-            sqrt(retained_progress * (self.retained_progress or retained_progress)),
-            loss,
-        )
+        self.retained_progress = sqrt(retained_progress * (self.retained_progress or retained_progress))
+        self.last_loss = loss
         if (training_s := min(round_s, metrics.get(TRAINING_S, 0.0))) > 1e-9:
-            self.recent_times = [*self.recent_times, (training_s / steps_taken, round_s - training_s)][
-                -TIMING_WINDOW_ROUNDS:
-            ]
-            self.steps = max(
-                1,
-                round(min(MAX_STEPS, self._best_steps(HORIZON_SCALE * self.retained_progress**3, now, max(1, nodes)))),
-            )
+            times = (training_s / steps_taken, round_s - training_s)
+            self.recent_times = [*self.recent_times, times][-TIMING_WINDOW_ROUNDS:]
+            horizon = HORIZON_SCALE * self.retained_progress**3
+            best_steps = self._best_steps(horizon, now, max(1, nodes))
+            self.steps = max(1, round(min(MAX_STEPS, best_steps)))
         return {"local_steps": float(steps_taken)}
 
     def _best_steps(self, horizon: float, now: float, nodes: int) -> float:
         """Return the best number of steps within the deadline and budgets, and add this round's energy to `spent_j`."""
         step_s, exchange_s = map(median, zip(*self.recent_times, strict=True))
-        step_cost, exchange_cost, budgets, step_limits = step_s, exchange_s, self.budgets, []
+        step_cost = step_s
+        exchange_cost = exchange_s
+        budgets = self.budgets
+        step_limits = []
         if self.deadline_s is not None:
             step_limits.append((0.8 * self.deadline_s - exchange_s) / step_s)
         if budgets.time_s is not None:  # a round that a budget cuts off is lost
@@ -138,7 +137,8 @@ class StepChooser(Struct):
                 joules for joules in (budgets.node_joules, budgets.joules and budgets.joules / nodes) if joules
             ]
         ):
-            step_cost, exchange_cost = (idle_w + core_w) * step_s, idle_w * exchange_s + 2 * self.model_bytes * byte_j
+            step_cost = (idle_w + core_w) * step_s
+            exchange_cost = idle_w * exchange_s + 2 * self.model_bytes * byte_j
             self.spent_j += exchange_cost + self.steps * step_cost
             step_limits.append(((min(energy_budgets) - self.spent_j) / 2 - exchange_cost) / step_cost)
         return float(min([sqrt(horizon * exchange_cost / step_cost), *step_limits]))

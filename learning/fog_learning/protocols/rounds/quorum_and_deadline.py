@@ -43,12 +43,9 @@ class RoundClosingPolicy(Struct):
         self.previous_opened_at, self.opened_at = self.opened_at, now
         self.adaptive_deadline_passed, self.fixed_deadline_passed = False, False
         del self.recent_arrivals[: -max(MIN_RECENT_ARRIVALS, 4 * member_count)]
-        delay_s = adaptive_deadline_s(
-            self.stragglers,
-            self.recent_arrivals[
-                -max(MIN_RECENT_ARRIVALS, 4 * (member_count if called_count is None else called_count)) :
-            ],
-        )
+        participant_count = member_count if called_count is None else called_count
+        window = max(MIN_RECENT_ARRIVALS, 4 * participant_count)
+        delay_s = adaptive_deadline_s(self.stragglers, self.recent_arrivals[-window:])
         self.adaptive_deadline_at = None if delay_s is None else now + delay_s
 
     def record_arrival(self, now: float, rounds_late: int = 0) -> None:
@@ -91,11 +88,9 @@ class RoundClosingPolicy(Struct):
 
     def required_updates(self, member_count: int) -> int:
         """Return the number of updates below which a round would keep waiting for a slow task."""
-        return (
-            quorum_size(self.stragglers.quorum, member_count)
-            if self.stragglers.quorum < 1.0 and self.stragglers.deadline_s is None
-            else 1
-        )
+        if self.stragglers.quorum < 1.0 and self.stragglers.deadline_s is None:
+            return quorum_size(self.stragglers.quorum, member_count)
+        return 1
 
     def fixed_deadline_at(self) -> float | None:
         """Return the fixed deadline, or None if there is none or it has passed."""

@@ -26,11 +26,9 @@ def encode_single_peer(slot: int, trained_round: int) -> Metrics:
 
 def decode_single_peer(metrics: Metrics) -> tuple[int, int] | None:
     """Return the (slot, round) of the model that a round evaluated, or None unless it was a single peer's."""
-    return (
-        (int(metrics[PEER_SLOT_KEY]), int(metrics[PEER_ROUND_KEY]))
-        if all(is_plausible(metrics.get(name), 0.0, 2.0**32) for name in (PEER_SLOT_KEY, PEER_ROUND_KEY))
-        else None
-    )
+    if not all(is_plausible(metrics.get(name), 0.0, 2.0**32) for name in (PEER_SLOT_KEY, PEER_ROUND_KEY)):
+        return None
+    return int(metrics[PEER_SLOT_KEY]), int(metrics[PEER_ROUND_KEY])
 
 
 def encode_peer_parts(parts: Mapping[int, PeerModelOutcome]) -> Metrics:

@@ -44,16 +44,13 @@ def inclusion_probabilities(rows: Mapping[int, int], norms: Mapping[int, float],
         norms: The norm of each slot's last update. A slot without one is given the median.
     """
     median_norm = median(list(norms.values())) if norms else 0.0
-    importance = {
-        slot: n
-        * (
-            min(max(norms.get(slot, median_norm) / median_norm, 1 / MAX_NORM_RATIO), MAX_NORM_RATIO)
-            if median_norm
-            else 1.0
-        )
-        for slot, n in rows.items()
-    }
-    order, remaining_count, shares = sorted(importance, key=lambda slot: (importance[slot], slot)), float(count), {}
+    importance: dict[int, float] = {}
+    for slot, row_count in rows.items():
+        norm_ratio = norms.get(slot, median_norm) / median_norm if median_norm else 1.0
+        importance[slot] = row_count * min(max(norm_ratio, 1 / MAX_NORM_RATIO), MAX_NORM_RATIO)
+    order = sorted(importance, key=lambda slot: (importance[slot], slot))
+    remaining_count = float(count)
+    shares = {}
     # Go from the most important slot down, so that any probability above 1 passes to the smaller ones.
     for slot, remaining_importance in reversed(
         list(zip(order, accumulate(importance[slot] for slot in order), strict=True))
@@ -179,10 +176,8 @@ class ClientSampler(Struct, omit_defaults=True):
         """Choose more slots for the open round, and return whether the choice has changed."""
         if self.chosen is None or not self.live:
             return False
-        candidates, extra_count = (
-            self._ranked_unchosen(),
-            max(len(self.chosen), self.participation.sample_size(len(self.live))),
-        )
+        candidates = self._ranked_unchosen()
+        extra_count = max(len(self.chosen), self.participation.sample_size(len(self.live)))
         self.gains = {}
         self.chosen = Slots.of(*self.chosen, *candidates[:extra_count]) if candidates else None
         return True
@@ -210,4 +205,5 @@ class ClientSampler(Struct, omit_defaults=True):
         order = self._ranked_unchosen()
         # Rounding may leave the sum of the probabilities below the offset, so that nothing is drawn.
         drawn = systematic_sample(order, probabilities, random_draw(self.seed, self.round, -1)) or order[-1:]
-        self.chosen, self.gains = Slots.of(*drawn), importance_gains(drawn, rows, probabilities)
+        self.chosen = Slots.of(*drawn)
+        self.gains = importance_gains(drawn, rows, probabilities)

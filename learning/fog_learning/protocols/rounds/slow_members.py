@@ -123,11 +123,9 @@ class StragglerBackoff(Struct, omit_defaults=True):
         return straggler.round == self.round
 
     def _record_call(self, straggler: Straggler) -> None:
-        straggler.round, straggler.called_at, straggler.retry_at = (
-            self.round,
-            self.opened_at,
-            self.opened_at + straggler.backoff_s,
-        )
+        straggler.round = self.round
+        straggler.called_at = self.opened_at
+        straggler.retry_at = self.opened_at + straggler.backoff_s
         straggler.tries += 1
 
     def recall(self, tasks: Collection[str]) -> list[str]:
@@ -146,27 +144,22 @@ class StragglerBackoff(Struct, omit_defaults=True):
 
     def record_late_arrival(self, task: str, round_number: int, now: float) -> bool:
         """Record an update for a closed round, and return whether it answers a call made during backoff."""
-        if task not in self and (
-            round_number == self.round
-            or (round_number == self.round - 1 and now - self.opened_at < NEAR_MISS_SHARE * self.previous_round_s)
-        ):
+        is_just_late = now - self.opened_at < NEAR_MISS_SHARE * self.previous_round_s
+        is_near_miss = round_number == self.round or (round_number == self.round - 1 and is_just_late)
+        if task not in self and is_near_miss:
             self.stragglers.setdefault(task, Straggler(self.opened_at)).near_misses += 1
         straggler = self.stragglers.get(task)
         if straggler is None or straggler.called_at is None or round_number != straggler.round:
             return False
-        straggler.took_s, straggler.took_rounds, straggler.called_at = (
-            now - straggler.called_at,
-            self.round - round_number,
-            None,
-        )
+        straggler.took_s = now - straggler.called_at
+        straggler.took_rounds = self.round - round_number
+        straggler.called_at = None
         if straggler.tries == 1:
             straggler.retry_at = now
         else:
-            straggler.retry_at, straggler.tries, straggler.counts_late = (
-                now + max(straggler.backoff_s, straggler.took_s),
-                0,
-                False,
-            )
+            straggler.retry_at = now + max(straggler.backoff_s, straggler.took_s)
+            straggler.tries = 0
+            straggler.counts_late = False
         return True
 
     def record_late_count(self, task: str) -> None:
@@ -190,10 +183,8 @@ class StragglerBackoff(Struct, omit_defaults=True):
 
     def on_joined(self, peer: Peer) -> None:
         """Clear the record of a member that has restarted. It may have crashed rather than been slow, or have moved."""
-        if peer.task in self.stragglers and self.stragglers[peer.task].departed_instance != (
-            peer.since,
-            peer.incarnation,
-        ):
+        instance = (peer.since, peer.incarnation)
+        if peer.task in self.stragglers and self.stragglers[peer.task].departed_instance != instance:
             self.forget(peer.task)
 
     def record_miss(self, task: str, now: float, late_rounds: int = 0) -> None:
@@ -201,12 +192,10 @@ class StragglerBackoff(Struct, omit_defaults=True):
         straggler = self.stragglers.setdefault(task, Straggler(self.opened_at))
         if task in self or straggler.round == self.round:
             return
-        straggler.round, straggler.missed_rounds = self.round, straggler.missed_rounds + 1
-        if (
-            straggler.missed_rounds - (1 - NEAR_MISS_SHARE) * straggler.near_misses
-            >= BACKOFF_AFTER_ROUNDS + late_rounds
-            and now - straggler.first_missed_at >= BACKOFF_AFTER_S
-        ):
+        straggler.round = self.round
+        straggler.missed_rounds = straggler.missed_rounds + 1
+        weighted_misses = straggler.missed_rounds - (1 - NEAR_MISS_SHARE) * straggler.near_misses
+        if weighted_misses >= BACKOFF_AFTER_ROUNDS + late_rounds and now - straggler.first_missed_at >= BACKOFF_AFTER_S:
             straggler.base_backoff_s = now - straggler.first_missed_at
             round_s = straggler.base_backoff_s / straggler.missed_rounds
             # The first call comes soon, because it empties the member's queue.

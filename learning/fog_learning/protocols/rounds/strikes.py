@@ -58,10 +58,8 @@ class StrikeCounter(Struct):
     def record_refusal(self, task: str, reason: str) -> bool:
         """Count a refused update, and return whether the task's node is now excluded."""
         node = self.node_by_task.get(task, task)
-        self.refusal_counts[node], self.last_reasons[node] = (
-            self.refusal_counts.get(node, 0) + 1,
-            " ".join(reason.split())[:200],
-        )
+        self.refusal_counts[node] = self.refusal_counts.get(node, 0) + 1
+        self.last_reasons[node] = " ".join(reason.split())[:200]
         return self.is_excluded(task)
 
     def is_excluded(self, task: str) -> bool:

@@ -21,11 +21,10 @@ _TRAIN_METRIC_NAME: Final = re.compile(r"train_[A-Za-z0-9_]{0,40}")
 
 def train_metrics(values: Metrics) -> Metrics:
     """Return the `train_NAME` metrics of an op or an update, without any that a Learner could not have reported."""
-    return dict(
-        [(name, value) for name, value in values.items() if _TRAIN_METRIC_NAME.fullmatch(name) and is_plausible(value)][
-            :MAX_METRICS_PER_CALL
-        ]
-    )
+    valid = [
+        (name, value) for name, value in values.items() if _TRAIN_METRIC_NAME.fullmatch(name) and is_plausible(value)
+    ]
+    return dict(valid[:MAX_METRICS_PER_CALL])
 
 
 def mean_metrics(updates: Iterable[tuple[int, Metrics]]) -> Metrics:

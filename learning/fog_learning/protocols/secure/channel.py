@@ -186,20 +186,23 @@ class SecureServerChannel(Struct):
             ready: The (slot, examples) of each task that has an update. There must be at least MIN_GROUP_SIZE.
         """
         self.reset()
-        self.attempt, self.checkpoint_label = (round_number, *instance, self.attempt[-1] + 1), label
+        self.attempt = (round_number, *instance, self.attempt[-1] + 1)
+        self.checkpoint_label = label
         self.members = {task: Member(*ready[task]) for task in sorted(ready, key=ready.__getitem__)}
         return self._begin_step("keys", dict.fromkeys(self.members, KeyRequest(self.attempt)), now)
 
     def reset(self) -> None:
-        self.step, self.sum, self.scale, self.running_additions, self.retry_at, self.outcome = (
-            "idle",
-            None,
-            None,
-            0,
-            None,
-            None,
-        )
-        self.members, self.pending_requests, self.dropped, self.groups, self.busy_members = {}, {}, {}, [], {}
+        self.step = "idle"
+        self.sum = None
+        self.scale = None
+        self.running_additions = 0
+        self.retry_at = None
+        self.outcome = None
+        self.members = {}
+        self.pending_requests = {}
+        self.dropped = {}
+        self.groups = []
+        self.busy_members = {}
 
     def take_outcome(self) -> SumUnmasked | AttemptAbandoned | AggregationFailed | None:
         outcome, self.outcome = self.outcome, None
@@ -208,11 +211,9 @@ class SecureServerChannel(Struct):
     @staticmethod
     def can_handle(event: Event) -> bool:
         """Whether the event is one for `handle`."""
-        return (
-            isinstance(event.message, Answer)
-            if isinstance(event, Delivered)
-            else isinstance(event, OpCompleted | OpFailed) and event.tag[0] == "secure"
-        )
+        if isinstance(event, Delivered):
+            return isinstance(event.message, Answer)
+        return isinstance(event, OpCompleted | OpFailed) and event.tag[0] == "secure"
 
     def handle(self, event: Event, template: Ref | None, now: float) -> list[Command]:
         """Handle a member's answer or the result of an op.
@@ -226,9 +227,8 @@ class SecureServerChannel(Struct):
             case OpCompleted((_, count, *_)) | OpFailed((_, count, *_)) if count != self.attempt[-1] or not self.busy:
                 pass
             case OpCompleted((_, _), outputs, _, _, metrics):
-                self.last_clipped_round = (
-                    self.attempt[0] if CLIPPED_COUNT_METRIC in metrics.training else self.last_clipped_round
-                )
+                if CLIPPED_COUNT_METRIC in metrics.training:
+                    self.last_clipped_round = self.attempt[0]
                 self.declined = {
                     task: reason for task, reason in self.dropped.items() if reason and task not in self.members
                 }
@@ -259,14 +259,10 @@ class SecureServerChannel(Struct):
     def on_timer(self, now: float) -> list[Command]:
         retries: list[Command] = []
         if self.retry_at is not None and now >= self.retry_at:
-            retries, self.retry_at = (
-                [
-                    Send(task, self.pending_requests[task])
-                    for task in self.busy_members
-                    if task in self.pending_requests
-                ],
-                None,
-            )
+            retries = [
+                Send(task, self.pending_requests[task]) for task in self.busy_members if task in self.pending_requests
+            ]
+            self.retry_at = None
         return [*retries, *self._advance(now)]
 
     def wake_time(self) -> float | None:
@@ -276,20 +272,16 @@ class SecureServerChannel(Struct):
     def waiting(self) -> Waiting | None:
         if self.step not in _AWAITED_BY_STEP:
             return None
-        answer_count, needed_count, awaited_tasks = (
-            len(self.members) - len(self.pending_requests),
-            len(self.members),
-            tuple(self.pending_requests),
-        )
+        answer_count = len(self.members) - len(self.pending_requests)
+        needed_count = len(self.members)
+        awaited_tasks = tuple(self.pending_requests)
         if self.is_set_final:
             incomplete_groups = {
                 index for index, group in enumerate(self.groups) if len(group.revealed_shares) < group.threshold
             }
             answer_count = sum(min(len(group.revealed_shares), group.threshold) for group in self.groups)
-            needed_count, awaited_tasks = (
-                sum(group.threshold for group in self.groups),
-                tuple(task for task in awaited_tasks if self.members[task].group in incomplete_groups),
-            )
+            needed_count = sum(group.threshold for group in self.groups)
+            awaited_tasks = tuple(task for task in awaited_tasks if self.members[task].group in incomplete_groups)
         return Waiting(
             _AWAITED_BY_STEP[self.step], answer_count, needed_count, awaited_tasks, self.closing_policy.opened_at
         )
@@ -305,13 +297,8 @@ class SecureServerChannel(Struct):
         busy_notes = [
             f"{task}: {reason}" for task, reason in self.busy_members.items() if task in self.pending_requests
         ]
-        return "; ".join(
-            [
-                *clipping_notes,
-                *busy_notes,
-                *(f"the last sum lacks {task}: {reason}" for task, reason in self.declined.items()),
-            ][:4]
-        )
+        declined_notes = [f"the last sum lacks {task}: {reason}" for task, reason in self.declined.items()]
+        return "; ".join([*clipping_notes, *busy_notes, *declined_notes][:4])
 
     # -- answers ---------------------------------------------------------------------------
 
@@ -358,7 +345,8 @@ class SecureServerChannel(Struct):
     def _on_declined(self, task: str, answer: Declined, now: float) -> None:
         reason = " ".join(answer.reason.split())[:300]
         if answer.kind == "busy":
-            self.busy_members[task], self.retry_at = reason, self.retry_at or now + RETRY_S
+            self.busy_members[task] = reason
+            self.retry_at = self.retry_at or now + RETRY_S
         elif answer.kind == "opened" and not self.is_set_final:
             self._end_attempt(AggregationFailed(f"{task}: {reason}"))
         else:
@@ -405,17 +393,16 @@ class SecureServerChannel(Struct):
         ):
             return []
         self.members = answered
-        return {"keys": self._form_groups, "shares": self._forward_shares, "updates": self._finalise_set}[self.step](
-            now
-        )
+        next_step = {"keys": self._form_groups, "shares": self._forward_shares, "updates": self._finalise_set}[
+            self.step
+        ]
+        return next_step(now)
 
     def _begin_step(self, step: AttemptStep, requests: Mapping[str, Request], now: float) -> list[Command]:
-        self.step, self.pending_requests, self.busy_members, self.closing_policy = (
-            step,
-            dict(requests),
-            {},
-            RoundClosingPolicy(self.closing_policy.stragglers),
-        )
+        self.step = step
+        self.pending_requests = dict(requests)
+        self.busy_members = {}
+        self.closing_policy = RoundClosingPolicy(self.closing_policy.stragglers)
         self.closing_policy.open(now, len(requests))
         return [Send(task, request) for task, request in requests.items()]
 
@@ -432,7 +419,8 @@ class SecureServerChannel(Struct):
             for task in mismatched_tasks:
                 self._drop_member(task, "it has trained from other weights")
             return self._advance(now)
-        count, keys = group_count(len(offers)), tuple(offer.keys for offer in offers.values())
+        count = group_count(len(offers))
+        keys = tuple(offer.keys for offer in offers.values())
         self.groups = [MaskingGroup(keys[index::count]) for index in range(count)]
         for index, member in enumerate(self.members.values()):
             member.group = index % count
@@ -538,7 +526,8 @@ class SecureClientChannel(Struct):
 
     def hold(self, update: LocalUpdate, trained: Ref | None, base: Ref) -> None:
         """Keep an update until a head asks for it. `trained` is None in a round that only evaluates."""
-        self.update, self.tensors = update, {} if trained is None else {"weights": trained, "like": base}
+        self.update = update
+        self.tensors = {} if trained is None else {"weights": trained, "like": base}
 
     def release(self) -> None:
         self.update, self.tensors = None, {}

@@ -120,9 +120,9 @@ def build(job: JobFile, plan: StarSettings, peer: Peer, ops: TrainerOps | UnsetT
     if peer.role == EVALUATOR:
         return Evaluator()
     if peer.role == "server":
-        aggregation, trainers = (
-            job.root_averaging,
-            TrainerPool(ClientSampler.from_job(job), held_out=HeldOutTrainers(job.held_out) if job.held_out else UNSET),
+        aggregation = job.root_averaging
+        trainers = TrainerPool(
+            ClientSampler.from_job(job), held_out=HeldOutTrainers(job.held_out) if job.held_out else UNSET
         )
         return Server(
             plan=plan,

@@ -115,10 +115,8 @@ class TrainerPool(Struct):
             round_number: bits for round_number, bits in self.chosen_by_round.items() if round_number >= oldest_round
         }
         if self.held_out is not UNSET and not call.train:
-            self.live, self.held_out = (
-                self.live | self.held_out.waiting,
-                HeldOutTrainers(self.held_out.count, called=True),
-            )
+            self.live = self.live | self.held_out.waiting
+            self.held_out = HeldOutTrainers(self.held_out.count, called=True)
         if not call.train:
             self.backoff.recall(self.live)
         if not call.train or (self.sampler is None and not self.backoff.in_backoff(self.live)):
@@ -127,11 +125,13 @@ class TrainerPool(Struct):
         if self.sampler is None:
             self.sample = {}
             return self._call_chosen(None, call, channel) or self.call_backed_off(call, channel)
-        self.sample, self.observations = {}, {} if self.sampler.participation.rule.needs_measurements else UNSET
+        self.sample = {}
+        self.observations = {} if self.sampler.participation.rule.needs_measurements else UNSET
         self.sampler.open_round(call.round_number)
         if not self.sampler.participation.grants:
             return self._call_chosen(self.sampler.chosen, call, channel) or self.call_more(call, channel)
-        self.link_grants, self.chosen_by_round[call.round_number] = self.link_grants or LinkGrants(), b""
+        self.link_grants = self.link_grants or LinkGrants()
+        self.chosen_by_round[call.round_number] = b""
         self.link_grants.open_round(oldest_round)
         return [self.link_grants.request_op(call.round_number, self.sampler.chosen or Slots())]
 
@@ -141,12 +141,9 @@ class TrainerPool(Struct):
     def call_granted(self, call: RoundCall, channel: Channel, metrics: Metrics) -> list[Command]:
         """Call the trainers that the link allows to send. `metrics` is the result of the op `grant`."""
         assert self.link_grants is not UNSET
-        return self._call_chosen(
-            Slots.from_bits(self.chosen_by_round[call.round_number])
-            | self.link_grants.on_answer(call.round_number, metrics),
-            call,
-            channel,
-        )
+        already_chosen = Slots.from_bits(self.chosen_by_round[call.round_number])
+        granted = self.link_grants.on_answer(call.round_number, metrics)
+        return self._call_chosen(already_chosen | granted, call, channel)
 
     def check_garbled(self, slot: int, round_number: int, open_round: int) -> bool:
         """Return whether the link has corrupted an update that has just arrived, and record it for the open round."""
@@ -209,16 +206,15 @@ class TrainerPool(Struct):
 
         `counted_slots` are the slots in the round's model, including those of late updates.
         """
-        left_out = (
-            Slots()
-            if self.sampler is None
-            else self.sampler.unchosen()
-            if self.link_grants is UNSET
-            else self._uncalled_slots()
-        )
-        return Slots.of(
-            *{*left_out, *range(0 if self.held_out is UNSET else self.held_out.count)} - {*counted_slots}
-        ).bits()
+        if self.sampler is None:
+            left_out = Slots()
+        elif self.link_grants is UNSET:
+            left_out = self.sampler.unchosen()
+        else:
+            left_out = self._uncalled_slots()
+        held_out_count = 0 if self.held_out is UNSET else self.held_out.count
+        unchosen = {*left_out, *range(held_out_count)} - {*counted_slots}
+        return Slots.of(*unchosen).bits()
 
     def _uncalled_slots(self) -> Slots:
         return Slots.of(*(slot for task, slot in self.live.items() if task not in self.called))
@@ -231,11 +227,10 @@ class TrainerPool(Struct):
         else:
             self.chosen_by_round[call.round_number] = chosen.bits()
         tasks = self.backoff.select(task for task, slot in self.live.items() if self.is_chosen(slot, call.round_number))
-        self.sample = (
-            None
-            if chosen is None and not self.backoff.in_backoff(self.live)
-            else {task: self.live[task] for task in tasks}
-        )
+        if chosen is None and not self.backoff.in_backoff(self.live):
+            self.sample = None
+        else:
+            self.sample = {task: self.live[task] for task in tasks}
         return [
             channel.call(task, slot, self.call_for(slot, call))
             for task, slot in self.called.items()

@@ -40,11 +40,10 @@ Measurements of `fog_learning.training.backends.dense` range from 0.31 to 0.41.
 
 def _block_overhead(job: JobFile, spec: ModelSpec) -> float:
     dense = all(isinstance(layer, Linear | Relu | Flatten) for block in spec.blocks for layer in block.layers)
-    return (
-        NO_AUTOGRAD_OVERHEAD
-        if dense and not (spec.factory or spec.exits) and job.loss == "cross_entropy" and job.train.has_default_loss
-        else 1.0
-    )
+    has_plain_loss = job.loss == "cross_entropy" and job.train.has_default_loss
+    if dense and not (spec.factory or spec.exits) and has_plain_loss:
+        return NO_AUTOGRAD_OVERHEAD
+    return 1.0
 
 
 def requirements(
@@ -63,13 +62,20 @@ def requirements(
         passes: How many gradients of a batch each local step computes.
         keeps: Whether each trainer keeps a full personalised model.
     """
-    steps, batch, parameters = expected_steps(job, plan.nominal_steps, slots), job.train.batch_size, spec.parameters
+    steps = expected_steps(job, plan.nominal_steps, slots)
+    batch = job.train.batch_size
+    parameters = spec.parameters
     shared_value_count = shared_parameter_count(spec, plan.layers)
-    weight_bytes, slots = float(shared_value_count * value_bytes(job)), max(1, slots - job.held_out)
+    weight_bytes = float(shared_value_count * value_bytes(job))
+    slots = max(1, slots - job.held_out)
     # The size of the local state and its undo history, in copies of the model.
-    local_state_copies = (MAX_UNDO_ROUNDS + 1) * (
-        1.0 if keeps else 1.0 - shared_value_count / parameters if plan.layers and parameters else 0.0
-    )
+    if keeps:
+        local_share = 1.0
+    elif plan.layers and parameters:
+        local_share = 1.0 - shared_value_count / parameters
+    else:
+        local_share = 0.0
+    local_state_copies = (MAX_UNDO_ROUNDS + 1) * local_share
     blocks = (len(spec.facts()) + len(spec.exits)) * _block_overhead(job, spec) + 1  # drawing a batch counts as a block
     standard_steps = passes * steps * blocks / BENCHMARK_MODEL_BLOCKS
     sample_size = None if job.participation is None else job.participation.sample_size(slots)
@@ -79,9 +85,8 @@ def requirements(
     trainer_checkpoints = (
         compresses or job.stragglers.late == "accept" or keeps or bool(plan.layers) or job.data.shared is not None
     )  # ADR 27
-    trainer_flops = (
-        TRAINING_STEP_COST * spec.flops * batch + UPDATE_FLOPS * parameters
-    ) * passes * steps + compresses * CODEC_FLOPS * parameters
+    step_flops = TRAINING_STEP_COST * spec.flops * batch + UPDATE_FLOPS * parameters
+    trainer_flops = step_flops * passes * steps + compresses * CODEC_FLOPS * parameters
     trainer_phase = Phase(
         "trainer",
         trainer_flops,
@@ -106,10 +111,8 @@ def requirements(
         saves=1,
     )
     # Small updates arrive in memory, all at once.
-    trainer_copies, server_copies = (
-        4.0,
-        7.0 + max(held_updates, updates * up_bytes / max(1.0, weight_bytes)),
-    )
+    trainer_copies = 4.0
+    server_copies = 7.0 + max(held_updates, updates * up_bytes / max(1.0, weight_bytes))
     if large_model_bytes(job, spec):
         holds_call = (
             (trainer_checkpoints and not compresses)

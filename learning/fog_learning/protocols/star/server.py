@@ -164,9 +164,9 @@ class Server(ServerWithChannel):
         it.
         """
         assert self.weights is not None
-        return (
-            self.channel.as_received(self.weights) if self.round_log.evaluation.where == "federated" else self.weights
-        )
+        if self.round_log.evaluation.where == "federated":
+            return self.channel.as_received(self.weights)
+        return self.weights
 
     # -- events ------------------------------------------------------------------------
 
@@ -189,7 +189,8 @@ class Server(ServerWithChannel):
                 return [self.channel.first_model_op(("init",), ",".join(self.plan.layers))]
             # The runtime has repeated the commands that followed the checkpoint, including the calls.
             case Restored(label, roster):
-                previously_live, self.tally.interrupted = set(self.trainers.live), {}
+                previously_live = set(self.trainers.live)
+                self.tally.interrupted = {}
                 self._set_roster(roster)
                 restore_commands = self._ops_after_restore(label)
                 calls = [
@@ -198,11 +199,8 @@ class Server(ServerWithChannel):
                     if task not in previously_live
                     for call in self._repeat_call(task)
                 ]
-                return [
-                    *restore_commands,
-                    *calls,
-                    *(self._open_round(now) if self.phase == "idle" else self._close_if_ready(now)),
-                ]
+                round_commands = self._open_round(now) if self.phase == "idle" else self._close_if_ready(now)
+                return [*restore_commands, *calls, *round_commands]
             case Joined(peer) if peer.role == "trainer":
                 return self._on_trainer_joined(peer, now)
             # With `in_order`, a new instance is already live and Joined follows, so the task is kept.
@@ -246,17 +244,15 @@ class Server(ServerWithChannel):
             case OpCompleted(("valued", _), _, metrics):
                 self.hooks.on_contributions(metrics)
             case OpCompleted(("mean", round_number), _, metrics):
-                self.last_underfilled_round = (
-                    int(round_number) if metrics.get("median") else self.last_underfilled_round
-                )
+                if metrics.get("median"):  # too few updates for the job's rule, so the op took the median
+                    self.last_underfilled_round = int(round_number)
                 if self.custom_strategy and self.strategy and self.phase == "averaging" and round_number == self.round:
                     return [self._custom_strategy_op(self.strategy, metrics.get("n"))]
             case OpCompleted(("weights", round_number), refs, metrics) if (
                 self.phase == "averaging" and round_number == self.round
             ):
-                self.last_underfilled_round = (
-                    int(round_number) if metrics.get("median") else self.last_underfilled_round
-                )
+                if metrics.get("median"):
+                    self.last_underfilled_round = int(round_number)
                 return self._on_aggregated(refs, now)
             case OpCompleted((op_kind, *_)) if op_kind in CHANNEL_OPS:
                 if (weights := self.channel.on_op_completed(event)) is not None:
@@ -303,9 +299,9 @@ class Server(ServerWithChannel):
                 "trainers that are not held out" if self.trainers.held_out else "trainers", 0, 1, (), self.waiting_since
             )
         if self.phase != "open":
-            return self.channel.waiting() or (
-                None if self.remote_evaluation is None else self.remote_evaluation.waiting(self.round_log)
-            )
+            if channel_waiting := self.channel.waiting():
+                return channel_waiting
+            return None if self.remote_evaluation is None else self.remote_evaluation.waiting(self.round_log)
         if self.trainers.awaits_grant:
             return Waiting("a grant of the link", since=self.closing_policy.opened_at)
         awaited_tasks = tuple(task for task, slot in self.trainers.called.items() if not self._has_answered(slot))
@@ -437,10 +433,9 @@ class Server(ServerWithChannel):
         If the channel defers updates, the answer is always no: the trainer may have reported that it is ready while the
         server did not consider it live.
         """
-        return not self.channel.defers_updates and self.tally.interrupted.pop(peer.task, None) == (
-            peer.since,
-            peer.incarnation,
-        )
+        if self.channel.defers_updates:
+            return False
+        return self.tally.interrupted.pop(peer.task, None) == (peer.since, peer.incarnation)
 
     def _admit_trainer(self, peer: Peer) -> bool:
         """Let a trainer take part unless its node is excluded from the job, and return whether it was admitted."""
@@ -515,10 +510,8 @@ class Server(ServerWithChannel):
         )
 
     def _receive_update(self, update: Update, now: float) -> list[Command]:
-        task, is_late = (
-            self.trainers.task_by_slot[update.slots.members[0]],
-            update.round < self.round or self.phase != "open",
-        )
+        task = self.trainers.task_by_slot[update.slots.members[0]]
+        is_late = update.round < self.round or self.phase != "open"
         if self.channel.defers_updates and task not in self.trainers.live:
             return [ReportMetric("updates", 1, "late")]
         # The weights stay on the trainer, so only the number of examples can be checked.
@@ -623,10 +616,8 @@ class Server(ServerWithChannel):
         assert self.weights is not None
         assert update.weights is not None
         self.tally.sum = Handle(f"sum{self.round}")
-        slot, into = (
-            update.slots.members[0],
-            self.tally.sum if self.aggregation.is_streaming else Handle(f"update{self.round}-{index}"),
-        )
+        slot = update.slots.members[0]
+        into = self.tally.sum if self.aggregation.is_streaming else Handle(f"update{self.round}-{index}")
         if (update_id := update_id_of(update)) is not None:
             self.tally.update_ids[slot, update.round] = update_id
         tag = ("added", self.round, index, slot)
@@ -643,15 +634,13 @@ class Server(ServerWithChannel):
         They wait for the round's first on-time update, because the sum must still be empty when the checkpoint is
         saved.
         """
-        late_updates, self.late_updates = (
-            [update for update in self.late_updates if self.round - update.round <= self.stragglers.late_rounds],
-            [],
-        )
-        self.tally.max_staleness = max(
-            [self.tally.max_staleness, *(self.round - update.round for update in late_updates)]
-        )
-        self.tally.late_updates += [(update.round, update.slots.members, update.branch) for update in late_updates]
+        late_updates = [
+            update for update in self.late_updates if self.round - update.round <= self.stragglers.late_rounds
+        ]
+        self.late_updates = []
         ages = [self.round - update.round for update in late_updates]
+        self.tally.max_staleness = max([self.tally.max_staleness, *ages])
+        self.tally.late_updates += [(update.round, update.slots.members, update.branch) for update in late_updates]
         return [
             self._add_update_op(late_update, stale_weight(late_update.examples, age, self.stragglers.staleness), -age)
             for late_update, age in zip(late_updates, ages, strict=True)
@@ -665,12 +654,11 @@ class Server(ServerWithChannel):
                 if update_key[:2] != (round_number + index, (slot,))
             ]
         elif round_number == self.round:
-            self.tally.updates[index].refusal_reason, self.tally.updates[index].weights = reason, None
+            self.tally.updates[index].refusal_reason = reason
+            self.tally.updates[index].weights = None
             self.received_slots[round_number].pop(slot, None)
-        return [
-            ReportMetric("updates", 1, "bad"),
-            *self._refuse_update(slot, reason, round_number if index >= 0 else round_number + index, now),
-        ]
+        update_round = round_number if index >= 0 else round_number + index
+        return [ReportMetric("updates", 1, "bad"), *self._refuse_update(slot, reason, update_round, now)]
 
     def _refuse_update(self, slot: int, reason: str, round_number: int, now: float) -> list[Command]:
         """Record a refused update. After too many of them, neither this round nor a later one waits for its node."""
@@ -695,7 +683,8 @@ class Server(ServerWithChannel):
             return []
         if self._has_too_few_updates():
             return self._call_more_trainers() if self._all_answered() else []
-        received_count, called_count = len(self.received_slots[self.round]), len(self.trainers.called)
+        received_count = len(self.received_slots[self.round])
+        called_count = len(self.trainers.called)
         all_answered = received_count + len(self.tally.errors_by_slot) >= called_count and self._all_answered()
         no_trainer_can_continue = (
             all_answered
@@ -704,16 +693,12 @@ class Server(ServerWithChannel):
         )
         # Trainers in backoff are included, so that a backoff does not lower the quorum.
         member_count = called_count + len(self.trainers.backed_off)
-        if (
-            all_answered
-            and 0 < received_count < self.closing_policy.required_updates(member_count)
-            and (calls := self.trainers.call_backed_off(self._round_call(), self.channel))
-        ):
+        needs_backed_off = all_answered and 0 < received_count < self.closing_policy.required_updates(member_count)
+        if needs_backed_off and (calls := self.trainers.call_backed_off(self._round_call(), self.channel)):
             return [*calls, *self._timer_commands()]
         waits_for_none = all_answered and not self._expects_late_update(received_count, member_count)
-        if self.closing_policy.decide(now, received_count, member_count, waits_for_none) != "open" or (
-            all_answered and self.trainers.is_blocked_by_link(no_trainer_can_continue)
-        ):
+        decision = self.closing_policy.decide(now, received_count, member_count, waits_for_none)
+        if decision != "open" or (all_answered and self.trainers.is_blocked_by_link(no_trainer_can_continue)):
             return self.tally.batches.flush() if self.tally.batches.is_busy else self._start_aggregation(now)
         if all_answered and not received_count and (calls := self.trainers.call_more(self._round_call(), self.channel)):
             return [*calls, *self._timer_commands()]
@@ -755,7 +740,9 @@ class Server(ServerWithChannel):
 
     def _reopen_round(self, now: float) -> list[Command]:
         """Reopen a round in which every update was refused. Updates that arrived meanwhile are then not late after all."""
-        self.phase, self.tally.sum, self.received_slots[self.round] = "open", None, {}
+        self.phase = "open"
+        self.tally.sum = None
+        self.received_slots[self.round] = {}
         arrived_meanwhile = [update for update in self.late_updates if update.round == self.round]
         self.late_updates = [update for update in self.late_updates if update.round != self.round]
         return [
@@ -819,17 +806,14 @@ class Server(ServerWithChannel):
             self.late_updates = []
         self.tally.sum = None
         record = self._account_for_round(now)
-        round_number, is_last_round, round_log = self.round, self.round_log.is_last_round, self.round_log
+        round_number = self.round
+        is_last_round = self.round_log.is_last_round
+        round_log = self.round_log
         # With federated evaluation, this round's trainers have evaluated the previous round's weights.
-        previous_round_closes = (
-            []
-            if self.remote_evaluation
-            else [
-                command
-                for command in round_log.record_evaluation(round_number - 1, self._federated_metrics())
-                if isinstance(command, CloseRound)
-            ]
-        )
+        previous_round_closes: list[Command] = []
+        if not self.remote_evaluation:
+            evaluation_commands = round_log.record_evaluation(round_number - 1, self._federated_metrics())
+            previous_round_closes = [command for command in evaluation_commands if isinstance(command, CloseRound)]
         close_commands = [
             *previous_round_closes,
             *round_log.close(
@@ -847,14 +831,12 @@ class Server(ServerWithChannel):
             return [*checkpoint_commands, *self._open_round(now)]
         if is_last_round:
             self.phase = "rating"
-        commands = (
-            checkpoint_commands if is_last_round else [*checkpoint_commands, *self._open_round(now)]
-        )  # the evaluation overlaps the next round
-        return (
-            [self._evaluation_op(round_number), *commands]
-            if self._evaluates_before_checkpoint
-            else [*commands, self._evaluation_op(round_number)]
-        )
+            commands = checkpoint_commands
+        else:  # the evaluation overlaps the next round
+            commands = [*checkpoint_commands, *self._open_round(now)]
+        if self._evaluates_before_checkpoint:
+            return [self._evaluation_op(round_number), *commands]
+        return [*commands, self._evaluation_op(round_number)]
 
     def _account_for_round(self, now: float) -> RoundRecord:
         """Tell the sampler, the channel and the hooks which updates have counted, and return the round's record."""
@@ -877,18 +859,15 @@ class Server(ServerWithChannel):
         )
         reports = [(received.examples, received.metrics) for received in accepted]
         training_metrics = mean_metrics(reports) if self.loss_is_optional else {"loss": self.tally.mean_loss()}
-        metrics = (
-            training_metrics
-            | self.channel.round_metrics
-            | self.hooks.close_round(
-                training_metrics | pacing_metrics(reports), now - self.closing_policy.opened_at, now, len(accepted)
-            )
-        )
+        metrics = training_metrics | self.channel.round_metrics
+        round_s = now - self.closing_policy.opened_at
+        metrics |= self.hooks.close_round(training_metrics | pacing_metrics(reports), round_s, now, len(accepted))
         if self.hooks.steps is not UNSET:  # a round that is closed again may choose other steps
             self.branch = next_branch(f"{self.branch}/{self.hooks.steps}", ())
         if not accepted and self.trainers.is_blocked_by_link(has_stuck_trainer=False):
             metrics.pop("loss", None)
-        slots, examples = Slots.of(*self.tally.included_slots()), sum(received.examples for received in accepted)
+        slots = Slots.of(*self.tally.included_slots())
+        examples = sum(received.examples for received in accepted)
         return RoundRecord(
             self.round, now, len(accepted), examples, metrics, slots.bits(), self.trainers.unchosen_bits(slots)
         )
@@ -931,10 +910,8 @@ class Server(ServerWithChannel):
 
     def _call_more_trainers(self) -> list[Command]:
         """Call more trainers, or fail the job, after all called ones have answered and too few have an update."""
-        if (
-            self.tally.errors_by_slot
-            and len(self.trainers.task_by_slot) - len(self.tally.errors_by_slot) < self.channel.min_updates
-        ):
+        usable_count = len(self.trainers.task_by_slot) - len(self.tally.errors_by_slot)
+        if self.tally.errors_by_slot and usable_count < self.channel.min_updates:
             return self.round_log.fail(f"round {self.round} has too few {TOO_FEW_SUBJECT}: {self.tally.first_error}")
         return self.trainers.call_more(self._round_call(), self.channel)
 
@@ -945,7 +922,8 @@ class Server(ServerWithChannel):
 
     def _reopen_without(self, dropped: dict[str, str], now: float) -> list[Command]:
         """Reopen the round without the updates of the trainers that have dropped out."""
-        self.phase, self.received_slots[self.round] = "open", {received.slot: True for received in self.tally.updates}
+        self.phase = "open"
+        self.received_slots[self.round] = {received.slot: True for received in self.tally.updates}
         for slot, task in self.trainers.task_by_slot.items():
             if task in dropped or task not in self.trainers.live:
                 self._forget_deferred_update(slot)

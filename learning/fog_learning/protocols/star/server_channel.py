@@ -185,28 +185,17 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
         model = self.delivery_for(slot, self.reference_for(slot).previous_digest if is_model_unknown else None)
         self.held_digests[slot] = model.digest
         self.record_call_size([slot], None if is_model_unknown else model)
-        return Send(
-            task,
-            replace(
-                CodedCall.from_call(call, model, self.up_scheme_for(slot)),
-                receipt=self.receipts.receipt_for(slot),
-                rejoined=is_model_unknown,
-            ),
-            latest=True,
-        )
+        coded_call = CodedCall.from_call(call, model, self.up_scheme_for(slot))
+        coded_call = replace(coded_call, receipt=self.receipts.receipt_for(slot), rejoined=is_model_unknown)
+        return Send(task, coded_call, latest=True)
 
     def call_all(self, live: Mapping[str, int], call: RoundCall) -> list[Command]:
         model = self.broadcast_delivery(live.values())
         if model is None:
             return [self.call(task, slot, call) for task, slot in live.items()]
         up_scheme = self.up_scheme_for(next(iter(live.values()), -1))
-        return [
-            Broadcast(
-                "trainer",
-                replace(CodedCall.from_call(call, model, up_scheme), receipts=self.receipts.newest),
-                latest=True,
-            )
-        ]
+        coded_call = replace(CodedCall.from_call(call, model, up_scheme), receipts=self.receipts.newest)
+        return [Broadcast("trainer", coded_call, latest=True)]
 
     def repeat_call(self, task: str, slot: int, call: RoundCall) -> list[Command]:
         """Repeat a call only with `up: auto`, which has several reference models of which a replica keeps just one."""
@@ -239,14 +228,10 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
         return not is_open or self.base_model_of(update) is not None
 
     def base_model_of(self, update: Update) -> HeldModel | None:
-        return next(
-            (
-                reference.current
-                for reference in self.references.values()
-                if branch_from_digest(reference.current.digest) == update.branch
-            ),
-            None,
-        )
+        for reference in self.references.values():
+            if branch_from_digest(reference.current.digest) == update.branch:
+                return reference.current
+        return None
 
 
 class SecureStarServerChannel:
@@ -262,7 +247,9 @@ class SecureStarServerChannel:
     def __init__(
         self, inner: PlainStarServerChannel, secure_sum: SecureServerChannel, state: ServerWithChannel
     ) -> None:
-        self.inner, self.secure_sum, self.state = inner, secure_sum, state
+        self.inner = inner
+        self.secure_sum = secure_sum
+        self.state = state
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.inner, name)

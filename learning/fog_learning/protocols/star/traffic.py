@@ -50,7 +50,8 @@ def traffic(
     slots = job.nodes.count or max(
         (record.updates + int.from_bytes(record.unchosen).bit_count() for record in records), default=1
     )
-    bytes_per_value, steps = job_value_bytes(job), expected_steps(job, plan.nominal_steps, slots)
+    bytes_per_value = job_value_bytes(job)
+    steps = expected_steps(job, plan.nominal_steps, slots)
     rounds_by_updates = Counter(record.updates for record in records).items()  # (updates, number of such rounds)
     formula_bytes = sum(
         round_count
@@ -68,16 +69,10 @@ def traffic(
             for updates, round_count, (up, down) in coded_rounds
         )
     if job.evaluation.by == "data_node":
-        formula_bytes += (
-            bytes_per_value
-            * spec.exchanged
-            * sum(record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records)
+        evaluation_count = sum(
+            record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records
         )
-    return TrafficEstimate(
-        sum(local_steps_of(record, steps) for record in records),
-        formula_bytes,
-        float(
-            bytes_per_value
-            * sum(round_count * paper_values_per_step(spec, updates) for updates, round_count in rounds_by_updates)
-        ),
-    )
+        formula_bytes += bytes_per_value * spec.exchanged * evaluation_count
+    total_steps = sum(local_steps_of(record, steps) for record in records)
+    paper_values = sum(round_count * paper_values_per_step(spec, updates) for updates, round_count in rounds_by_updates)
+    return TrafficEstimate(total_steps, formula_bytes, float(bytes_per_value * paper_values))

@@ -183,10 +183,8 @@ class Trainer(TrainerWithChannel):
                 self.waiting_since = now
             case Restored():
                 # The server may have rolled back together with this trainer.
-                self.waiting_since, self.server_restarted = (
-                    now,
-                    True,
-                )
+                self.waiting_since = now
+                self.server_restarted = True
             case Joined(peer) if peer.role == "server":
                 self.server_restarted = True
             case ReceivedCall():
@@ -217,11 +215,9 @@ class Trainer(TrainerWithChannel):
     def waiting(self, now: float) -> Waiting | None:
         if self.channel.blocked:
             return Waiting("the model", since=self.waiting_since)
-        return (
-            None
-            if self.current_call
-            else Waiting("the end of the training" if self.is_held_out else "the next round", since=self.waiting_since)
-        )
+        if self.current_call:
+            return None
+        return Waiting("the end of the training" if self.is_held_out else "the next round", since=self.waiting_since)
 
     def status_note(self) -> str:
         return self.channel.status_note()
@@ -251,18 +247,20 @@ class Trainer(TrainerWithChannel):
         undo_log = self.undo_log or []
         if any((entry.round, entry.branch) == (round_number, branch) for entry in undo_log):
             return
-        self.state_before, self.state_after, self.last_trained_round = self.state_in_use, state, round_number
+        self.state_before = self.state_in_use
+        self.state_after = state
+        self.last_trained_round = round_number
         if state is not None or undo_log:
-            self.undo_log = [
-                *(entry for entry in undo_log if entry.round < round_number),
-                UndoEntry(round_number, branch, self.state_in_use),
-            ][-MAX_UNDO_ROUNDS:]
+            entries = [entry for entry in undo_log if entry.round < round_number]
+            entries.append(UndoEntry(round_number, branch, self.state_in_use))
+            self.undo_log = entries[-MAX_UNDO_ROUNDS:]
 
     def _is_running_round(self, round_number: str | int) -> bool:
         return self.current_call is not None and self.current_call.message.round_number == round_number
 
     def _on_call(self, call: ReceivedCall) -> list[Command]:
-        round_number, is_on_new_branch = call.message.round_number, self._is_on_new_branch(call.message)
+        round_number = call.message.round_number
+        is_on_new_branch = self._is_on_new_branch(call.message)
         # A call that still waits for its model has run nothing, so it can simply be replaced.
         if self.channel.blocked and (round_number >= self.newest_round or self.server_restarted):
             return self._begin_call(call)
@@ -287,13 +285,11 @@ class Trainer(TrainerWithChannel):
         return call.round_number == self.newest_round and call.branch != self.branch
 
     def _begin_call(self, call: ReceivedCall) -> list[Command]:
-        self.current_call, self.newest_round, self.branch, self.server_restarted, self.evaluation_metrics = (
-            call,
-            call.message.round_number,
-            call.message.branch,
-            False,
-            {},
-        )
+        self.current_call = call
+        self.newest_round = call.message.round_number
+        self.branch = call.message.branch
+        self.server_restarted = False
+        self.evaluation_metrics = {}
         return self._fetch_model()
 
     def _fetch_model(self) -> list[Command]:
@@ -372,26 +368,19 @@ class Trainer(TrainerWithChannel):
 
     def _on_trained(self, refs: dict[str, Ref], metrics: Metrics, now: float) -> list[Command]:
         assert self.current_call is not None
-        round_number, sender, branch = (
-            self.current_call.message.round_number,
-            self.current_call.sender,
-            self.current_call.message.branch,
-        )
+        round_number = self.current_call.message.round_number
+        sender = self.current_call.sender
+        branch = self.current_call.message.branch
         self._commit_local_state(round_number, branch, refs.get("own"))
         call, examples = self.current_call.message, int(metrics["examples"])
         weights = refs["weights"] if examples else None
-        if weights and (
-            encode_op := self.channel.encode(
-                round_number,
-                call.model,
-                weights,
-                ("encoded", round_number),
-                examples,
-                reported_metrics(metrics),
-                call.up_scheme,
+        if weights:
+            tag = ("encoded", round_number)
+            encode_op = self.channel.encode(
+                round_number, call.model, weights, tag, examples, reported_metrics(metrics), call.up_scheme
             )
-        ):
-            return [encode_op]
+            if encode_op:
+                return [encode_op]
         update, follow_up_commands = self._complete_update(
             Update(
                 round_number,
@@ -453,7 +442,8 @@ class Trainer(TrainerWithChannel):
 
     def _on_op_failed(self, op_kind: str, reason: str, now: float) -> list[Command]:
         assert self.current_call is not None
-        round_number, sender = self.current_call.message.round_number, self.current_call.sender
+        round_number = self.current_call.message.round_number
+        sender = self.current_call.sender
         error_message = Send(
             sender,
             NoUpdate(round_number, Slots.of(self.slot), f"{_OP_DESCRIPTIONS.get(op_kind, op_kind)} failed: {reason}"),
@@ -469,7 +459,10 @@ class Trainer(TrainerWithChannel):
 
     def _begin_next_call(self, now: float) -> list[Command]:
         """Begin the next round, if one waits."""
-        call, self.current_call, self.next_call, self.waiting_since = self.next_call, None, None, now
+        call = self.next_call
+        self.current_call = None
+        self.next_call = None
+        self.waiting_since = now
         return [] if call is None else self._begin_call(call)
 
     def _on_encoded(self, sent: SentUpdate, now: float) -> list[Command]:
@@ -479,7 +472,8 @@ class Trainer(TrainerWithChannel):
         sent, and its values return to the residual.
         """
         assert self.current_call is not None
-        sent.evaluation, is_late = self.evaluation_metrics, sent.status == "returned" and self.next_call is not None
+        sent.evaluation = self.evaluation_metrics
+        is_late = sent.status == "returned" and self.next_call is not None
         send_or_count = (
             ReportMetric("updates", 1, "late")
             if is_late

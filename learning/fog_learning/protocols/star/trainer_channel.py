@@ -214,7 +214,9 @@ class SecureTrainerChannel:
     keeps_model = True
 
     def __init__(self, inner: PlainTrainerChannel, secure_sum: SecureClientChannel, state: TrainerWithChannel) -> None:
-        self.inner, self.secure_sum, self.state = inner, secure_sum, state
+        self.inner = inner
+        self.secure_sum = secure_sum
+        self.state = state
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.inner, name)
@@ -248,13 +250,10 @@ class SecureTrainerChannel:
 
     def held_update_for(self, call: AnyCall) -> Update | None:
         ready_notice = self.state.ready_notice
-        return (
-            ready_notice
-            if self.secure_sum.update
-            and ready_notice
-            and (ready_notice.round, ready_notice.branch) == (call.round_number, call.branch)
-            else None
-        )
+        if not self.secure_sum.update or not ready_notice:
+            return None
+        answers_call = (ready_notice.round, ready_notice.branch) == (call.round_number, call.branch)
+        return ready_notice if answers_call else None
 
     def metric_commands(self, metrics: Metrics) -> list[Command]:
         """Report nothing, because the node's loss is as private as its update."""

@@ -62,12 +62,9 @@ def metric_names(update: LocalUpdate) -> tuple[str, ...]:
 
 def add_to_big_int(big_int_bytes: Array, addend: int) -> None:
     """Add to the big-endian integer in these bytes, in place and with wrap-around."""
-    big_int_bytes[:] = np.frombuffer(
-        ((int.from_bytes(big_int_bytes.tobytes()) + addend) & ((1 << 8 * len(big_int_bytes)) - 1)).to_bytes(
-            len(big_int_bytes)
-        ),
-        np.uint8,
-    )
+    size = len(big_int_bytes)
+    total = (int.from_bytes(big_int_bytes.tobytes()) + addend) & ((1 << 8 * size) - 1)
+    big_int_bytes[:] = np.frombuffer(total.to_bytes(size), np.uint8)
 
 
 class FixedPointEncoding:
@@ -91,11 +88,10 @@ class FixedPointEncoding:
         self._step_size = {VALUES: bound / (2**31 - 1 - scale.members), BUFFERS: BUFFER_STEP}
         self._digit_bits = {MEMBERS: 128, CLIPPED_COUNT_METRIC: COUNT_BITS}
         for name in scale.metrics:
-            self._digit_bits |= (
-                dict.fromkeys(COUNT_TABLES[name], COUNT_BITS)
-                if name in COUNT_TABLES
-                else {name: SUM_BITS, ROWS_PREFIX + name: COUNT_BITS}
-            )
+            if name in COUNT_TABLES:
+                self._digit_bits |= dict.fromkeys(COUNT_TABLES[name], COUNT_BITS)
+            else:
+                self._digit_bits |= {name: SUM_BITS, ROWS_PREFIX + name: COUNT_BITS}
 
     def zeros(self) -> Arrays:
         values, buffers = (
@@ -115,17 +111,13 @@ class FixedPointEncoding:
 
     def encode(self, weights: Mapping[str, Array], update: LocalUpdate, rng: np.random.Generator) -> Arrays:
         """Encode the change from the template to `weights`, and the metrics. Rounding is stochastic, to avoid bias."""
-        encoded, clipped_count, dither = (
-            self.zeros(),
-            0,
-            rng.random(min(BLOCK_VALUES, sum(each.size for each in weights.values()))),
-        )
+        encoded = self.zeros()
+        clipped_count = 0
+        dither = rng.random(min(BLOCK_VALUES, sum(each.size for each in weights.values())))
         for name, vector, span, block in self._blocks(encoded):
-            new, old, bound = (
-                weights[name].reshape(-1)[span],
-                self._template[name].reshape(-1)[span],
-                self._bound[vector],
-            )
+            new = weights[name].reshape(-1)[span]
+            old = self._template[name].reshape(-1)[span]
+            bound = self._bound[vector]
             change = np.subtract(new, old, dtype=np.float64) if vector == VALUES else to_float64(new) - to_float64(old)
             if not -bound <= change.min() <= change.max() <= bound:
                 change[new == old] = 0.0  # a buffer may hold infinity
@@ -134,7 +126,8 @@ class FixedPointEncoding:
             change *= update.examples / self._scale.examples / self._step_size[vector]
             change += dither[: len(change)]
             block[:] = np.floor(change, out=change)
-        digits, packed = {MEMBERS: 1, CLIPPED_COUNT_METRIC: clipped_count, **_metric_digits(update)}, 0
+        digits = {MEMBERS: 1, CLIPPED_COUNT_METRIC: clipped_count, **_metric_digits(update)}
+        packed = 0
         for name, bits in self._digit_bits.items():
             packed = (packed << bits) + digits.get(name, 0)
         add_to_big_int(encoded[METRICS], packed)

@@ -23,14 +23,14 @@ def add_masked(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
     Raises:
         OpError: The update does not have the shapes and dtypes of an encoded update of these weights.
     """
-    total, masked_update = (
+    total = (
         inputs["sum"]
-        or FixedPointEncoding(inputs.get("like", {}), backend.untrained_tensors, inputs["argument"]).zeros(),
-        inputs["add"],
+        or FixedPointEncoding(inputs.get("like", {}), backend.untrained_tensors, inputs["argument"]).zeros()
     )
-    if {name: (array.dtype, array.shape) for name, array in masked_update.items()} != {
-        name: (array.dtype, array.shape) for name, array in total.items()
-    }:
+    masked_update = inputs["add"]
+    layout = {name: (array.dtype, array.shape) for name, array in masked_update.items()}
+    expected_layout = {name: (array.dtype, array.shape) for name, array in total.items()}
+    if layout != expected_layout:
         raise OpError("its size does not fit the model")
     total = total.own()
     for name in VECTORS:
@@ -48,16 +48,16 @@ def unmask(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     attempt, scale, groups = inputs["argument"]
     total = Arrays(inputs["sum"], frozen=True).own()
     for group in groups:
-        keys, masks = GroupKeys(inputs["secrets"].job, attempt, str(params["model"]), group.keys), []
+        keys = GroupKeys(inputs["secrets"].job, attempt, str(params["model"]), group.keys)
+        masks = []
         # For a member in the sum, the secret is its seed, which removes its self mask. For one that dropped out, it is
         # its mask key, which cancels the pairwise masks that the others added for it.
         for owner in group.sharing_slots:
             secret = shamir.combine({holder: shares[owner] for holder, shares in group.revealed_shares.items()})
-            masks += (
-                [keys.self_mask(secret, -1)]
-                if owner in group.counted_slots
-                else keys.pairwise_masks(owner, secret, group.counted_slots)
-            )
+            if owner in group.counted_slots:
+                masks.append(keys.self_mask(secret, -1))
+            else:
+                masks += keys.pairwise_masks(owner, secret, group.counted_slots)
         keys.apply_masks(masks, total)
     encoding = FixedPointEncoding(inputs.get("like", {}), backend.untrained_tensors, scale, float(params["bound"]))
     outputs: dict[str, Any] = {

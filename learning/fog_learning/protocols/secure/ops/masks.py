@@ -72,7 +72,8 @@ class GroupKeys:
         for name in VECTORS:
             for start in range(0, len(encoded[name]), BLOCK_VALUES):
                 block = encoded[name][start : start + BLOCK_VALUES]
-                zeros, mask = _ZEROS[: block.nbytes], np.frombuffer(buffer, block.dtype, len(block))
+                zeros = _ZEROS[: block.nbytes]
+                mask = np.frombuffer(buffer, block.dtype, len(block))
                 for stream, sign in streams:
                     stream.update_into(zeros, buffer)
                     (np.add if sign > 0 else np.subtract)(block, mask, out=block)

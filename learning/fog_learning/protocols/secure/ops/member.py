@@ -94,7 +94,10 @@ def answer_head(backend: MemberBackend, task: str, inputs: dict[str, Any], param
     Raises:
         OpError: Answering would make the member break the protocol.
     """
-    (request, update), log, secrets, head = inputs["argument"], inputs["log"], inputs["secrets"], str(params["head"])
+    request, update = inputs["argument"]
+    log = inputs["log"]
+    secrets = inputs["secrets"]
+    head = str(params["head"])
     state = previous_state = load_state(log)
     if (declined := _refusal(state, head, request, update)) is not None:
         return {"result": declined}, {}
@@ -116,12 +119,14 @@ def answer_head(backend: MemberBackend, task: str, inputs: dict[str, Any], param
         case MaskRequest():
             if state.held_shares:
                 stored_update = load_masked_update(log)
-                return {"result": Declined(request.attempt, "lost", LOST_REASON)} if stored_update is None else {
-                    "masked": Arrays.decode(stored_update)
-                }, {}
+                if stored_update is None:
+                    return {"result": Declined(request.attempt, "lost", LOST_REASON)}, {}
+                return {"masked": Arrays.decode(stored_update)}, {}
             if "like" in inputs and secrets.max_row_share is not None:
                 _check_row_share(state, request, update.examples, secrets.max_row_share)
-            require_matching_tensors(weights := inputs.get("weights", {}), template := inputs.get("like", Arrays()))
+            weights = inputs.get("weights", {})
+            template = inputs.get("like", Arrays())
+            require_matching_tensors(weights, template)
             encoding = FixedPointEncoding(template, backend.untrained_tensors, request.scale, float(params["bound"]))
             encoded = encoding.encode(weights, update, np.random.default_rng(int.from_bytes(secrets.random_bytes(16))))
             state = _with_masked(state, request, encoded, secrets)
@@ -156,11 +161,12 @@ def load_masked_update(log: TaskLog) -> bytes | None:
 def store_state(log: TaskLog, state: MemberState, masked: Arrays | None) -> bool:
     """Append the state and any masked update, erase the older entries, and return whether the writes succeeded."""
     entry_number = _newest_entry(log) + 2
-    if stored := (masked is None or log.append(entry_number - 1, masked.encode())) and log.append(
-        entry_number, msgspec.msgpack.encode(state)
-    ):
-        log.erase(entry_number if masked is None else entry_number - 1)
-    return stored
+    if masked is not None and not log.append(entry_number - 1, masked.encode()):
+        return False
+    if not log.append(entry_number, msgspec.msgpack.encode(state)):
+        return False
+    log.erase(entry_number if masked is None else entry_number - 1)
+    return True
 
 
 def _newest_entry(log: TaskLog) -> int:
@@ -271,15 +277,12 @@ def _check_row_share(state: MemberState, request: MaskRequest, examples: int, li
 
 def _with_masked(state: MemberState, request: MaskRequest, encoded: Arrays, secrets: NodeSecrets) -> MemberState:
     assert state.offer is not None
-    slot, keys, held_shares = (
-        state.offer.keys.slot,
-        GroupKeys(secrets.job, state.attempt, state.offer.model, state.group),
-        {},
-    )
+    slot = state.offer.keys.slot
+    keys = GroupKeys(secrets.job, state.attempt, state.offer.model, state.group)
+    held_shares = {}
     share_keys = keys.share_keys(slot, state.share_secret, sending=False)
-    if not {slot} <= request.shares.keys() <= share_keys.keys() or len(request.shares) < share_threshold(
-        len(state.group)
-    ):
+    has_valid_owners = {slot} <= request.shares.keys() <= share_keys.keys()
+    if not has_valid_owners or len(request.shares) < share_threshold(len(state.group)):
         raise OpError("too few members of its group are left to hide its update")
     for owner, sealed in request.shares.items():
         try:
@@ -295,9 +298,8 @@ def _with_masked(state: MemberState, request: MaskRequest, encoded: Arrays, secr
 def _with_revealed(state: MemberState, request: UnmaskRequest) -> MemberState:
     assert state.offer is not None
     counted = set(request.counted_slots)
-    if not {state.offer.keys.slot} <= counted <= state.held_shares.keys() or len(counted) < share_threshold(
-        len(state.group)
-    ):
+    is_valid_set = {state.offer.keys.slot} <= counted <= state.held_shares.keys()
+    if not is_valid_set or len(counted) < share_threshold(len(state.group)):
         raise OpError("the sum has too few members of its group to hide their updates")
     shares = {
         owner: share_pair[shamir.SECRET_BYTES :] if owner in counted else share_pair[: shamir.SECRET_BYTES]
