@@ -16,11 +16,10 @@ With `participation`, only a limited number of trainers are called at a time, an
 or a custom strategy treats the result of `advance` as the round's mean, and computes the next model from it
 (`strategies/commands.py`).
 
-| op         | inputs                | params                                        | outputs          | metrics       |
-|------------|-----------------------|-----------------------------------------------|------------------|---------------|
-| difference | trained, base         |                                               | change           |               |
-| advance    | weights, add0, add1 … | rule, byzantine, clip, updates, n0, factor0 … | weights, add0? … | bytes, median
-|
+| op         | inputs               | params                                       | outputs         | metrics       |
+|------------|----------------------|----------------------------------------------|-----------------|---------------|
+| difference | trained, base        |                                              | change          |               |
+| advance    | weights, add0, add1… | rule, byzantine, clip, updates, n0, factor0… | weights, add0?… | bytes, median |
 
 The other ops are those of `fog_learning.protocols.star.descriptor`, and `train` gets the local round as its round. A
 trainer runs the same `TrainerOps` as in the method's synchronous form, so a personalised state develops on its node
