@@ -2,11 +2,11 @@
 
 An encoded update has three arrays:
 
-| array   | holds                                                        | modulo         | resolution                  |
-|---------|--------------------------------------------------------------|----------------|-----------------------------|
-| values  | change of the trained weights × the node's share of the rows | 2³² each       | bound / (2³¹ − 1 − nodes)   |
-| buffers | the same for large counters and running statistics           | 2⁶⁴ each       | 2⁻²⁸                        |
-| metrics | sums and counts, packed into one big integer                 | its own length | 2⁻⁹⁶ for sums, 1 for counts |
+| array   | holds                                                        | modulo       | resolution                  |
+|---------|--------------------------------------------------------------|--------------|-----------------------------|
+| values  | change of the trained weights × the node's share of the rows | 2³² each     | bound / (2³¹ − 1 − nodes)   |
+| buffers | the same for large counters and running statistics           | 2⁶⁴ each     | 2⁻²⁸                        |
+| metrics | sums and counts, packed into one big integer                 | its length   | 2⁻⁹⁶ for sums, 1 for counts |
 
 A *digit* is one signed bit field of that big integer. Each metric has a digit for its sum, and one, named with
 ROWS_PREFIX, for the rows behind that sum. The digit MEMBERS counts the updates, which shows whether the masks have
