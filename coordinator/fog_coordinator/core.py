@@ -1,8 +1,11 @@
-"""The coordinator as a pure state machine: events in, effects out, time is an argument. Run live by `shell`, in virtual time by the simulator.
+"""The coordinator as a pure state machine: events go in, effects come out, and the time is an argument.
 
-Call a handler, then perform what `take()` returns, in order: a `JournalRecord` is durable before the `SendToNode`s behind it leave. Call
-`on_timer(now)` when `next_timer()` is reached. `now`: seconds of one clock that never goes back, also not over restarts; `wall` has the date.
-Requests of people are answered above the core, by fog_coordinator.messaging.request_dispatch.
+The package `shell` runs it against a real broker and disk, and the simulator runs it in virtual time. Either one calls
+a handler, and then performs the effects that `take_effects()` returns, in order. A `JournalRecord` must be durable
+before the messages that follow it are sent. `on_timer(now)` must be called when the time `next_timer()` is reached.
+
+`now` is in seconds of a clock that never goes back, not even across restarts. Dates come from `Core.wall_clock`.
+Operators' requests are answered one layer up, by `fog_coordinator.messaging.request_dispatch`.
 """
 
 from __future__ import annotations
@@ -65,9 +68,35 @@ from fog_coordinator.telemetry.stats_relay import StatsRelay
 
 
 class Core:
-    """The whole coordinator without I/O. It owns the state and the parts that decide, and passes each event on to them.
+    """The whole coordinator without I/O. It owns the state and the components that decide, and routes events to them.
 
-    The `on_…` methods take events of nodes and timers. The methods under "requests" make the changes that `api/` has checked.
+    The `on_…` methods handle events from nodes, the broker and timers. The methods in the section "requests" make the
+    changes that `api/` has already validated.
+
+    **State.** `FleetState` holds all nodes, jobs and models, and the queue of effects. The *journal* is their durable
+    copy. A job's *table* (its placement) says which task runs on which node, and its *view* is a number that rises
+    whenever the table changes. Each node is sent a `Desired` message with everything that it should run.
+
+    **Phases of a job.**
+
+    - WAITING: something is missing, such as enough suitable nodes. QUEUED: its nodes are busy with other jobs or lack
+      memory. Both end when admission has placed all tasks.
+    - PREPARING: the nodes start workers, which check their data and code (the preflight). The job then runs or fails.
+    - RUNNING: the tasks train or serve. The coordinator only keeps the table in line with the nodes that come and go.
+      Training ends when the *root* task, such as the FedAvg server, delivers the result.
+    - PAUSED: the job keeps its table and checkpoints, but has no workers. A resumed job returns to the queue.
+    - FINISHED, FAILED or CANCELLED: the job has ended. It is remembered until it is removed or pruned.
+
+    **Invariants.**
+
+    - A row that is written before a message is emitted is durable before that message leaves.
+    - An event usually only schedules the reconciliation of a job, so that changes close in time share one view.
+    - A node's silence does not count against it while the coordinator is disconnected from the broker.
+    - `validate_state` checks the invariants of the job table, which hold after every event.
+
+    **After a crash** a new Core is built from the journal, and its first event schedules a reconciliation of all placed
+    jobs. Training continues on the nodes meanwhile. If the journal is lost or out of date, `Adoption` recovers the jobs
+    from the tables that the nodes hold.
     """
 
     def __init__(
@@ -84,8 +113,21 @@ class Core:
         credentials: Credentials = Credentials(),
         wall: WallClock | None = None,
     ) -> None:
-        """tables: what the journal holds. check: see Check; by default that of fog_learning. secret: see Seal. nodes, operators: of the
-        configuration, see Records and Operators. files: by default in memory. wall: by default `now` is Unix time."""
+        """Build the state from the journal.
+
+        Args:
+            nonce: A value that identifies this process of the coordinator.
+            tables: The rows of the journal.
+            rules: Timeouts and limits.
+            check: Parses and validates a job's spec. The default is `admission.parse_job_spec`.
+            version: The version of this program.
+            secret: The secret with which `TableMac` authenticates the tables that nodes are sent.
+            nodes: The node records of the configuration file.
+            operators: The operators of the configuration file, with their roles.
+            files: The store of models and code. By default files are kept in memory.
+            credentials: The coordinator's keys and security settings.
+            wall: Converts `now` to Unix time. By default `now` is Unix time already.
+        """
         self.nonce = nonce
         self.rules = rules
         self.version = version
@@ -96,12 +138,12 @@ class Core:
         self.check_job = check or admission.parse_job_spec
         self.started_at: float | None = None
         self.denied_subscriptions: tuple[str, ...] = ()
-        """Subscriptions that the broker refuses the coordinator: set by the shell, shown by `ping`."""
+        """Subscriptions that the broker has denied the coordinator. The shell sets them, and `ping` shows them."""
         self.refused_senders = RefusedSenders()
-        """Users whose messages were refused: kept by the exchange, shown by `ping` and `node show`."""
+        """Users whose messages were refused. `messaging/` records them, and `ping` and `node show` list them."""
         self.operators, self.callers = Operators(operators), RequestAuthenticator(nonce, credentials, self.wall_clock)
         readable_tables, self.unreadable_rows = drop_unreadable_rows(tables or {})
-        """aside: what of the journal cannot be read, for a person."""
+        """`unreadable_rows` tells an operator which parts of the journal could not be read."""
         fleet_state = self._fleet_state = FleetState(
             nonce, readable_tables, rules, self.check_job, secret, nodes, credentials
         )
@@ -114,7 +156,8 @@ class Core:
         self.files = StoredFiles(
             files or MemoryFileStore(), fleet_state.desired_state.files_of, fleet_state.effects, credentials
         )
-        if self.unreadable_rows:  # the rows that cannot be read may claim any file
+        # An unreadable row might need any file, so keep them all.
+        if self.unreadable_rows:
             self.files.claims.append(self.files.store.names)
         self.models, self.broker_users, self.revocations = (
             fleet_state.models,
@@ -159,29 +202,31 @@ class Core:
 
     @property
     def storage_problems(self) -> tuple[str, ...]:
-        """Of the journal or the disk, and of the shared store."""
+        """The current problems of the journal, the disk and the shared file store, as text for an operator."""
         return tuple(filter(None, (self.disk_status.problem, self.files.problem)))
 
     # -- events ----------------------------------------------------------------------------
 
     def on_connected(self, now: float) -> None:
-        """The bus is connected: count silence from now on."""
+        """Handle a new connection to the broker. The nodes' silence is counted from now on."""
         self.ensure_started(now)
         self._trace.add(now, "connected")
         self._watchdog.connected = True
         self.node_table.start_listening(now)
-        if self.credentials.rabbitmq:  # it sends no retained presence to a wildcard
+        # RabbitMQ sends no retained presence messages to a wildcard subscription, so ask the nodes.
+        if self.credentials.rabbitmq:
             for node in self.node_table:
                 if not (node.online or node.revoked):
                     self._request_announcement(now, node.node)
 
     def on_disconnected(self, now: float) -> None:
-        """Do not count silence while the bus is down."""
+        """Handle the loss of the broker connection. The nodes' silence is not counted until it is back."""
         self.ensure_started(now)
         self._trace.add(now, "disconnected")
         self._watchdog.connected = False
 
     def on_presence(self, now: float, presence: Presence) -> None:
+        """Handle the news that a node has gone online or offline. An unknown node is asked to announce itself."""
         self.ensure_started(now)
         if self.node_table.get(presence.node) is None:
             if presence.online:
@@ -195,18 +240,17 @@ class Core:
                 self._request_announcement(now, changed_node.node)
 
     def on_announce(self, now: float, announce: Announce) -> None:
+        """Handle a node's description of itself, which may include job tables that it was asked for."""
         self.ensure_started(now)
         self._trace.add(now, "announce", announce.node, text=announce.nonce)
         known_node = self.node_table.get(announce.node)
         old_payload_limit = known_node.profile.payload_bytes if known_node is not None else 0
         node, profile_changed = self.node_table.on_announce(now, announce)
-        if (
-            node.profile.payload_bytes != old_payload_limit
-        ):  # all nodes of its jobs send smaller pieces, or larger ones again
+        # All nodes of this node's jobs must adapt the size of their chunks.
+        if node.profile.payload_bytes != old_payload_limit:
             self._payload_limits_due_at = self._payload_limits_due_at or now + len(self.node_table) * self.rules.pace_s
-        if known_node is None or (
-            profile_changed and now - node.persisted_message_at >= 1.0
-        ):  # else `keep` writes it: a flood must not keep the disk busy
+        # A flood of announcements must not keep the disk busy. A skipped row is written later, with the counters.
+        if known_node is None or (profile_changed and now - node.persisted_message_at >= 1.0):
             self._fleet_state.effects.write(node.row())
         self._unknown_nodes.forget(node.node)
         self.adoption.on_job_ends(now, announce.ended_jobs)
@@ -219,6 +263,7 @@ class Core:
         self._watchdog.on_node_announced(now, node)
 
     def on_goodbye(self, now: float, goodbye: Goodbye) -> None:
+        """Handle an agent's notice that it is shutting down. Its node is drained."""
         self.ensure_started(now)
         node = self.node_table.get(goodbye.node)
         if node is not None and node.nonce == goodbye.nonce and node.online and not node.said_goodbye:
@@ -227,6 +272,7 @@ class Core:
             self._on_drain_changed(now, node)
 
     def on_heartbeat(self, now: float, heartbeat: Heartbeat) -> None:
+        """Handle a node's periodic report on itself and its workers."""
         self.ensure_started(now)
         known_node = self.node_table.get(heartbeat.node)
         old_worker_lines, old_reports = worker_lines(known_node), known_node.workers if known_node else {}
@@ -245,29 +291,42 @@ class Core:
         self._fleet_state.send_changed_desired(now)
 
     def on_delta(self, now: float, name: str, delta: HeartbeatDelta) -> None:
-        """A delta from which no heartbeat can be made: it is empty, or its keyframe is missing."""
+        """Handle a heartbeat delta that yields no heartbeat, because it is empty or its keyframe is missing."""
         self.ensure_started(now)
         if not self.node_table.mark_alive(now, name) or delta.data:
             self._request_announcement(now, name, delta.site)
 
     def on_broker_users(self, now: float, payload: bytes | UserListing) -> None:
-        """As BrokerUsers.on_response."""
+        """Handle the broker's response to a change or listing of its users. See `BrokerUsers.on_response`."""
         self.broker_users.on_response(now, payload)
         self._fleet_state.restore_device_blocks()
 
     def on_unsent(self, now: float, name: str, size_bytes: int, limit_bytes: int) -> str | None:
-        """A node's Desired is larger than a message may be. Why, for a person, the first time that its content is; else None."""
+        """Record that a node's Desired could not be sent because it exceeds the size limit of a message.
+
+        Returns:
+            An explanation for an operator, or None if this content was reported before or the node is unknown.
+        """
         return self._fleet_state.on_unsent(now, name, size_bytes, limit_bytes)
 
     def result_refusal(self, job: str, task: str, node: str) -> str | None:
-        """As jobs.result_checks.refusal."""
+        """Return why a result from this task and node is not accepted. See `result_checks.sender_refusal`."""
         return sender_refusal(self.job_table.get(job), task, node)
 
     def validate_result(
         self, now: float, result: Result, models: Mapping[int, Buffer | None], reason: str | None = None
     ) -> str | None:
-        """Why a result that is waited for does not fit its job, which fails by that; None if it fits. models: see jobs.result_checks.unfit.
-        why: a reason that the caller has found."""
+        """Check an expected result against its job, and fail the job if the result is invalid.
+
+        Args:
+            now: The coordinator's time.
+            result: What the root task has delivered.
+            models: The delivered weights by round, as `result_checks.result_problem` takes them.
+            reason: A problem that the caller has already found.
+
+        Returns:
+            Why the result is invalid, or None if it is valid.
+        """
         entry = self.job_table[result.job]
         reason = reason or result_problem(now, entry, result.reason, result.metrics, result.history, models)
         if reason:
@@ -291,7 +350,21 @@ class Core:
         kept_digests: Mapping[int, str] = {},
         files: ResultFiles = ResultFiles(),
     ) -> bool:
-        """The root's result; its blob (digest, '' if there is none) and its files are stored already. False for a job that is not under way."""
+        """End a job with the result of its root task. The weights and files must be stored already.
+
+        Args:
+            now: The coordinator's time.
+            job: The job's name.
+            metrics: The final metrics. Values that are not finite are dropped.
+            digest: The digest of the final weights, or '' if there are none.
+            reason: Why the root task has failed, or '' if it has succeeded.
+            history: The round records that came with the result.
+            kept_digests: The digests of the weights of earlier rounds that the job keeps, by round.
+            files: The result's files for the model registry.
+
+        Returns:
+            False if the job is unknown or not under way, in which case the result is ignored.
+        """
         self.ensure_started(now)
         entry = self.job_table.get(job)
         if entry is None or not entry.job.under_way:
@@ -324,7 +397,7 @@ class Core:
         return True
 
     def on_timer(self, now: float) -> None:
-        """Call when next_timer() is reached, or at any other time."""
+        """Do all the work that is due. Call this when `next_timer()` is reached; extra calls are harmless."""
         self.ensure_started(now)
         if self._watchdog.next_sweep_at is not None and now >= self._watchdog.next_sweep_at:
             self._watchdog.sweep(now)
@@ -345,7 +418,7 @@ class Core:
         self._fleet_state.send_changed_desired(now)
 
     def next_timer(self) -> float | None:
-        """None: only another event can change anything."""
+        """Return the time at which `on_timer` is due, or None if only another event can change anything."""
         times = (
             self._fleet_state.next_timer(),
             self._watchdog.next_sweep_at,
@@ -356,22 +429,22 @@ class Core:
         return min((time for time in times if time is not None), default=None)
 
     def take_effects(self) -> list[Effect]:
-        """Effects to perform now, in order; each is returned once."""
+        """Return the effects to perform now, in order. Each effect is returned once."""
         self.models.checks.start_next()
         return self._fleet_state.effects.take()
 
     def persist_counters(self) -> None:
-        """Write all sums down, see FleetState.persist_counters."""
+        """Write all counter totals to the journal."""
         self._fleet_state.persist_counters()
 
     def persist_some_counters(self, now: float) -> None:
-        """Call once a second while metrics are served, see FleetState.persist_some_counters."""
+        """Write a share of the changed counter totals. Call this once a second while metrics are served."""
         self._fleet_state.persist_some_counters(now)
 
     # -- requests --------------------------------------------------------------------------
 
     def ensure_started(self, now: float) -> None:
-        """The first event starts the timers; every handler calls this."""
+        """Start the timers at the first event. The event handlers call this first."""
         if self.started_at is None:
             self.started_at = now
             self.node_table.start_listening(now)
@@ -382,7 +455,10 @@ class Core:
             self._watchdog.next_sweep_at = now + self.rules.sweep_s
 
     def send_reply(self, now: float, user: str, session: str, reply: Reply, result: ShareResult | None = None) -> None:
-        """Send a reply. result: the weights that it names."""
+        """Send a reply to a user's session, after all pending rows and Desired messages.
+
+        If the reply names a job's weights, `result` is the effect that makes them available for download.
+        """
         self._fleet_state.flush_deferred_writes()
         self._fleet_state.send_changed_desired(now)
         if result is not None:
@@ -390,6 +466,7 @@ class Core:
         self._fleet_state.effects.emit(SendReply(user, session, reply))
 
     def add_job(self, now: float, job: Job) -> None:
+        """Add a submitted job to the queue, and place it at once if possible."""
         self._trace.add(now, "submit", job=job.id, text=job.user)
         job.state, job.since, job.reason, job.sealed = WAITING, now, "submitted", self.credentials.seals_jobs
         self.job_table.add(job)
@@ -404,12 +481,12 @@ class Core:
         self._fleet_state.write_job(job)
 
     def stop(self, now: float, job: Job) -> None:
-        """A job that is under way finishes with its present model."""
+        """Make a job that is under way finish early with its current model."""
         self._trace.add(now, "stop", job=job.id)
         self._stop(now, job, "stopped by its user")
 
     def cancel(self, now: float, job: Job, keep_model: bool = False) -> None:
-        """End a job; keep: one that is under way hands in its present model first."""
+        """Cancel a job. With `keep_model`, a training job that is under way first delivers its current model."""
         self._trace.add(now, "cancel", job=job.id, text="keep" if keep_model else "")
         if keep_model and job.under_way and not job.serves:
             job.cancel_by = job.cancel_by or now + self.rules.cancel_s
@@ -423,7 +500,7 @@ class Core:
         pausing.pause(now, job, self._fleet_state, user)
 
     def resume(self, now: float, job: Job, text: str) -> None:
-        """text: line for the log."""
+        """Put a paused job back into the queue. `text` is the line for the job's log."""
         self._trace.add(now, "resume", job=job.id)
         pausing.resume(now, job, self._fleet_state, text)
         self._reconciler.admit_waiting_jobs(now)
@@ -437,11 +514,12 @@ class Core:
         self._fleet_state.effects.write(*self.node_table.remove(name))
 
     def fail_job(self, now: float, name: str, reason: str) -> None:
-        """End a job whose handling meets a fault of the coordinator again and again."""
+        """Fail a job whose handling repeatedly hits an internal error of the coordinator."""
         if (entry := self.job_table.get(name)) is not None and entry.job.state not in ENDED_STATES:
             self._fleet_state.end_job(now, entry.job, FAILED, f"internal error in the coordinator: {reason}")
 
     def drain(self, now: float, node: Node, undo: bool) -> None:
+        """Begin to move the tasks off a node or, with `undo`, let it take tasks again."""
         self._trace.add(now, "drain", node.node, text="undo" if undo else "")
         node.drain = not undo
         self._fleet_state.effects.write(node.row())
@@ -454,7 +532,7 @@ class Core:
         self._fleet_state.desired_state.mark_changed(node.node, force=True)
 
     def admit_node(self, now: float, name: str, record: NodeRecord) -> None:
-        """An operator's word on a node."""
+        """Set an operator's record of a node: its tier, its site and its rights."""
         self._trace.add(
             now,
             "record",
@@ -467,7 +545,7 @@ class Core:
             self._watchdog.on_node_announced(now, node)
 
     def set_labels(self, now: float, name: str, labels: dict[str, str]) -> None:
-        """Replace the operators' labels of a node."""
+        """Replace the labels that operators have given a node."""
         self._trace.add(now, "record", name, text=f"labels {', '.join(labels)}")
         self._fleet_state.effects.write(self.node_table.records.put_labels(name, labels))
         if (node := self.node_table.get(name)) is not None:
@@ -479,20 +557,20 @@ class Core:
         node_revocation.revoke(now, name, operator, self._fleet_state, self._watchdog)
 
     def placement(self, job: Job) -> Placement:
-        """The job's table, as nodes are told."""
+        """Return the job's full placement table, in the form in which nodes receive it."""
         return self._fleet_state.desired_state.placement(job)
 
     # -- for tests and bug reports -----------------------------------------------------------
 
     def debug_trace(self, job: str) -> list[str]:
-        """The last stimuli that concern a job, and what the job's log says between them, one line each."""
+        """Return the recent events that concern a job, interleaved with the job's log, one line each."""
         entry = self.job_table[job]
         return self._trace.lines_for(
             job, {*entry.job.roster, *(assignment.node for assignment in entry.job.assignments)}, entry.log.lines
         )
 
     def validate_state(self) -> list[str]:
-        """Broken invariants, one sentence each; [] if the state is sound."""
+        """Return one sentence for each broken invariant. The list is empty if the state is sound."""
         unknown_jobs = [
             f"{name} is touched, and not remembered"
             for name in self._fleet_state.jobs_to_reconcile

@@ -1,1 +1,1 @@
-"""The files that the coordinator holds and hands out. Read `stored_files.py` first."""
+"""The files that the coordinator stores and serves. Read `stored_files.py` first."""

@@ -1,4 +1,9 @@
-"""The files that the coordinator holds: who may read them, and which may go. Pure, apart from the store that it is given."""
+"""The files that the coordinator stores: who may read them, and when they are deleted.
+
+Files are named by their digest and transferred in chunks, which may be *sealed* (encrypted for one recipient). A file
+is *claimed* while something, such as a job or a model version, needs it. A periodic *sweep* deletes unclaimed files
+once they expire. This module does no I/O except through the store that it is given.
+"""
 
 from __future__ import annotations
 
@@ -26,18 +31,18 @@ class FileGrant(NamedTuple):
 
     digests: Collection[str] = ()
     certificate_holder: CertificateHolder | None = None
-    """Of the peer's certificate, for which the pieces are sealed."""
+    """The holder of the peer's certificate, for whom the chunks are sealed."""
     unsealed: Collection[str] = ()
-    """Those of the digests that a job names which began unsealed: they go to a node without a certificate, too."""
+    """The digests that belong to a job that began unsealed. A node without a certificate may read these too."""
 
 
 MAX_SCRUB_BYTES_PER_S: Final = 100_000_000
-"""Mean rate at which one file is read again and again, at most."""
+"""The highest mean rate at which repeated checks read one file."""
 MIN_SCRUB_PAUSE_S: Final = 1.0
 
 
 class Scrubber:
-    """Checks of the coordinator's files against their digests while they are sent, so that damage is blamed on the right disk."""
+    """Checks files against their digests while they are being sent, so that damage is blamed on the right disk."""
 
     def __init__(self, store: FileStore) -> None:
         self._store = store
@@ -47,13 +52,13 @@ class Scrubber:
         self._now = 0.0
 
     def start_check(self, now: float, digest: str) -> None:
-        """Begin a check, unless the last one is recent. That of a small file ends at once."""
+        """Begin to check a file, unless it was checked recently. The check of a small file completes at once."""
         if digest not in self._checks and now >= self._next_check_at.get(digest, now):
             self._checks[digest] = DigestCheck(self._store, digest)
             self._step(now, digest)
 
     def forget(self, digest: str) -> None:
-        """The file was deleted or replaced."""
+        """Forget all about a file, for example because it was deleted or replaced."""
         self.damaged.discard(digest)
         self._checks.pop(digest, None)
         self._next_check_at.pop(digest, None)
@@ -76,20 +81,23 @@ class Scrubber:
 
 SWEEP_INTERVAL_S: Final = 60.0
 UNCLAIMED_TTL_S: Final = 3600.0
-"""Time after which a new file goes that nothing claims and nobody reads."""
+"""The time after which a new file is deleted if nothing claims it and nobody reads it."""
 ORPHAN_TTL_S: Final = 7 * 86_400.0
-"""The same for a file that is there at the start: the journal may be lost, and come back from a backup."""
+"""The same time for a file found at the start. It is long because a lost journal may yet be restored from a backup."""
 MAX_READERS: Final = 100
-"""Sessions of operators that may read at a time; one that is forgotten asks again."""
+"""How many operators' sessions may read at a time. A session that is evicted asks again."""
 MAX_DOWNLOAD_BURST: Final = 8
-"""Times that a peer is sent a file at once; later once in DOWNLOAD_REFILL_S."""
+"""How often a peer may download one file in a burst. After that it may do so once per `DOWNLOAD_REFILL_S`."""
 DOWNLOAD_REFILL_S: Final = 60.0
 FILE_NOT_NAMED: Final = "file_not_named"
-"""Reason for which a query is dropped. Honest nodes meet it, too, while a new Desired is on its way."""
+"""Why a request for a file outside the peer's grant is dropped.
+
+This also happens to honest nodes while their new desired state is on its way.
+"""
 
 
 class SharedStoreStatus(Protocol):
-    """The state of the store that coordinators share; see fog_coordinator.shell.shared_files."""
+    """The state of the store that a coordinator shares with its standbys. See `shell.shared_files`."""
 
     problem: str | None
     damaged: frozenset[str]
@@ -98,7 +106,7 @@ class SharedStoreStatus(Protocol):
 
 
 class StoredFiles:
-    """The stored files: serves them to those who may read them, takes uploads, and deletes what nothing claims."""
+    """Serves the stored files to peers that may read them, accepts uploads, and deletes what nothing claims."""
 
     def __init__(
         self,
@@ -107,10 +115,10 @@ class StoredFiles:
         effects: EffectQueue,
         credentials: Credentials = Credentials(),
     ) -> None:
-        """named: node -> the files that its last Desired names."""
+        """Manage the files in `store`. `grant_of` returns the files that a node's last desired state names."""
         self.store, self._grant_of, self._effects, self._credentials = store, grant_of, effects, credentials
         self.claims: list[Callable[[], Iterable[str]]] = []
-        """Each gives digests of files that must stay."""
+        """Functions that each return the digests of files that must be kept."""
         self.shared_store: SharedStoreStatus | None = None
         self.sender = ChunkSender()
         self.uploads = Uploads(store)
@@ -118,21 +126,21 @@ class StoredFiles:
         self._readers: dict[FilePeer, FileGrant] = {}
         self._rate_limit = RateLimit(MAX_DOWNLOAD_BURST, 1 / DOWNLOAD_REFILL_S)
         self._expires_at: dict[str, float] = {}
-        """Digest -> time from which the file goes unless it is claimed."""
+        """For each digest, the time from which the file is deleted unless it is claimed."""
         self._sweep_at: float | None = None
 
     def has(self, file: StoredFile) -> bool:
-        """Whether the file is here, and not known to be damaged."""
+        """Whether the file is stored and not known to be damaged."""
         return self.store.size(file.digest) == file.size_bytes and file.digest not in self._scrubber.damaged
 
     @property
     def problem(self) -> str | None:
-        """Why no file can be added now; None if one can."""
+        """Why no file can be added at present, or None if files can be added."""
         problem = self.shared_store.problem if self.shared_store is not None else None
         return f"{problem}; until then jobs keep running, and their results wait" if problem else None
 
     def damage_reports(self) -> list[str]:
-        """For a person."""
+        """Return a line for an operator about each damaged file."""
         damaged_shared = self.shared_store.damaged if self.shared_store is not None else ()
         return [
             f"files/{digest} in the coordinator's state folder is damaged: restore it from a backup"
@@ -145,7 +153,11 @@ class StoredFiles:
     # -- operators ---------------------------------------------------------------------------
 
     def open(self, peer: FilePeer, digest: str, operator: CertificateHolder | None) -> StoredFile:
-        """Let a session read a file. operator: of the certificate that has signed the request. FogError if that is not here."""
+        """Allow an operator's session to read a file. `operator` holds the certificate that has signed the request.
+
+        Raises:
+            FogError: The file is not in the store.
+        """
         size = self.store.size(digest)
         if size is None:
             raise FogError(
@@ -159,7 +171,13 @@ class StoredFiles:
         return StoredFile(digest, size)
 
     def receive(self, now: float, peer: FilePeer, file: StoredFile, operator: CertificateHolder | None) -> UploadState:
-        """Fetch a file from a session. operator: as for `open`. Errors as of Uploads.begin."""
+        """Begin to fetch a file from an operator's session. `operator` holds the certificate that has signed the
+        request.
+
+        Raises:
+            ConfigError: The file is too large.
+            Refused: There are too many uploads.
+        """
         keys = self._credentials.keys
         opener = (
             ChunkOpener(keys, (operator.name, operator.kind)) if keys is not None and operator is not None else None
@@ -174,7 +192,7 @@ class StoredFiles:
         return UploadState(state="receiving")
 
     def upload_state(self, now: float, peer: FilePeer, digest: str) -> UploadState:
-        """A file counts as stored once a standby could serve it, too."""
+        """Return the progress of an upload. A file counts as stored only once a standby could serve it too."""
         state = self.uploads.state(now, peer, digest)
         if state.state != "stored" or self.shared_store is None or self.shared_store.is_shared(digest):
             return state
@@ -182,13 +200,13 @@ class StoredFiles:
         return UploadState(state="failed" if reason else "receiving", have_bytes=state.have_bytes, why=reason or "")
 
     def release(self, now: float, digests: Iterable[str]) -> None:
-        """These files go with the next sweep, unless they are claimed."""
+        """Have the next sweep delete these files, unless they are claimed."""
         self._expires_at |= dict.fromkeys(digests, now)
 
     # -- events ------------------------------------------------------------------------------
 
     def on_frame(self, now: float, peer: FilePeer, payload: bytes, payload_bytes: int) -> list[bytes]:
-        """A payload of a peer that reads; as ChunkSender.on_frame."""
+        """Handle a frame from a peer that is downloading, and return the frames to send. See `ChunkSender.on_frame`."""
         grant, keys = (
             self._readers.get(peer, FileGrant()) if peer.session else self._grant_of(peer.user),
             self._credentials.keys,
@@ -215,7 +233,7 @@ class StoredFiles:
             self._sweep_at = now + SWEEP_INTERVAL_S
 
     def sweep(self, now: float) -> None:
-        """Claims may have changed. A file that was claimed at the last sweep and is no longer goes now."""
+        """Emit `EraseFiles` for the expired files. A file that has lost its claim since the last sweep expires now."""
         lifetime_s = ORPHAN_TTL_S if self._sweep_at is None else UNCLAIMED_TTL_S
         names = self.store.names()
         digests, claimed = {*map(digest_from_name, names)}, self._claimed_digests() if names else set[str]()
@@ -227,7 +245,7 @@ class StoredFiles:
             self._effects.emit(EraseFiles(expired))
 
     def erase(self, now: float, effect: EraseFiles) -> None:
-        """Performs the effect. A file that was claimed or uploaded while the effect waited stays."""
+        """Perform an `EraseFiles` effect. A file that was claimed or uploaded while the effect was queued is kept."""
         for name in self._expired_names(now, effect.names, self._claimed_digests()):
             self.store.delete(name)
             self._scrubber.forget(name)
@@ -249,6 +267,7 @@ class StoredFiles:
     def _read(
         self, now: float, peer: FilePeer, grant: FileGrant, digest: str, offset: int, length: int
     ) -> bytes | ChunkRefusalReason:
+        """Return a chunk of a file, or why it is refused. Raise `WireError` if the file is not in the peer's grant."""
         if digest not in grant.digests:
             raise WireError(f"{peer.user} asks for file {digest[:12]}, which it may not fetch", FILE_NOT_NAMED)
         if self._credentials.seals_jobs and grant.certificate_holder is None and digest not in grant.unsealed:

@@ -1,4 +1,8 @@
-"""Files that operators hand in: the coordinator fetches each from the session that offers it. Pure."""
+"""Uploads of files by operators. The coordinator pulls each file from the client session that offers it.
+
+An upload is *unclaimed* until something, such as a job or a model version, needs it. This module does no I/O except
+through the store that it is given.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +20,13 @@ from fog_common.wire.serving.deployment import StoredFile
 MAX_CONCURRENT_UPLOADS: Final = 8
 MAX_UNCLAIMED_FILES: Final = 100
 MAX_UNCLAIMED_BYTES: Final = 4 * MAX_FILE_BYTES
-"""Of the uploads, whole or not, that nothing has claimed yet."""
+"""The largest total size of the unclaimed uploads, complete or not."""
 SESSION_TIMEOUT_S: Final = 20.0
-"""Silence of its session after which an upload is forgotten; the partial file stays."""
+"""An upload is forgotten once its session has been silent for this long. The partial file is kept."""
 
 
 class FilePeer(NamedTuple):
-    """A session of an operator, or a node's agent (session '')."""
+    """The other end of a transfer: an operator's session, or a node's agent, whose `session` is empty."""
 
     user: str
     session: str = ""
@@ -42,12 +46,19 @@ class Uploads:
         self._store = store
         self._uploads: dict[str, _Upload] = {}
         self._unclaimed: dict[str, int] = {}
-        """Digest -> bytes."""
+        """The size in bytes of each unclaimed upload, by digest."""
         self.payload_bytes = 0
-        """As in ChunkQuery; set by the exchange."""
+        """The size limit of a message, as in `ChunkQuery`. `messaging/` sets it."""
 
     def begin(self, now: float, peer: FilePeer, file: StoredFile, terms: ChunkPolicy) -> None:
-        """A later session takes over from an earlier one with the same file. ConfigError if the file is too large; Refused without room."""
+        """Begin to fetch a file from a session, which takes over from any earlier session with the same file.
+
+        `terms` says whether the chunks must be encrypted, and how to decrypt them.
+
+        Raises:
+            ConfigError: The file is too large.
+            Refused: Too many uploads are under way or unclaimed.
+        """
         if file.size_bytes > MAX_FILE_BYTES:
             raise ConfigError(f"the file has {file.size_bytes} B; the coordinator takes at most {MAX_FILE_BYTES} B")
         if (existing := self._active_upload(peer)) is not None and existing.fetch.file == file:
@@ -63,6 +74,7 @@ class Uploads:
         self._uploads[file.digest] = _Upload(peer, FileFetch(now, self._store, file, "fogctl", policy=terms), now)
 
     def state(self, now: float, peer: FilePeer, digest: str) -> UploadState:
+        """Return the progress of an upload, with the reason for a failure in `why`. Asking keeps the session alive."""
         upload = self._uploads.get(digest)
         if upload is None:
             return UploadState(state="unknown")
@@ -79,12 +91,16 @@ class Uploads:
         return {digest for digest, upload in self._uploads.items() if not upload.fetch.ended}
 
     def retain_unclaimed(self, digests: Set[str]) -> None:
-        """Other files than these, and those under way, count no longer against the limits."""
+        """Count only these files, and the uploads under way, against the limits on unclaimed files."""
         counting = digests | self.active_digests()
         self._unclaimed = {digest: size for digest, size in self._unclaimed.items() if digest in counting}
 
     def on_frame(self, now: float, peer: FilePeer, payload: bytes) -> bool:
-        """False if the peer is not uploading. WireError for a malformed message."""
+        """Handle a frame from a peer, and return whether that peer is uploading.
+
+        Raises:
+            WireError: The frame is malformed.
+        """
         if (upload := self._active_upload(peer)) is not None:
             upload.last_seen_at = now
             upload.fetch.on_frame(now, payload)
@@ -99,7 +115,7 @@ class Uploads:
         return min((time for time in times if time is not None), default=None)
 
     def on_timer(self, now: float) -> list[str]:
-        """Returns the digests of the files that are now stored."""
+        """Advance the uploads, and return the digests of the files that have just been stored."""
         self._uploads = {
             digest: upload for digest, upload in self._uploads.items() if now < upload.last_seen_at + SESSION_TIMEOUT_S
         }
@@ -110,7 +126,7 @@ class Uploads:
         return [fetch.file.digest for fetch in fetches if fetch.done]
 
     def take_outgoing(self) -> list[tuple[FilePeer, bytes]]:
-        """Payloads to publish."""
+        """Return the payloads to publish, each with its recipient."""
         return [(upload.peer, payload) for upload in self._uploads.values() for payload in upload.fetch.take_frames()]
 
     def _active_upload(self, peer: FilePeer) -> _Upload | None:

@@ -1,7 +1,12 @@
-"""The `Desired` messages, which tell each node the jobs to run; level-triggered. Pure.
+"""Builds the `Desired` messages, which tell each node which jobs to run. This module does no I/O.
 
-A Desired is sent when its content changes, and again (at most every resend_s) until the node's heartbeat confirms it. It has the node's part of
-each table (fog_coordinator.fleet.table_excerpts); a long one as its difference from the one that the node has confirmed.
+The protocol is level-triggered: a Desired describes the node's whole desired state, so a missed one does no harm. It is
+sent when its content changes, and repeated at most every `resend_s` until the node's heartbeat confirms it.
+
+A job's *table* is its placement of tasks on nodes, and the *view* is the table's version. A Desired carries only the
+node's *excerpt* of each table (see `table_excerpts`). A long excerpt is sent as a delta from the one that the node has
+confirmed. Each table has a MAC, by which the coordinator recognises it when a node sends it back. A *sealed* job
+encrypts its messages end to end, and its tables come with a *grant* that carries the job's key.
 """
 
 from __future__ import annotations
@@ -36,15 +41,15 @@ from fog_coordinator.state.timeouts import Rules
 
 
 class PausedTables:
-    """The tables that nodes store of a paused job, from which a coordinator without its journal takes the job over (ADR 55).
+    """The tables that nodes store for one paused job, so that a coordinator without its journal can adopt it (ADR 55).
 
-    Of one job, as its row in the journal is now. They carry no key, also if the job is sealed.
+    They reflect the job's current row in the journal. They carry no key, even if the job is sealed.
     """
 
     def __init__(
         self, entry: JobEntry, excerpts: TableExcerpts, table_mac: TableMac, inline_rows: int, inputs: Inputs | None
     ) -> None:
-        """inputs: of the job, as its nodes are told them."""
+        """Record the job's pause. `inputs` describes the model's inputs, in the form in which nodes receive it."""
         self._inputs = inputs
         job = self._job = entry.job
         self._excerpts, self._table_mac, self._inline_rows = excerpts, table_mac, inline_rows
@@ -62,7 +67,7 @@ class PausedTables:
         self._tables: dict[str, DesiredJob] = {}
 
     def table_for(self, node: str) -> DesiredJob | None:
-        """None for a node without a task in a job that serves."""
+        """Return the table that a node should store, or None if the job serves and the node has no task in it."""
         job = self._job
         if job.serves and not job.assignment_index.on_node(node):
             return None
@@ -92,9 +97,28 @@ class PausedTables:
 
 
 class DesiredStateTracker:
-    """Works out what each node should run, and remembers what it was sent and has confirmed.
+    """Works out what each node should run, and remembers what it was sent and what it has confirmed.
 
-    Call `index` after a job's table has changed, and `mark_changed` for one node. `take_changed_messages` and `tell` return the messages to send.
+    Call `reindex_job` after a job's table has changed, and `mark_changed` after a change for one node.
+    `take_changed_messages` and `message_if_due` return the messages to send.
+
+    **Phases of a node's desired state.**
+
+    - Dirty: its content may have changed. `take_changed_messages` rebuilds it, and sends it if it differs.
+    - Unconfirmed: it was sent, but no heartbeat has echoed its number, or a ready worker still has an older view. It
+      may be repeated under the same number.
+    - Confirmed: the node has applied it. Its tables are the base of the next deltas.
+
+    **Invariants.**
+
+    - Numbers only rise within one process of the coordinator, and new content always gets a new number.
+    - An offline node is sent nothing.
+    - A delta is based only on a table that the node has confirmed.
+    - A job about which a node knows more than the coordinator is left untouched there (see `jobs_to_adopt`).
+    - A node may download only the files that its last Desired names.
+
+    **After a crash** the tracker is rebuilt from the job table, since none of it is journalled. Every Desired carries
+    the nonce of the process, by which agents tell the new numbers from the old ones.
     """
 
     def __init__(
@@ -117,29 +141,33 @@ class DesiredStateTracker:
         self._tables: dict[str, TableExcerpts] = {}  # by job
         self._outdated_jobs: set[str] = set()  # jobs whose tables may be out of date
         self._sent_tables: dict[str, dict[str, TableExcerpt]] = {}  # node -> job -> table of the node's last Desired
-        self._devices = node_table.records.devices  # the table for which nodes were last marked as stale
+        self._devices = node_table.records.devices  # the device table when nodes were last marked dirty
         self._sent_devices: dict[str, DeviceTable] = {}  # node -> table of its last Desired, shared by all that have it
         self._file_grants: dict[str, FileGrant] = {}  # node -> files that its last Desired names
         self._payload_limits: dict[str, int] = {}  # job -> longest message that passes all brokers on its way
-        self._nodes_ahead: dict[
-            str, set[str]
-        ] = {}  # job -> nodes whose last heartbeat showed more of it than is known here
-        self._paused_job_nodes: dict[str, set[str]] = {}  # job -> nodes that keep its Saves
+        # job -> nodes whose last heartbeat showed more about it than the coordinator knows
+        self._nodes_ahead: dict[str, set[str]] = {}
+        self._paused_job_nodes: dict[str, set[str]] = {}  # job -> nodes that keep its checkpoints
         self._paused_tables: dict[str, PausedTables] = {}  # by job, from their first use until its row is written again
-        self._stored_tables: dict[
-            str, dict[str, RetainedJob]
-        ] = {}  # node -> job -> table on its disk without a worker, by its last heartbeat
+        # node -> job -> table that the node stores without a worker, according to its last heartbeat
+        self._stored_tables: dict[str, dict[str, RetainedJob]] = {}
         self.ended_jobs: dict[tuple[str, float], None] = {}
-        """(job, submitted_at) of jobs that are not in the book, and have ended: by the ends that nodes keep, or by an operator's word."""
+        """The (job, submitted_at) pairs of jobs that are not in the job table, but are known to have ended.
+
+        That is known from the records that nodes keep, or because an operator has discarded the job.
+        """
         self._dirty_nodes: set[str] = set()  # nodes whose Desired may have changed
         self._forced_nodes: set[str] = set()  # nodes that get a Desired although tables and jobs are the same
 
     def reindex_job(self, job: Job) -> list[str]:
-        """Note the nodes that run this job now, and mark the nodes whose Desired changes. Returns the lost members of a sealed job."""
+        """Record which nodes run this job now, and mark those whose Desired changes.
+
+        Returns:
+            For a sealed job, the nodes that have lost the right to its key.
+        """
         nodes, lost_members = job.participants(), []
-        if (
-            job.sealed and job.state in PLACED_STATES
-        ):  # a node that drains is a member while it keeps a task, so that its restart costs no key
+        # A draining node remains a member while it has a task, so that its restart does not force a new key.
+        if job.sealed and job.state in PLACED_STATES:
             members = [
                 node
                 for node in map(self._node_table.get, nodes)
@@ -173,37 +201,44 @@ class DesiredStateTracker:
         return lost_members
 
     def on_job_written(self, job: Job) -> None:
-        """The job's row has changed, and with it perhaps what its nodes are to store while it is paused."""
+        """Drop the cached tables that nodes store while the job is paused, because its journal row has changed."""
         self._paused_tables.pop(job.id, None)
 
     def record_stored_tables(self, node: Node, stored_tables: Iterable[RetainedJob]) -> None:
+        """Record which jobs the node has a table of on disk, without running a worker."""
         self._stored_tables.pop(node.node, None)
         if tables := {each.job: each for each in stored_tables}:
             self._stored_tables[node.node] = tables
 
     def reported_jobs(self, node: Node) -> Mapping[str, WorkerState | RetainedJob]:
-        """Job -> its worker on the node, or else its table there."""
+        """Return, for each job that the node has reported, its worker or else its stored table."""
         return {**self._stored_tables[node.node], **node.workers} if node.node in self._stored_tables else node.workers
 
     def has_membership_changed(self, job: Job, names: Iterable[str]) -> bool:
-        """Whether one of these nodes of a sealed job has got or lost the right to its key since `index`."""
+        """Whether one of these nodes has gained or lost the right to a sealed job's key since `reindex_job`."""
         return any(
             self.job_keys.is_outdated(job, name, self._node_table.get(name)) for name in names if job.involves(name)
         )
 
     def forget_tables(self, job: Job) -> None:
-        """It is unknown which tables the job's nodes have: each is told the next one."""
+        """Forget which tables the job's nodes have, so that all of them get a newly built one."""
         self._tables.pop(job.id, None)
         self._outdated_jobs.discard(job.id)
 
     def mark_changed(self, node: str, force: bool = False) -> None:
-        """Mark a node whose Desired may have changed. renew: it has changed beside its tables (an acknowledgement of rounds)."""
+        """Mark a node whose Desired may have changed.
+
+        With `force`, it is sent even if its jobs and tables are the same, for example to acknowledge rounds.
+        """
         self._dirty_nodes.add(node)
         if force:
             self._forced_nodes.add(node)
 
     def jobs_to_adopt(self, node: Node) -> tuple[str, ...]:
-        """Jobs of which this node knows more than the coordinator: unknown ones, and those with a newer view there. They go on as they are."""
+        """Return the jobs about which this node knows more than the coordinator. They keep running as they are.
+
+        These are unknown jobs, and jobs for which the node has a newer view.
+        """
         return tuple(report.job for report in self.reported_jobs(node).values() if self._needs_adoption(node, report))[
             :MAX_ITEMS
         ]
@@ -225,7 +260,7 @@ class DesiredStateTracker:
         return entry.job.state in ENDED_STATES and report.submitted_at <= entry.job.submitted_at
 
     def _job_ends(self, node: Node) -> tuple[JobEnd, ...]:
-        """Of the jobs that the node has to give up for good."""
+        """Return an authenticated notice for each job that the node must give up for good."""
         reported_ends = (
             (report.job, report.submitted_at)
             for report in self.reported_jobs(node).values()
@@ -238,7 +273,10 @@ class DesiredStateTracker:
         )
 
     def _retained_jobs(self, node: Node) -> tuple[str, ...]:
-        """Jobs whose Saves stay on the node: paused ones, and those that wait for an operator to admit the node again."""
+        """Return the jobs whose checkpoints stay on the node.
+
+        These are paused jobs, and jobs that wait for an operator to admit the node again.
+        """
         names = {name for name, nodes in self._paused_job_nodes.items() if node.node in nodes}
         if self._node_table.records.is_unadmitted(node.node):
             entries = filter(None, map(self._job_table.get, self.reported_jobs(node)))
@@ -246,7 +284,7 @@ class DesiredStateTracker:
         return tuple(sorted(names))
 
     def _tables_to_store(self, node: str, names: Iterable[str]) -> list[DesiredJob]:
-        """The node's tables of those of the jobs that are paused, or resumed and still queued."""
+        """Return the node's tables for those of the named jobs that are paused, or resumed but still queued."""
         tables = []
         for name in names:
             entry = self._job_table[name]
@@ -264,7 +302,10 @@ class DesiredStateTracker:
         return [table for table in tables if table is not None]
 
     def lacks_assignment(self, job: Job, node: str) -> bool:
-        """Whether the node's seat may have been lost with the journal: no other node of a serving job knows of it."""
+        """Whether the node's assignment in a serving job may have been lost with the journal.
+
+        No other node of a serving job would know about it.
+        """
         return (
             job.adopted
             and job.serves
@@ -274,7 +315,10 @@ class DesiredStateTracker:
         )
 
     def is_obsolete(self, node: Node, worker: WorkerState | RetainedJob) -> bool:
-        """Whether a worker or a table is of a removed job, or of one whose name another job has now. Its reports count nowhere."""
+        """Whether a worker or a stored table belongs to a removed job, or to an earlier job of the same name.
+
+        Its reports are ignored.
+        """
         entry = self._job_table.get(worker.job)
         if entry is None:
             return worker.job in node.removed_jobs and worker.submitted_at <= node.removed_jobs[worker.job]
@@ -283,11 +327,11 @@ class DesiredStateTracker:
         return worker.submitted_at not in (0.0, entry.job.submitted_at)
 
     def should_run(self, node: str, job: str) -> bool:
-        """Whether the node is to run a worker of the job."""
+        """Whether the node should run a worker of the job."""
         return job in self._jobs_by_node.get(node, ())
 
     def files_of(self, node: str) -> FileGrant:
-        """The stored files that the node may read: those of its last Desired, while it is online."""
+        """Return the stored files that the node may read: those that its last Desired names, while it is online."""
         known_node = self._node_table.get(node)
         return (
             self._file_grants.get(node, FileGrant())._replace(certificate_holder=known_node.certificate_holder)
@@ -296,7 +340,7 @@ class DesiredStateTracker:
         )
 
     def may_have_newer_table(self, job: Job) -> bool:
-        """Whether a node may know a newer table of the job."""
+        """Whether some node may know a newer table of the job than the coordinator does."""
         names = self._nodes_ahead.pop(job.id, set()) - self._job_table[job.id].up_to_date_nodes
         nodes_ahead = {
             name
@@ -308,7 +352,7 @@ class DesiredStateTracker:
         return bool(nodes_ahead)
 
     def update_payload_limits(self, entries: Iterable[JobEntry]) -> None:
-        """A node found another longest message at its broker: tell it to the nodes of the jobs that it concerns."""
+        """Recompute each job's largest message size, and notify the nodes of the jobs for which it has changed."""
         for entry in entries:
             payload_limit = self._payload_limit(entry.job)
             if payload_limit != self._payload_limits.get(entry.job.id):
@@ -317,7 +361,10 @@ class DesiredStateTracker:
                     self.mark_changed(name, force=True)
 
     def _payload_limit(self, job: Job) -> int:
-        """Longest message that passes the brokers of the job's nodes, and that of the cloud, where its result comes in; 0 = of any length."""
+        """Return the size of the largest message that passes all of the job's brokers, or 0 if there is no limit.
+
+        The broker of the cloud counts too, because the result arrives there.
+        """
         nodes = job.participants()
         return min_known_limit(
             *(
@@ -328,8 +375,11 @@ class DesiredStateTracker:
         )
 
     def placement(self, job: Job) -> Placement:
-        """The job's whole table. An ingress peer that is not a node is an operator, whose inbox is in the cloud. A task that stays
-        on a revoked node has no site, and so no address."""
+        """Return the job's full table.
+
+        The table's *ingress* lists the peers that may send inference requests. One that is not a node is an operator,
+        whose inbox is in the cloud. A task that remains on a revoked node gets no site, and so has no address.
+        """
         referenced_nodes = {
             *job.replica_holders.values(),
             *job.published_ingress,
@@ -347,7 +397,7 @@ class DesiredStateTracker:
         )
 
     def _excerpts(self, job: Job) -> TableExcerpts:
-        """The tables of the job's nodes, made once for a view."""
+        """Return the excerpts for the job's nodes, which are built once per view."""
         tables = self._tables.get(job.id)
         if tables is None or job.id in self._outdated_jobs:
             self._outdated_jobs.discard(job.id)
@@ -379,7 +429,7 @@ class DesiredStateTracker:
         return TableExcerpts(full_table, contacts, common_fields, previous)
 
     def is_unconfirmed(self, node: Node) -> bool:
-        """Whether the node has not applied its last Desired yet."""
+        """Whether the node has yet to apply its last Desired."""
         if node.confirmed_desired_number != node.desired_number:
             return True
         sent = self._sent_tables.get(node.node, {})
@@ -389,7 +439,7 @@ class DesiredStateTracker:
         )
 
     def take_changed_messages(self, now: float) -> list[SendToNode]:
-        """Desired messages that changed since the last call."""
+        """Return the Desired messages that have changed since the last call."""
         if self._node_table.records.devices.digest != self._devices.digest:
             self._devices = self._node_table.records.devices
             self._sent_devices = {
@@ -411,7 +461,7 @@ class DesiredStateTracker:
         return messages
 
     def message_if_due(self, now: float, node: Node) -> SendToNode | None:
-        """The node's Desired if it is due now; otherwise None."""
+        """Return the node's Desired and record it as sent, or return None if none is due."""
         if not node.online:
             return None
         jobs_to_adopt = self.jobs_to_adopt(node)
@@ -477,7 +527,7 @@ class DesiredStateTracker:
         return SendToNode(node.node, node.profile.site, desired)
 
     def _desired_job(self, now: float, job: Job, node: str, base: TableExcerpt | None) -> DesiredJob:
-        """base: the table of the job that the node is known to have."""
+        """Build one job's part of a node's Desired. `base` is the excerpt that the node is known to have."""
         tables = self._excerpts(job)
         excerpt, history, root = tables.excerpt_for(node), self._job_table[job.id].history, job.assignment_of(job.root)
         desired_job = DesiredJob(
@@ -504,7 +554,8 @@ class DesiredStateTracker:
             if job.serves or not excerpt.digest:
                 excerpt.digest = fields_digest(signed_fields(desired_job))
             desired_job = replace(desired_job, grant=self.job_keys.sign_grant(desired_job, excerpt.digest, node, grant))
-        if job.serves:  # a deployment that may change under one view
+        # A deployment can change within one view, so its MAC is not cached.
+        if job.serves:
             return replace(desired_job, mac=self.table_mac.compute(desired_job))
         excerpt.mac = excerpt.mac or self.table_mac.compute(desired_job)
         if len(excerpt.placement.tasks) > self._rules.inline_rows:
@@ -522,11 +573,12 @@ class DesiredStateTracker:
         return None if epoch is None else (epoch.number, epoch.cipher, self._challenge(job, node))
 
     def _challenge(self, job: Job, name: str) -> str:
+        """Return the challenge that the node's worker has reported for its key grant, or '' without a worker."""
         node = self._node_table.get(name)
         return node.workers[job.id].challenge if node is not None and job.id in node.workers else ""
 
     def _is_released(self, job: Job, name: str) -> bool:
-        """Whether a leaving node needs no worker of the job, because it has only tasks that wait for it."""
+        """Whether a leaving node needs no worker of the job any more, because its tasks only wait for its return."""
         node = self._node_table.get(name)
         if node is None or not node.leaving:
             return False

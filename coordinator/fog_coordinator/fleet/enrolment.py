@@ -1,4 +1,9 @@
-"""One-time keys, and the certificates that nodes get for them and later in their place (ADR 36). Pure."""
+"""Enrolment of nodes: one-time keys, the certificates that nodes get for them, and their renewal (ADR 36).
+
+An operator asks for an enrolment token for each new node. `fogctl` prints it as a command line to run on the node,
+which the messages below call the node's "line". The journal and the API call a token a "ticket". This module does no
+I/O.
+"""
 
 from __future__ import annotations
 
@@ -28,29 +33,29 @@ from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.wall_clock import WallClock
 
 TOKEN_RETENTION_S: Final = 86_400.0
-"""Time after its expiry for which a ticket stays, so that a late node hears why it is refused."""
+"""How long an expired token is kept, so that a late node learns why it is refused."""
 MAX_RENEWAL_INTERVAL_S: Final = 600.0
-"""Longest time between two renewals for a node that does not take them."""
+"""The longest time between two renewed certificates for a node that does not install them."""
 
 
 class EnrolmentToken(Struct, frozen=True):
-    """A node's one-time key as the journal has it, without its secret. A node has at most one."""
+    """A node's one-time key as the journal stores it, without its secret. A node has at most one."""
 
     node: Id
     tier: Tier
     site: Id
     request_token: ShortStr = field(name="token")
-    """Of the operator's question, which may come again."""
+    """The idempotency token of the operator's request, which may be repeated."""
     salt: Text
-    """The secret follows from this and the coordinator's private key."""
+    """The secret is derived from this salt and the coordinator's private key."""
     created_at: Finite = field(name="made_at")
     expires_at: Finite
     used_by: ShortBytes = b""
-    """The public key for which it was spent."""
+    """The public key for which the token was redeemed. It is empty while the token is unused."""
     closed: bool = False
-    """The node has stored its certificate, or the time is over: the broker needs no user for it."""
+    """Whether the node has stored its certificate or the token has expired, so that it needs no broker user."""
     clock_offset_s: Finite = field(default=0.0, name="offset_s")
-    """The wall clock minus the times above, when they were set."""
+    """The wall clock minus the coordinator's time, when `created_at` and `expires_at` were set."""
 
     def row(self) -> JournalRow:
         return JournalRow("tickets", (self.node,), msgspec.msgpack.encode(self))
@@ -60,7 +65,12 @@ decode_enrolment_token = msgspec.msgpack.Decoder(EnrolmentToken).decode
 
 
 class Enrolments:
-    """Issues one-time keys to operators, exchanges them for certificates, and renews these."""
+    """Issues one-time keys to operators, exchanges them for node certificates, and renews those certificates.
+
+    A token is first *open*, and has a temporary user at the broker. The first valid request *redeems* it, which binds
+    it to one public key; only that key may ask again. It is *closed*, and its broker user deleted, when the node has
+    stored its certificate or the token expires. `TOKEN_RETENTION_S` after its expiry it is forgotten.
+    """
 
     def __init__(
         self,
@@ -71,7 +81,7 @@ class Enrolments:
         admit_node: Callable[[float, str, NodeRecord], None],
         wall_clock: WallClock,
     ) -> None:
-        """admit: as Core.admit_node."""
+        """Load the tokens from the journal's `tables`. `admit_node` is `Core.admit_node`."""
         self._fleet_state, self._audit, self._operators, self._admit_node = fleet_state, audit, operators, admit_node
         self._wall_clock = wall_clock
         self._tokens = {
@@ -90,9 +100,13 @@ class Enrolments:
     # -- operators ---------------------------------------------------------------------------
 
     def enrol(self, now: float, operator: CertificateHolder | None, request: EnrolNodes) -> EnrolmentTokenList:
-        """A ticket for all of the nodes or for none; the same token gets the same ones again. ConfigError, Refused.
+        """Issue a token for each of the requested nodes, or for none. A repeated request gets the same tokens again.
 
-        operator: the signer of the question, for whom the reply is sealed.
+        `operator` is the signer of the request, for whom the reply is encrypted.
+
+        Raises:
+            ConfigError: A node would have the name of the operator.
+            Refused: There is no CA key, the request is unsigned, or a name is taken or revoked.
         """
         if self._fleet_state.credentials.issuer is None:
             raise Refused(
@@ -134,7 +148,7 @@ class Enrolments:
         return replace(token_list, password_port=self._fleet_state.credentials.password_port, pending=pending)
 
     def withdraw_token(self, node: str) -> None:
-        """The node's line, if it has one, does not work any more."""
+        """Invalidate the node's token, if it has one."""
         if (token := self._tokens.pop(node, None)) is not None:
             self._fleet_state.effects.write(JournalRow("tickets", (node,), None))
             self._delete_broker_user(token)
@@ -153,9 +167,8 @@ class Enrolments:
                 f"{name} has a key already; with --replace, that key becomes invalid once the new line is used"
             )
         defaults = node_table.records.get(name) or (node.profile if node is not None else NodeRecord("edge", "home"))
-        salt = (
-            f"{name} {now!r} {request.token}"  # with the time, a token that is used again never brings back an old line
-        )
+        # The salt includes the time, so that a reused request token never revives an old secret.
+        salt = f"{name} {now!r} {request.token}"
         tier, site = request.tier or defaults.tier, request.site or defaults.site
         return EnrolmentToken(
             name,
@@ -169,7 +182,10 @@ class Enrolments:
         )
 
     def _adjust_for_downtime(self, token: EnrolmentToken) -> EnrolmentToken:
-        """A ticket of an earlier process. While `now` is ahead of the wall clock it stands still between processes; that time counts too."""
+        """Age a token of an earlier process by the time for which the coordinator was down.
+
+        While `now` is ahead of the wall clock it stands still between processes, but that time must count too.
+        """
         downtime_s = max(0.0, self._wall_clock.offset_s - token.clock_offset_s)
         return replace(
             token,
@@ -179,7 +195,7 @@ class Enrolments:
         )
 
     def _name_refusal(self, name: str) -> str | None:
-        """Why no node may have this name; None if one may."""
+        """Return why no node may have this name, or None if it is allowed."""
         record = self._fleet_state.node_table.records.get(name)
         if name == COORDINATOR or name in self._operators or (record is not None and record.device):
             return f"{name!r} is the user of an operator, a device or the coordinator; a node needs a name of its own"
@@ -188,7 +204,11 @@ class Enrolments:
     # -- nodes -------------------------------------------------------------------------------
 
     def on_request(self, now: float, sender: str, request: EnrolRequest) -> None:
-        """WireError unless the sender is the one-time user or the node itself."""
+        """Handle a node's request for a certificate, or its confirmation that it has stored one.
+
+        Raises:
+            WireError: The sender is neither the one-time user nor the node itself.
+        """
         if sender not in (request.user, request.node):
             raise WireError(f"the enrolment of {request.node!r} came from {sender!r}", "wrong_sender")
         token = self._tokens.get(request.node)
@@ -219,7 +239,10 @@ class Enrolments:
         return "barred" if self._name_refusal(token.node) else None
 
     def _redeem_token(self, now: float, token: EnrolmentToken, public_key: bytes) -> EnrolAnswer:
-        """The rows are written before the answer is emitted, so that a crash cannot give the ticket to a second key."""
+        """Issue a certificate for the public key, and admit the node if the token is used for the first time.
+
+        The rows are written before the answer is emitted, so that a crash cannot give the token to a second key.
+        """
         fleet_state, name = self._fleet_state, token.node
         certificate = self._issue_certificate(now, name, public_key)
         if not token.used_by:
@@ -245,7 +268,7 @@ class Enrolments:
         return replace(answer, mac=self._one_time_key(token).compute_mac(answer.signed_bytes))
 
     def renew_certificate(self, now: float, node: Node) -> None:
-        """Send a new certificate for the same key if less than half of a lifetime is left of the announced one."""
+        """Send a new certificate for the same key if the announced one has less than half of its lifetime left."""
         fleet_state, certificate_holder, lifetime_s = (
             self._fleet_state,
             node.certificate_holder,
@@ -272,7 +295,7 @@ class Enrolments:
             )
 
     def problems(self, now: float, node: Node) -> list[str]:
-        """Faults of the node's certificate, and ways for the broker to bypass it, as sentences for a person."""
+        """Describe what is wrong with the node's certificate, and any setting that lets the broker bypass it."""
         accepts_unsealed = (
             node.profile.insecure and node.certificate_holder is not None and self._fleet_state.credentials.seals_jobs
         )
@@ -297,6 +320,7 @@ class Enrolments:
         return []
 
     def sweep(self, now: float) -> None:
+        """Close the tokens that have expired, and forget those that expired long ago."""
         for token in [token for token in self._tokens.values() if now >= token.expires_at]:
             self._close_token(token)
             if now >= token.expires_at + TOKEN_RETENTION_S:
@@ -314,7 +338,7 @@ class Enrolments:
         return OneTimeKey(self._authority[0].derive_secret(f"enrolment {token.salt}")[:SECRET_BYTES])
 
     def _certificate_expiry(self, now: float) -> float:
-        """Unix time at which a new certificate ends."""
+        """Return the Unix time at which a certificate issued now expires."""
         return self._wall_clock.unix_time(now) + self._fleet_state.rules.certificate_s
 
     def _issue_certificate(self, now: float, name: str, public_key: bytes) -> bytes:

@@ -1,7 +1,7 @@
-"""The coordinator's state, and the few acts by which events change it. Pure.
+"""The coordinator's state of all jobs and nodes, and the few operations by which events change it.
 
-An act on a job writes its row and its log, and marks the job as touched: its table is brought up to date `coalesce_s` later, together
-with all changes until then; the desk then tells the nodes whose `Desired` has changed.
+A job's *table* is its placement of tasks on nodes, and the *view* is the table's version. To *reconcile* a job is to
+bring its table up to date. `Desired` is the message that tells a node what to run. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -35,15 +35,40 @@ from fog_coordinator.state.problem_texts import truncate_text
 from fog_coordinator.state.timeouts import Rules
 
 PERSISTED_PER_S: Final = 500
-"""Nodes, and workers of each job, whose sums are written in a second."""
+"""How many nodes, and how many workers of each job, have their counter totals written per second."""
 IDLE_PERSIST_INTERVAL_S: Final = 60.0
-"""Time between two writes of the nodes' sums while no job runs. Heartbeats change them all the time, and each commit costs the disk tens of kB."""
+"""The time between two writes of the nodes' counter totals while no job runs.
+
+Heartbeats change them all the time, and each commit costs the disk tens of kB.
+"""
 MAX_RESENDS_PER_SWEEP: Final = 250
-"""Unconfirmed Desired messages that one sweep repeats, so that a coordinator that is behind does not add to its own load."""
+"""The most unconfirmed Desired messages that one sweep repeats, so that an overloaded coordinator does not add to its
+own load.
+"""
 
 
 class FleetState:
-    """State of all jobs and nodes. next_timer: time at which the next touched job, or the next admission, is due."""
+    """The state that the coordinator's components share: nodes, jobs, models, desired states and pending effects.
+
+    **Phases of a change.**
+
+    1. An event changes a job or a node, writes its journal row and log line, and calls `schedule_reconcile` or
+       `schedule_admission`.
+    2. Further changes accumulate for at least `coalesce_s`. `next_timer` says when that time is over.
+    3. The core reconciles the jobs that `take_jobs_to_reconcile` returns. `reindex_job` marks the nodes that are
+       affected.
+    4. `send_changed_desired` emits their messages, and `resend_unconfirmed` has them repeated until they are confirmed.
+
+    **Invariants.**
+
+    - Rows and messages pass through one queue, `effects`, so a row is durable before any later message leaves.
+    - Only changes that no node is told about may be written late, with `write_job_soon`.
+    - Only placed jobs are scheduled for reconciliation, and ending a job cancels its reconciliation.
+    - A sealed (end-to-end encrypted) job never has two keys granted under one view.
+
+    **After a crash** the constructor rebuilds the tables from the journal. Schedules and deferred writes are lost, so
+    the core schedules all placed jobs at its first event.
+    """
 
     def __init__(
         self,
@@ -55,7 +80,7 @@ class FleetState:
         nodes: Mapping[str, NodeRecord] | None,
         credentials: Credentials,
     ) -> None:
-        """tables: of the journal. nonce: of this process of the coordinator. secret: see Seal. nodes: see Records."""
+        """Load the state from the journal's `tables`. The arguments are described at `Core.__init__`."""
         self.rules = rules
         self.check_job = check_job
         self.credentials = credentials
@@ -75,9 +100,10 @@ class FleetState:
         )
         keys = {str(node): body for (node, *_), body in tables.get("keys", [])}
         for name in records.inference_clients():
+            # A device that only the configuration allows is left as the broker has it. See `restore_device_blocks`.
             if (record := records.get(name)) is not None and not (
                 records.is_only_configured(name) and "infer" in record.effective_rights
-            ):  # see heed_bars
+            ):
                 self._update_device_access(name, record)
         self.node_table = NodeTable(
             rules.offline_after_s,
@@ -94,11 +120,11 @@ class FleetState:
         )
         self.ending_jobs = EndingJobs(rules.final_report_wait_s)
         self.next_admission_at: float | None = None
-        """Time of the next admission; None: no change could let a waiting job start."""
+        """When to try next to start waiting jobs. It is None while nothing has changed that could let one start."""
         self._reconcile_at: dict[str, float] = {}  # job -> time at which its table is brought up to date
-        self._changed_nodes: dict[str, set[str]] = {}  # touched job -> nodes that have changed
+        self._changed_nodes: dict[str, set[str]] = {}  # scheduled job -> nodes that have changed
         self._next_write_at: dict[str, float] = {}  # job -> time from which `write_job_soon` writes its row again
-        self._deferred_writes: dict[str, float] = {}  # the same, of jobs whose row waits for it
+        self._deferred_writes: dict[str, float] = {}  # job -> time at which its deferred row is written
         self._unconfirmed: dict[str, None] = {}  # nodes that may not have applied their last Desired
         self._node_rows_due = 0  # rows of nodes that `persist_some_counters` has yet to write
         self._node_rows_due_at = 0.0  # time at which it looks for more while no job runs
@@ -109,40 +135,44 @@ class FleetState:
             self.write_job(job)
 
     def occupied_by_others(self, job: Job) -> Mapping[str, str]:
-        """Node that has no room for a worker of this job -> another job that has it."""
+        """Map each node that has no capacity for a worker of this job to another job that occupies it."""
         return occupied_nodes(self.job_table.jobs, self.rules, exclude_job=job.id)
 
-    # -- acts --------------------------------------------------------------------------------
+    # -- operations --------------------------------------------------------------------------
 
     def log(self, now: float, job: Job, text: str) -> None:
+        """Append a line to the job's log."""
         self.effects.write(self.job_table[job.id].log.add(now, text))
 
     def set_node_record(self, name: str, record: NodeRecord) -> None:
-        """An operator's word on a node or a device."""
+        """Store an operator's record of a node or a device, and update its user at the broker."""
         self.effects.write(self.node_table.set_record(name, record))
         self.broker_users.add_member(name, "device" if record.device else "node")
         self._update_device_access(name, record)
 
     def restore_device_blocks(self) -> None:
-        """A device of the configuration that the broker bars was revoked in a journal that is lost, and stays so."""
+        """Revoke the configured devices that the broker blocks. They were revoked in a journal that has been lost."""
         records = self.node_table.records
         for name in self.broker_users.untracked_blocked_users():
             if (record := records.get(name)) is not None and record.device and records.is_only_configured(name):
                 self.set_node_record(name, replace(record, rights=()))
 
     def _update_device_access(self, name: str, record: NodeRecord) -> None:
-        """The broker bars a device for as long as it may not ask."""
+        """Have the broker block a device for as long as it lacks the right to send inference requests."""
         if record.device:
             (self.broker_users.remove if "infer" in record.effective_rights else self.broker_users.block)(name)
 
     def write_job(self, job: Job) -> None:
-        """The job's row; of an ended or paused job those of its sums too."""
+        """Write the job's row to the journal. For an ended or paused job, write its counter totals too."""
         self._deferred_writes.pop(job.id, None)
         self.desired_state.on_job_written(job)
         self.effects.write(*(self.job_table[job.id].rows() if job.state in (PAUSED, *ENDED_STATES) else [job.row()]))
 
     def write_job_soon(self, now: float, job: Job) -> None:
-        """As `write`, for a change that no node is told of. The row grows with the job's nodes, so their reports share one write."""
+        """Write the job's row now or a little later. Use this only for a change that no node is told about.
+
+        The row grows with the number of the job's nodes, so their reports share one write.
+        """
         if now < self._next_write_at.get(job.id, now):
             self._deferred_writes[job.id] = self._next_write_at[job.id]
         else:
@@ -150,12 +180,12 @@ class FleetState:
             self.write_job(job)
 
     def write_due_jobs(self, now: float) -> None:
-        """Write the rows that have waited long enough."""
+        """Write the deferred rows that have waited long enough."""
         for name in list(self._deferred_writes):
             self.write_job_soon(now, self.job_table[name].job)
 
     def flush_deferred_writes(self) -> None:
-        """Write all rows that wait."""
+        """Write all deferred rows now."""
         for name in list(self._deferred_writes):
             self.write_job(self.job_table[name].job)
 
@@ -174,7 +204,7 @@ class FleetState:
             self._unconfirmed[message.node] = None
 
     def resend_unconfirmed(self) -> None:
-        """Mark nodes that have not confirmed their Desired, in turns."""
+        """Mark some of the nodes that have not confirmed their Desired for a resend, in round-robin order."""
         for name in list(islice(self._unconfirmed, MAX_RESENDS_PER_SWEEP)):
             del self._unconfirmed[name]
             if (
@@ -187,13 +217,16 @@ class FleetState:
                 self._unconfirmed[name] = None
 
     def persist_counters(self) -> None:
-        """Write all sums to the journal."""
+        """Write all counter totals to the journal."""
         self.flush_deferred_writes()
         self.effects.write(*(row for entry in self.job_table.live if entry.job.assignments for row in entry.rows()))
         self.effects.write(*self.node_table.take_changed_rows(len(self.node_table)))
 
     def persist_some_counters(self, now: float) -> None:
-        """Write one second's share of the sums that have changed. A scrape shows sums as the journal has them, so that no kill makes one fall."""
+        """Write one second's share of the counter totals that have changed.
+
+        A Prometheus scrape shows the totals as the journal has them, so that a crash never makes one decrease.
+        """
         for entry in self.job_table.live:
             if entry.has_unsaved_reports and now >= entry.next_persist_at:
                 entry.next_persist_at = self._next_write_at[entry.job.id] = (
@@ -210,7 +243,10 @@ class FleetState:
         self.effects.write(*self.node_table.take_changed_rows(count))
 
     def reindex_job(self, now: float, job: Job) -> None:
-        """The job's seats, state or view have changed. A new key comes with a view under which no earlier key was told."""
+        """Update the indexes and desired states after a job's assignments, state or view have changed.
+
+        If a sealed job gets a new key, it also gets a view under which no earlier key was granted.
+        """
         self.job_table[job.id].invalidate_index()
         old_key = self.desired_state.job_keys.epoch_of(job)
         if (lost_members := self.desired_state.reindex_job(job)) and old_key is not None and old_key.wrapped_keys:
@@ -221,14 +257,14 @@ class FleetState:
             self.write_job(job)
 
     def raise_view(self, now: float, job: Job, text: str) -> None:
-        """Raise the view after a change of the table; text: line for the log."""
+        """Raise the job's view after a change of its table. `text` is the line for the job's log."""
         job.view += 1
         self.log(now, job, text)
         self.reindex_job(now, job)
         self.write_job(job)
 
     def stop_job(self, now: float, job: Job, reason: str) -> None:
-        """Ask the root of a job that has begun for its present model, with which the job ends. A serving job ends at once."""
+        """Ask the root task of a started job to deliver its current model and finish. A serving job ends at once."""
         if job.serves:
             job.stop_reason = reason
             self.end_job(now, job, FINISHED, reason)
@@ -237,7 +273,14 @@ class FleetState:
             self.raise_view(now, job, f"{reason}; {job.root} delivers its current model")
 
     def schedule_reconcile(self, now: float, job: Job, node: str | None = None) -> None:
-        """The job's table may have to change. node: only by news of this node; '': only by the time; None: by anything."""
+        """Schedule an update of a placed job's table.
+
+        Args:
+            now: The coordinator's time.
+            job: The job. Nothing is scheduled unless it is placed.
+            node: The node that has changed, or '' if only time has passed. None means that anything may have changed,
+                so that all assignments are examined.
+        """
         if job.state in PLACED_STATES:
             self._reconcile_at.setdefault(job.id, now + self.rules.coalesce_delay_s(len(job.assignments)))
             if node is None:
@@ -246,19 +289,19 @@ class FleetState:
                 self._changed_nodes.setdefault(job.id, set()).add(node)
 
     def schedule_admission(self, now: float) -> None:
-        """A waiting job may be able to start."""
+        """Schedule an attempt to start the waiting jobs."""
         if self.next_admission_at is None:
             self.next_admission_at = now + self.rules.coalesce_delay_s(len(self.node_table))
 
     def on_export_changed(self, now: float) -> None:
-        """An export was made or has failed, and a serving job or a rollout may wait for it."""
+        """Wake the serving jobs and rollouts that may be waiting for a model export that has now succeeded or failed."""
         self.schedule_admission(now)
         for entry in self.job_table.placed:
             if entry.job.serves:
                 self.schedule_reconcile(now, entry.job)
 
     def end_job(self, now: float, job: Job, state: str, reason: str = "") -> None:
-        """End a job: its workers stop, its nodes are free. state: one of ENDED."""
+        """End a job, which stops its workers and frees its nodes. `state` is one of `ENDED_STATES`."""
         reason = truncate_text(reason)
         job.state, job.since, job.ended_at, job.reason = state, now, now, reason
         self.log(now, job, f"{state}{': ' + reason if reason else ''}")
@@ -269,13 +312,13 @@ class FleetState:
         self.schedule_admission(now)
 
     def prune_ended_jobs(self) -> None:
-        """Forget the oldest ended jobs beyond keep_jobs."""
+        """Forget the oldest ended jobs beyond `keep_jobs`."""
         for job in self.job_table.prunable_jobs(self.rules.keep_jobs):
             if job.id not in self.ending_jobs:
                 self.remove_job(job)
 
     def remove_job(self, job: Job) -> None:
-        """Forget an ended job. Its nodes delete its files, those that are away when they return."""
+        """Forget an ended job. Its nodes delete its files, and absent nodes do so when they return."""
         self._next_write_at.pop(job.id, None)
         self._deferred_writes.pop(job.id, None)
         self.effects.write(*self.job_table.remove(job.id))
@@ -288,7 +331,7 @@ class FleetState:
         self.effects.emit(EraseResult(job.id))
 
     def on_unsent(self, now: float, name: str, size_bytes: int, limit_bytes: int) -> str | None:
-        """See Core.on_unsent."""
+        """Record that a node's Desired is too large to send. See `Core.on_unsent`."""
         node = self.node_table.get(name)
         if node is None or node.unsent_reason:
             return None
@@ -305,7 +348,7 @@ class FleetState:
     # -- time --------------------------------------------------------------------------------
 
     def take_jobs_to_reconcile(self, now: float) -> list[tuple[Job, set[str]]]:
-        """Touched jobs whose table is due to be brought up to date, with their nodes that have changed; each is returned once."""
+        """Return the jobs whose reconciliation is due, each with its changed nodes, and unschedule them."""
         names = [name for name, due_at in self._reconcile_at.items() if due_at <= now]
         for name in names:
             del self._reconcile_at[name]
@@ -316,6 +359,7 @@ class FleetState:
         return set(self._reconcile_at)
 
     def next_timer(self) -> float | None:
+        """Return when the next reconciliation, deferred write or admission is due, or None if there is none."""
         return min(
             (
                 time

@@ -1,4 +1,8 @@
-"""What each node of a serving job is told. Pure."""
+"""Builds the `Deployment` that tells one node of a serving job which versions of the model to load.
+
+An *entry* task takes inference requests. If the model is split across nodes, *helpers* (also called *segments*) compute
+its later blocks. A *release* is one version of the model as a node serves it. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,10 @@ from fog_coordinator.state.serving.splits import SplitState
 
 
 def deployment_of(job: Job, node: str) -> Deployment | None:
-    """None for a job that does not serve. It is asked at every heartbeat, so its cost must not grow with the job's nodes."""
+    """Return the node's deployment, or None for a job that does not serve.
+
+    This is called at every heartbeat, so its cost must not grow with the number of the job's nodes.
+    """
     if (serving := job.serving) is None:
         return None
     assignment = next(iter(job.assignment_index.on_node(node)), None)
@@ -38,6 +45,7 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
 
 
 def _entry_deployment(serving: ServingJobState, node: str, task: str) -> Deployment:
+    """Return the deployment of an entry, with the versions that a rollout gives it but without any split."""
     if serving.rollout is None:
         return Deployment(serving.model, serving.active.release(node), task=task)
     versions = serving.rollout.versions_for(node)
@@ -57,7 +65,7 @@ def _entry_deployment(serving: ServingJobState, node: str, task: str) -> Deploym
 
 
 def _segment_deployment(serving: ServingJobState, split_state: SplitState, task: str) -> Deployment:
-    """A segment has the job's version, and all that its entries have."""
+    """Return the deployment of a helper: the job's version, and every other version that its entries use it for."""
 
     def with_split(served: ServedVersion) -> Release:
         return replace(served.release(""), split=split_state.segment_split(task, served.version, served.export))

@@ -1,7 +1,11 @@
-"""The part of a job's table that each node is told, from view to view (ADR 23). Pure.
+"""Builds the excerpt of a job's placement table that each node receives (ADR 23).
 
-A node whose rows are the same under a new view keeps its table, and with it the older view. Each table says which views those of its
-other nodes have (`Placement.views`), so that two hosts know whether they agree on the rows that both have.
+A table has one row per task, and its *view* is its version. A node whose rows are unchanged in a new view keeps its
+excerpt, and with it the older view. Each excerpt lists the views of the other nodes in it (`Placement.views`), so that
+two nodes know whether they agree on the rows that both have.
+
+In a `Placement`, `buddies` maps a task to the node that holds the replica of its checkpoints, and `fetch` maps it to
+the node from which it must fetch its checkpoint. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -22,20 +26,20 @@ SLOW_LINK_BYTES_S: Final = 1e6
 
 
 class TableExcerpt:
-    """A table that one or several nodes are told; it is sealed and packed once for all of them."""
+    """A table that one or more nodes receive. It is authenticated and encoded once for all of them."""
 
     __slots__ = ("_deltas", "digest", "mac", "placement")
 
     def __init__(self, placement: Placement) -> None:
         self.placement = placement
         self.mac = ""
-        """'' until it is told first."""
+        """The table's MAC. It is empty until the table is first sent."""
         self.digest = b""
-        """Of its terms, once it is told in a sealed job."""
+        """The digest of the table's signed fields, once it has been sent in a sealed (end-to-end encrypted) job."""
         self._deltas: dict[str, bytes] = {}
 
     def delta_from(self, base: TableExcerpt | None) -> bytes:
-        """What makes this table out of a sealed one that a node has; None: out of nothing."""
+        """Return the delta that turns `base`, an excerpt that was sent before, into this one. None is an empty base."""
         name = "" if base is None else base.mac
         if name not in self._deltas:
             self._deltas[name] = encode_delta(None if base is None else base.placement, self.placement)
@@ -43,12 +47,15 @@ class TableExcerpt:
 
 
 class TableExcerpts:
-    """The tables of a job's nodes under one view."""
+    """The excerpts for all nodes of a job in one view."""
 
     def __init__(
         self, full_table: Placement, visibility: TableVisibility, common_fields: object, previous: TableExcerpts | None
     ) -> None:
-        """common: what all nodes are told beside their tables; if it differs from that of `previous`, or without `previous`, all tables are new."""
+        """Build the excerpts, and reuse those of `previous` that still hold.
+
+        `common_fields` is what all nodes are sent besides their rows. If it has changed, no excerpt is reused.
+        """
         self.full_table = full_table
         self.common_fields = common_fields
         self._visibility = visibility
@@ -70,15 +77,18 @@ class TableExcerpts:
         }
 
     def excerpt_for(self, node: str) -> TableExcerpt:
-        """The table of a node, which need not have a task."""
+        """Return the excerpt for a node, which need not have a task."""
         return self._by_node.get(node) or self._excerpt(TASKLESS_NODE_GROUPS, with_links=False)
 
     def tasks_on(self, node: str) -> tuple[Peer, ...]:
-        """The rows of a node's tasks."""
+        """Return the rows of a node's tasks."""
         return tuple(self.full_table.tasks[index] for index in self._visibility.members.get(("node", node), ()))
 
     def _unchanged_excerpts(self, previous: TableExcerpts) -> dict[str, TableExcerpt]:
-        """Node -> its earlier table, if that is still true. A view that was raised without a change of a row is meant for all nodes."""
+        """Return the previous excerpts that still hold, by node.
+
+        A view that was raised without a change to any row is meant for all nodes, so then none is returned.
+        """
         old, new = previous.full_table, self.full_table
         if (
             not old.view
@@ -106,7 +116,11 @@ class TableExcerpts:
         return self._shared[key]
 
     def _partial_table(self, groups: frozenset[TaskGroup], with_links: bool) -> Placement:
-        """The table with the rows of these groups. links: with the measured links, which take more bytes than all else in a packed row."""
+        """Return a table with the rows of these groups.
+
+        `with_links` includes the measurements of each node's link, which take more bytes than the rest of an encoded
+        row.
+        """
         full_table = self.full_table
         rows = [
             full_table.tasks[index]
@@ -129,7 +143,10 @@ class TableExcerpts:
         )
 
     def _task_entries(self) -> set[tuple[Peer, object, object]]:
-        """All that the table says of each task: its row, and its buddy and the node with its Save, each with site and tier."""
+        """Return all that the table says about each task, in a form that can be compared.
+
+        That is its row, its replica holder and the source of its checkpoint, the last two with their site and tier.
+        """
         full_table = self.full_table
         replica_holders, sources = (
             {task: (node, self._locations.get(node)) for task, node in nodes.items()}
@@ -139,5 +156,5 @@ class TableExcerpts:
 
 
 def _has_slow_link(peer: Peer) -> bool:
-    """Such a link stays in every table, because other tasks give its node more time."""
+    """Whether the task's link is slow. Every excerpt includes a slow link, because other tasks give its node more time."""
     return (peer.link.bandwidth_bytes_s or SLOW_LINK_BYTES_S) < SLOW_LINK_BYTES_S

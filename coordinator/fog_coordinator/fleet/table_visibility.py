@@ -1,14 +1,21 @@
-"""Which rows of a job's table a node needs (ADR 23). Pure.
+"""Decides which rows of a job's placement table each node needs (ADR 23).
 
-Rows belong to named groups, and a node needs whole groups. It knows
+A table has one row per task. Rows belong to named groups, and a node always needs whole groups. A node knows
 
-- its own tasks, the root, and the tasks that its own send to or hear from (`Role.talks_to`, `Role.clustered`);
-- the nodes that keep copies of its Saves, and those of which it keeps copies;
-- tasks that look for their Save after a move: any node may be asked.
+- its own tasks, the root task, and the tasks that its own exchange messages with (`Role.talks_to`, `Role.clustered`);
+- the nodes that hold replicas of its checkpoints, and those whose replicas it holds (`Placement.buddies`);
+- the tasks that are fetching their checkpoint after a move (`Placement.fetch`), since they may ask any node.
 
-The whole table goes to the root's node, its buddy and a few witnesses, from which a coordinator without state takes the job over; to heads of
-heads, which check whose slots an aggregate names; to a node that looks for a Save; and to nodes that check the consent of others to move rows.
-A node of a serving job knows its own row only, and of a model that is cut those of its helpers or its entries.
+The full table goes to
+
+- the root's node, its replica holder and a few other nodes, the *witnesses*, so that a coordinator that has lost its
+  state can adopt the job from them;
+- cluster heads above other heads, which check whose data slots an aggregate names;
+- a node that is fetching a checkpoint;
+- nodes that check the consent of others before they move rows of training data.
+
+A node of a serving job knows only its own row and, if the model is split, those of the tasks that it computes the model
+with. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -22,15 +29,15 @@ from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
 
 TaskGroup = tuple[Literal["all", "public", "node", "task", "role", "cluster"], str]
-"""Kind and name. A cluster has the name of its head, which is no part of it."""
+"""The kind and name of a group of rows. A cluster is named after its head, which does not belong to it."""
 ALL: Final[TaskGroup] = ("all", "")
 PUBLIC: Final[TaskGroup] = ("public", "")
-"""Rows that every node of the job knows."""
+"""The rows that every node of the job knows."""
 FULL_TABLE: Final = frozenset({ALL})
 
 
 class TableVisibility:
-    """The groups of one table, and those that each of its nodes needs. Time and memory are linear in the table."""
+    """The groups of one table, and which of them each node needs. Time and memory are linear in the table's size."""
 
     def __init__(
         self,
@@ -40,7 +47,11 @@ class TableVisibility:
         witnesses: int,
         serving_partners: Mapping[str, Collection[str]] = {},
     ) -> None:
-        """witnesses: nodes beside the root's that get the whole table without needing it. pairs: of a serving job, task -> its partners."""
+        """Sort the rows into groups, and work out each node's groups.
+
+        `witnesses` is the number of nodes besides the root's that get the full table without needing it. For a serving
+        job, `serving_partners` maps each task to those with which it computes a split model.
+        """
         self._table, self._serving_partners = table, serving_partners if method.serves else None
         self._shares_samples = bool(file.privacy.share_samples)
         self._clustered_roles = {role.name for role in method.roles if role.clustered and not role.casts_to}
@@ -51,8 +62,9 @@ class TableVisibility:
             for role in method.roles
         }
         self.members: dict[TaskGroup, list[int]] = {}
-        """Group -> indices of its rows in the table."""
+        """For each group, the indices of its rows in the table."""
         groups_by_node: dict[str, set[TaskGroup]] = {}
+        """The groups that each node needs. Nodes with equal sets, such as those of one cluster, share an excerpt."""
         for index, peer in enumerate(table.tasks):
             for group in self.groups_of(peer):
                 self.members.setdefault(group, []).append(index)
@@ -72,7 +84,7 @@ class TableVisibility:
         """Node -> its groups. Nodes of one cluster or crew have equal sets, and so share a table."""
 
     def groups_of(self, peer: Peer) -> Iterator[TaskGroup]:
-        """The groups to which a row belongs."""
+        """Yield the groups to which a row belongs."""
         yield from (ALL, ("node", peer.node), ("task", peer.task), ("role", peer.role))
         if peer.role in self._clustered_roles:
             yield "cluster", peer.parent or self._table.root
@@ -97,11 +109,14 @@ class TableVisibility:
         return groups
 
     def _is_public(self, peer: Peer) -> bool:
-        """Whether a task has to do with all nodes: the root, and any task without data if rows may come to it (fog_agent.shared.policy)."""
+        """Whether a task deals with all nodes.
+
+        The root does, and so does any task without data if samples may be sent to it (see `fog_agent.shared.policy`).
+        """
         return peer.task == self._table.root or (self._shares_samples and peer.slot < 0)
 
     def _witnesses(self) -> list[str]:
-        """Nodes beside the root's in the table's order, those with a live task first."""
+        """Return the nodes other than the root's in the table's order, those with a live task first."""
         tasks = self._table.tasks
         root_node = next((peer.node for peer in tasks if peer.task == self._table.root), "")
         return list(

@@ -1,4 +1,10 @@
-"""Admission of jobs: slots, queue, places of all tasks. Pure."""
+"""Admission of jobs: choose the nodes with data, queue the job while they are busy, and place all of its tasks.
+
+A *slot* is a numbered share of a job's training data, and the job's *roster* lists the node of each slot. A role is
+*bound* to a "slot", to the aggregation "tree" (cluster heads), or is "free" to run on any node. The *root* is the task
+whose checkpoints make a round final, such as the FedAvg server. Throughout, `busy_nodes` maps each occupied node to the
+job that occupies it. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -46,11 +52,11 @@ from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.validation.job_reader import job_from
 
 MAX_NAMED_NODES: Final = 20
-"""Nodes that a line names."""
+"""The most nodes that one line of the log names."""
 
 
 def parse_job_spec(spec: Mapping[str, Any]) -> tuple[JobFile, Method]:
-    """The job file and its method. ConfigError if this program cannot run it."""
+    """Return the job file and its method. Raises `ConfigError` if this program cannot run the job."""
     job = job_from(spec)
     return job, method_of(job)
 
@@ -58,16 +64,19 @@ def parse_job_spec(spec: Mapping[str, Any]) -> tuple[JobFile, Method]:
 def admit_waiting_jobs(
     now: float, job_table: JobTable, node_table: NodeTable, rules: Rules
 ) -> Iterator[tuple[Job, str]]:
-    """Start the jobs that can start, in the order of submission; a waiting job keeps its claim on the nodes that it needs.
+    """Start the training jobs that can start, in order of submission.
 
-    Yields each job whose state or reason has changed, with a line for its log.
+    A job that must wait keeps its claim on the nodes that it needs, so that later jobs cannot starve it.
+
+    Yields:
+        Each job whose state or reason for waiting has changed, with a line for its log.
     """
     waiting = [entry for entry in job_table if entry.job.state in {WAITING, QUEUED} and not entry.job.serves]
     busy_nodes = dict(occupied_nodes(job_table.jobs, rules)) if waiting else {}
     for entry in sorted(waiting, key=lambda entry: entry.job.order):
         job, file, method = entry.job, entry.file, entry.method
         old_state, old_reason = job.state, job.reason
-        if job.assignments:  # a resumed job returns to the nodes that have its Saves
+        if job.assignments:  # a resumed job returns to the nodes that have its checkpoints
             blocked = [
                 node
                 for assignment in job.assignments
@@ -96,7 +105,7 @@ def admit_waiting_jobs(
 
 
 def unadmitted_nodes(node_table: NodeTable, names: Iterable[str]) -> list[str]:
-    """Those of the nodes that are online and have no record, as after the loss of the journal."""
+    """Return those of the nodes that are online but have no operator's record, as after the loss of the journal."""
     return sorted(
         name
         for name in set(names)
@@ -105,7 +114,11 @@ def unadmitted_nodes(node_table: NodeTable, names: Iterable[str]) -> list[str]:
 
 
 def choose_slots(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> bool:
-    """Give the job its slots, from nodes that may take one and nodes that it names. False: `job.why` says what is missing."""
+    """Fill the job's roster from the eligible nodes and the nodes that the job file names.
+
+    Returns:
+        Whether the job has its slots. If not, `job.reason` says what is missing.
+    """
     job.apply_job_file(file, method)
     if not any(role.bound == "slot" for role in method.roles):
         job.reason = ""
@@ -141,7 +154,11 @@ def dry_run(
     slots: Sequence[str] = (),
     serving: ServingJobState | None = None,
 ) -> Job:
-    """The job as it would be placed now if no other job were there; without seats, `why` says what is missing. slots: nodes that it has already."""
+    """Return the job as it would be placed now if there were no other jobs.
+
+    If it cannot be placed, it has no assignments and its `reason` says what is missing. `slots` lists the nodes of a
+    roster that is already chosen, and `serving` is the state of a serving job.
+    """
     job = new_job(file, method, job_spec(file), id="plan", user="", token="", submitted_at=0.0)
     job.roster, job.serving, job.sealed = list(slots), serving, node_table.seals_jobs
     if method.serves:
@@ -153,7 +170,7 @@ def dry_run(
 
 
 def describe_placement(job: Job) -> str:
-    """'preparing: server on cloud-1; data on pi-1, pi-2'."""
+    """Return a line for the log, such as 'preparing: server on cloud-1; data on pi-1, pi-2'."""
     slotless_tasks = [
         f"{assignment.task} on {assignment.node}" for assignment in job.assignments if assignment.slot < 0
     ]
@@ -171,7 +188,11 @@ def describe_placement(job: Job) -> str:
 def place_tasks(
     job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_nodes: Mapping[str, str]
 ) -> tuple[str, str | None]:
-    """Give all tasks seats if their nodes are free; returns (the job's new state, its reason to wait or None). taken: node -> job that has it."""
+    """Assign all of the job's tasks to nodes, provided that those nodes are free.
+
+    Returns:
+        The job's new state and why it must wait, which is None if it was placed.
+    """
     nodes_by_name = {node.node: node for node in node_table}
     job.apply_job_file(file, method)
     if problem := exclusion_reasons(job, node_table):
@@ -258,7 +279,7 @@ def place_tasks(
 
 
 def exclusion_reasons(job: Job, node_table: NodeTable) -> str | None:
-    """Why nodes with data that the job names, seen or not, may not take part; None if all may."""
+    """Return why nodes of the roster may not take part, or None if all may. Nodes not seen yet are checked too."""
 
     def exclusion_reason(name: str) -> str | None:
         if (node := node_table.get(name)) is None:
@@ -271,7 +292,7 @@ def exclusion_reasons(job: Job, node_table: NodeTable) -> str | None:
 
 
 def mark_inheritable_tasks(assignments: Sequence[Assignment], file: JobFile, method: Method) -> None:
-    """Mark the tasks of slots that another node may take over."""
+    """Mark the slots' tasks that another node may take over, because they need no data or can read it anywhere."""
     heritable = {role.name for role in method.roles if role.heritable and not file.models}
     for assignment in assignments:
         assignment.dataless_slot = assignment.role in heritable and not method.reads_data
@@ -292,7 +313,10 @@ def _root_refusal(
     busy_nodes: Mapping[str, str],
     named_root: str,
 ) -> str | None:
-    """Why the node that the user wants for the root cannot take it; None if it can, is only busy, or none is named. Its memory: see by_cost."""
+    """Return why the node that the job file names for the root cannot take it.
+
+    The result is None if the node can, if it is only busy, or if none is named. `by_cost` checks its memory.
+    """
     task = TaskNeeds(method.root, "free", constraints=constraints_of(file, method.root))
     reasons = refusals(nodes_by_name[named_root], task, job, busy_nodes) if named_root else ()
     problems = merge_problems((named_root, reason.text) for reason in reasons if reason.kind != "busy")
@@ -308,13 +332,15 @@ def _candidates_by_task(
     busy_nodes: Mapping[str, str],
     named_root: str,
 ) -> tuple[dict[str, list[Node]], list[str]]:
-    """(task -> nodes that may take it now, busy nodes that are worth waiting for). named: the node that the job names for the root; '' for any."""
+    """Return the nodes that may take each free task now, and the busy nodes that are worth waiting for.
+
+    `named_root` is the node that the job file names for the root, or '' if any node will do.
+    """
     candidates: dict[str, list[Node]] = {}
     awaited_nodes: list[str] = []
     for task in tasks:
-        task_needs = TaskNeeds(
-            task.role.name, "free", constraints=constraints_of(file, task.role.name)
-        )  # by_cost checks the memory, which depends on the cut
+        # Memory is left to `by_cost`, because it depends on where the model is split.
+        task_needs = TaskNeeds(task.role.name, "free", constraints=constraints_of(file, task.role.name))
         fitting_nodes = eligible_nodes(
             (node for node in node_table if task.role.name != method.root or named_root in ("", node.node)),
             task_needs,
@@ -345,7 +371,11 @@ def _plan_tree(
     root: str,
     other_task_bytes: Mapping[str, Sequence[int]],
 ) -> tuple[str, str | None, tree.Tree]:
-    """(state, reason to wait or None, the tree). task: needs of a head. others: node -> bytes of each task of the job there."""
+    """Plan the aggregation tree, and return the job's new state, why it must wait (or None) and the tree.
+
+    `task` describes what a cluster head needs. `other_task_bytes` gives, for each node, the memory of each task that
+    the job already has there.
+    """
     nodes_by_name = {node.node: node for node in node_table}
     needs_by_node = {
         name: replace(
@@ -402,7 +432,10 @@ def _plan_tree(
 
 
 def memory_by_node(assignments: Sequence[Assignment], memory_needs: Mapping[str, int]) -> dict[str, list[int]]:
-    """Node -> bytes of a worker for each task there, 0 = unknown. needs: as Job.memory_needs."""
+    """Return, for each node, the bytes that a worker needs for each of its tasks, with 0 for an unknown amount.
+
+    `memory_needs` has the form of `Job.memory_needs`.
+    """
     bytes_by_node: dict[str, list[int]] = {}
     for assignment in assignments:
         bytes_by_node.setdefault(assignment.node, []).append(memory_needs.get(assignment.memory_key, 0))

@@ -1,4 +1,7 @@
-"""Budgets of a job and their use so far. Pure. A running job warns at 80 % and stops at 100 % of a budget."""
+"""Enforces a job's budgets of time, bytes, CPU and energy, which apply to the whole job or to each of its nodes.
+
+A running job warns at 80 % of a budget and stops at 100 %. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -19,18 +22,21 @@ from fog_learning.job.sections import Budgets
 WARNING_RATIO: Final = 0.8
 NO_BUDGETS: Final = Budgets()
 OUTLIER_FACTOR: Final = 10.0
-"""A node with data that says that it used so many times as much as is usual decides no budget of the job."""
+"""A node with data that reports more than this multiple of the others' median cannot stop the job by itself."""
 _UNITS: Final = {"time": "s", "bytes": "B", "joules": "J", "node_cpu": "s", "node_bytes": "B", "node_joules": "J"}
 
 
 class BudgetUsage(Struct, frozen=True):
-    """Use of one budget of a job, or of one of its nodes. used: None while unknown (no node of the job knows its energy)."""
+    """How much of one budget a job, or one of its nodes, has used.
+
+    `used` is None while it is unknown, for example if no node of the job measures its energy.
+    """
 
     budget: str
     used: float | None
     limit: float
     node: str = ""
-    """The node, for a budget of single nodes."""
+    """The node, if the budget applies to each node separately."""
 
     @property
     def ratio(self) -> float:
@@ -38,14 +44,14 @@ class BudgetUsage(Struct, frozen=True):
 
     @property
     def text(self) -> str:
-        """'80 of 100 J of its joules budget (pi-3)'."""
+        """The usage in words, such as '80 of 100 J of its joules budget (pi-3)'."""
         unit = _UNITS[self.budget]
         used = "an unknown part" if self.used is None else f"{self.used:,.0f}"
         return f"{used} of {self.limit:,.0f} {unit} of its {self.budget} budget{f' ({self.node})' if self.node else ''}"
 
     @property
     def name(self) -> str:
-        """Name of the budget and its node; the job warns once for each."""
+        """The name of the budget and its node. The job warns once for each name."""
         return f"{self.budget}/{self.node}" if self.node else self.budget
 
     def to_api(self) -> BudgetUse:
@@ -59,7 +65,10 @@ class BudgetUsage(Struct, frozen=True):
 
 
 def enforce_budgets(now: float, entry: JobEntry, fleet_state: FleetState, *reporters: str) -> None:
-    """Warn when WARNING_RATIO of a budget is used; when all of it is, ask the root for its present model. reporters: nodes with new figures."""
+    """Warn when `WARNING_RATIO` of a budget is used, and stop the job with its current model when all of it is.
+
+    `reporters` are the nodes that have just reported new usage. Only their per-node budgets are checked.
+    """
     job = entry.job
     if job.state != RUNNING or job.stop_reason or entry.file.budgets == NO_BUDGETS:
         return
@@ -84,7 +93,7 @@ def enforce_budgets(now: float, entry: JobEntry, fleet_state: FleetState, *repor
 
 
 def budget_usages(job: Job, budgets: Budgets, worker_counters: WorkerCounters, now: float) -> list[BudgetUsage]:
-    """Use of all budgets of the job; for a budget of single nodes, that of the node with the highest use."""
+    """Return the usage of all of the job's budgets. For a per-node budget, the node with the highest usage is given."""
     usages = _job_usages(job, budgets, now)
     for budget, limit, by_node in _node_usages(
         job, budgets, worker_counters, {*worker_counters.nodes(), *job.traffic.by_node, *job.node_joules}
@@ -115,7 +124,7 @@ def _job_usages(job: Job, budgets: Budgets, now: float) -> list[BudgetUsage]:
 def nearly_spent_budgets(
     job: Job, budgets: Budgets, worker_counters: WorkerCounters, now: float, nodes: Collection[str]
 ) -> list[BudgetUsage]:
-    """Budgets of the job and of these nodes of which WARNING_RATIO is used."""
+    """Return the budgets of the job and of these nodes of which at least `WARNING_RATIO` is used."""
     usages = _job_usages(job, budgets, now)
     usages += [
         BudgetUsage(budget, used, limit, node)
@@ -126,9 +135,10 @@ def nearly_spent_budgets(
 
 
 def find_overspending_node(job: Job, usage: BudgetUsage) -> str:
-    """The node with data whose word alone says that a budget is used up, if the job can go on without it; '' = the job has to stop.
+    """Return the node with data whose reports alone exhaust a budget, if the job can continue without it.
 
-    One node may leave a job in this way: of two that say so, one is right.
+    The result is '' if the job has to stop. Only one node may be removed from a job in this way: if two nodes report
+    that a budget is exhausted, one of them is taken to be right.
     """
     data_nodes = {assignment.node for assignment in job.assignments if assignment.slot >= 0} - {
         assignment.node for assignment in job.assignments if assignment.movable
@@ -138,9 +148,8 @@ def find_overspending_node(job: Job, usage: BudgetUsage) -> str:
     if usage.node:
         return usage.node if usage.node in data_nodes else ""
     by_node = job.traffic.by_node if usage.budget == "bytes" else job.node_joules if usage.budget == "joules" else {}
-    ranked_usage = sorted(
-        (by_node[name], name) for name in data_nodes if name in by_node
-    )  # not every node knows its energy
+    # Not every node measures its energy.
+    ranked_usage = sorted((by_node[name], name) for name in data_nodes if name in by_node)
     if len(ranked_usage) < 3:
         return ""
     *others, (highest, name) = ranked_usage
@@ -150,7 +159,7 @@ def find_overspending_node(job: Job, usage: BudgetUsage) -> str:
 def _node_usages(
     job: Job, budgets: Budgets, worker_counters: WorkerCounters, nodes: Collection[str]
 ) -> Iterator[tuple[str, float, dict[str, float]]]:
-    """(budget, limit, node -> its use, where known) of each of the job's budgets of single nodes."""
+    """Yield the name, the limit and each node's known usage for every per-node budget of the job."""
     kinds: tuple[tuple[str, float | None, Callable[[str], float | None]], ...] = (
         ("node_cpu", budgets.node_cpu_s, lambda node: worker_counters.node_total(node, "cpu_seconds")),
         ("node_bytes", budgets.node_bytes, job.traffic.by_node.get),

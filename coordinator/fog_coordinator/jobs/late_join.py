@@ -1,4 +1,8 @@
-"""Nodes that join late, and the slots that they may take. Pure."""
+"""Gives slots to nodes that come online after a job has been placed.
+
+A *slot* is a numbered share of a job's training data, and `job.roster` lists the node of each slot. This module does no
+I/O.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +24,11 @@ from fog_coordinator.state.timeouts import Rules
 
 
 def free_slots(entry: JobEntry, node_table: NodeTable, rules: Rules, now: float) -> list[int]:
-    """Slots whose node never came or is gone for long, in order. A slot whose node owns its data stays, once its task has run;
-    one without data moves by itself."""
+    """Return the slots whose node never came or has been gone for long, in order.
+
+    A slot whose data is local to its node is never freed once its task has run. A slot without data is not listed
+    either, because its task moves by itself.
+    """
     if entry.file.nodes.select.names or entry.job.serves:
         return []
     abandoned = [
@@ -48,7 +55,10 @@ def has_slot(job: Job, node: str) -> bool:
 
 
 def eligible_newcomers(entry: JobEntry, nodes: Iterable[Node], busy_nodes: Mapping[str, str]) -> list[Node]:
-    """Those of the nodes that are eligible and have no slot of the job. taken: node -> job that has it."""
+    """Return those of the nodes that may take a slot of the job and have none yet.
+
+    `busy_nodes` maps each occupied node to the job that occupies it.
+    """
     others = [
         node for node in node_selection.matching_nodes(entry.file.nodes, nodes) if not has_slot(entry.job, node.node)
     ]
@@ -56,9 +66,13 @@ def eligible_newcomers(entry: JobEntry, nodes: Iterable[Node], busy_nodes: Mappi
 
 
 def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_table: NodeTable) -> str:
-    """Give a node the first free slot for whose model it has room, and take that out of `open_slots`; without one, a new slot if nodes own their data and the method allows it.
+    """Give a node the first open slot whose model fits its memory, and remove that slot from `open_slots`.
 
-    Returns a line for the log, '' without a slot; the caller raises the view.
+    If there is none, the node gets a new slot, provided that nodes bring their own data and the job allows it. The
+    caller must then raise the job's view, the version of its placement.
+
+    Returns:
+        A line for the job's log, or '' if the node got no slot.
     """
     job, file, method = entry.job, entry.file, entry.method
     group = group_for_slot(file, len(job.roster), newcomer.node, newcomer)

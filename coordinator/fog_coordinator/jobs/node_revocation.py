@@ -1,4 +1,4 @@
-"""The effects of a revocation on a node and its jobs (ADR 35). Pure."""
+"""Revokes a node, and removes it from its jobs (ADR 35). This module does no I/O."""
 
 from __future__ import annotations
 
@@ -17,12 +17,18 @@ from fog_coordinator.state.effects import SendToNode
 from fog_coordinator.state.jobs.job import Job
 
 REVOKED_DESIRED: Final = Desired(0, "", revoked=True)
-"""What a revoked node is told, so that an honest one stops. An agent takes it for the word of a later coordinator process, and so
-ignores any Desired that is still on its way."""
+"""The desired state that a revoked node is sent, so that an honest one stops.
+
+Its agent takes the message for one from a later process of the coordinator, and so ignores any Desired that is still on
+its way.
+"""
 
 
 def revoke(now: float, name: str, operator: str, fleet_state: FleetState, watchdog: Watchdog) -> None:
-    """The node loses all rights and counts as gone for long. Its jobs have new tables on return, and nothing that it has saved is used."""
+    """Take all rights from a node, and treat it as if it had been gone for a long time.
+
+    When this returns, the node's jobs have new placement tables, and no checkpoint on the node will be used.
+    """
     node_table = fleet_state.node_table
     fleet_state.revocations.revoke(name, operator)
     if (record := node_table.records.get(name)) is not None:
@@ -52,7 +58,11 @@ def revoke(now: float, name: str, operator: str, fleet_state: FleetState, watchd
 
 
 def _forget_checkpoints(now: float, job: Job, name: str, fleet_state: FleetState) -> None:
-    """A task that fetches its Save from the node asks the node with the newest other one, or begins anew."""
+    """Forget the job's checkpoints and replicas on the node.
+
+    A task that was fetching its checkpoint from there asks the node with the newest other one, or restarts from
+    scratch.
+    """
     for labels_by_node in job.checkpoints.values():
         labels_by_node.pop(name, None)
     job.replica_holders = {
@@ -66,10 +76,11 @@ def _forget_checkpoints(now: float, job: Job, name: str, fleet_state: FleetState
             source = newest_holder(
                 {node: labels[-1] for node, labels in job.checkpoints.get(assignment.task, {}).items() if labels}
             )
+            # Clearing the last instance's node makes the task start as a new instance, which fetches again.
             assignment.checkpoint_source, assignment.last_instance = (
                 source if source != assignment.node else "",
                 ("", assignment.last_instance[1]),
-            )  # a new instance: the host asks again
+            )
             fleet_state.log(
                 now,
                 job,

@@ -1,8 +1,9 @@
-"""The pause of a job, and its way back. Pure; ADR 20 has the reasons.
+"""Pausing and resuming a job. ADR 20 gives the reasons for the design.
 
-    running --pause--> paused --resume--> queued --its nodes are free--> preparing --its workers are ready--> running
+    running --pause--> paused --resume--> queued --nodes are free--> preparing --workers are ready--> running
 
-A paused job keeps its table and has no workers. Its tasks go on from their Saves as after a crash, all in the same view.
+A paused job keeps its placement table, but has no workers. Its tasks resume from their checkpoints as after a crash,
+all in the same *view*, or version of the table. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -20,12 +21,15 @@ from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.timeouts import Rules
 
 PAUSE_VIEW_INCREMENT: Final = 1000
-"""A pause raises the view by this much. A coordinator with an older journal, in which the job still runs, raises its own view for every node that
-it misses, and must not catch up with the pause before it has read a node's table."""
+"""A pause raises the view by this much.
+
+A coordinator with an older journal, in which the job still runs, raises its view for every node that it misses. It must
+not catch up with the paused view before it has read a node's table.
+"""
 
 
 def pause(now: float, job: Job, fleet_state: FleetState, user: str) -> None:
-    """End the workers of a job that has not ended, free its nodes, and stop its clock."""
+    """Pause a job that has not ended: end its workers, free its nodes and stop its clock."""
     mark_paused(now, job, f"paused by {user}")
     job.view += PAUSE_VIEW_INCREMENT if job.assignments else 0
     fleet_state.log(now, job, job.reason)
@@ -35,13 +39,12 @@ def pause(now: float, job: Job, fleet_state: FleetState, user: str) -> None:
 
 
 def mark_paused(now: float, job: Job, reason: str) -> None:
-    """Make the job a paused one, in which no task is live."""
+    """Set the job's state to paused, with no live task and no move in progress."""
     if job.state == RUNNING:
         job.paused_at = now
     job.state, job.since, job.reason = PAUSED, now, reason
-    job.stale_incarnations = dict(
-        job.max_incarnations
-    )  # a worker that misses a short pause is replaced like the others
+    # All current workers become stale, so that one that misses a short pause is replaced like the others.
+    job.stale_incarnations = dict(job.max_incarnations)
     for assignment in job.assignments:
         assignment.incarnation, assignment.successor, assignment.preferred_node = 0, "", ""
         assignment.away_since = assignment.gone_since = assignment.drain_round = None
@@ -50,14 +53,17 @@ def mark_paused(now: float, job: Job, reason: str) -> None:
 
 
 def resume(now: float, job: Job, fleet_state: FleetState, text: str) -> None:
-    """Put a paused job back into the queue, at its old place. text: line for the log."""
+    """Put a paused job back into the queue at its old position. `text` is the line for the job's log."""
     job.state, job.since, job.reason = QUEUED if job.assignments else WAITING, now, text
     fleet_state.log(now, job, text)
     fleet_state.write_job(job)
 
 
 def continue_if_ready(now: float, job: Job, fleet_state: FleetState) -> None:
-    """Let a resumed job run if it waits for no node. Unlike the first preflight this never fails the job, which has a model to lose."""
+    """Let a resumed job run once it waits for no node.
+
+    Unlike the preflight check before the first start, this never fails the job, which now has a model to lose.
+    """
     root = job.assignment_of(job.root)
     root_node = root.node if root is not None else ""
     if any(
@@ -69,7 +75,8 @@ def continue_if_ready(now: float, job: Job, fleet_state: FleetState) -> None:
     job.state, job.since, job.reason = RUNNING, now, ""
     if job.cancel_by is not None:
         job.cancel_by = now + fleet_state.rules.cancel_s
-    if not job.layout:  # taken over while it was paused, when no worker could tell of the model
+    # A job that was adopted while paused had no worker to report the layout of the model's tensors.
+    if not job.layout:
         fix_shared_facts(job, fleet_state.node_table)
         recompute_layout(fleet_state.job_table[job.id])
     fleet_state.log(now, job, "training resumes")
@@ -77,7 +84,10 @@ def continue_if_ready(now: float, job: Job, fleet_state: FleetState) -> None:
 
 
 def _is_awaited(now: float, job: Job, name: str, is_root_node: bool, node_table: NodeTable, rules: Rules) -> bool:
-    """A worker has `prepare_s` to start, an absent node `return_s` to come back. needed: the node has the root, and no limit."""
+    """Whether a resumed job must still wait for this node.
+
+    A worker has `prepare_s` to start, and an absent node has `return_s` to come back. The root's node has no limit.
+    """
     node = node_table.get(name)
     if node is None or node.state == OFFLINE:
         return is_root_node or now < job.since + rules.return_s

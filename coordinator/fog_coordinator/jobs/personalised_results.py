@@ -1,4 +1,8 @@
-"""Which of the nodes' own models in a result are believed. One that does not fit costs only itself. Pure."""
+"""Validates the personalised models in a job's result, one for each slot (a node's share of the data).
+
+An invalid model is dropped without affecting the others. A *layout* identifies the names, types and shapes of a model's
+tensors. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,18 @@ def validate_personalised_models(
     shared: Buffer | None,
     contents: Mapping[str, Buffer],
 ) -> dict[int, Blob | MissingModelReason]:
-    """Slot -> its model, or why it has none; {} for a job that collects none. told: by the root. shared: the result's weights. contents: by digest."""
+    """Return each slot's personalised model, or the reason why it has none.
+
+    Args:
+        entry: The job.
+        reported: The models as the job's root task has reported them, by slot.
+        shared: The weights of the result's global model.
+        contents: The received files, by digest.
+
+    Returns:
+        A model or a reason for each slot. The reason is "silent" if nothing was reported, and "unfit" if the model is
+            invalid or did not arrive. The result is empty for a job that collects no personalised models.
+    """
     if (terms := personalised_model_terms(entry.file)) is None:
         return {}
     groups = {assignment.slot: assignment.model or "" for assignment in entry.job.assignments if assignment.slot >= 0}
@@ -34,7 +49,7 @@ def validate_personalised_models(
         for slot, blob in blobs.items()
         if is_hash(blob.digest) and blob.digest in contents and not terms.stays_on_node
     }
-    if entry.job.layout:  # otherwise the values may be no tensors
+    if entry.job.layout:  # otherwise the values may not be tensors
         layouts = {
             slot: _layout(content, shared if terms.overlays_shared else None) for slot, content in received.items()
         }
@@ -49,7 +64,7 @@ def validate_personalised_models(
 
 
 def _layout(personalised: Buffer, shared: Buffer | None) -> str:
-    """Of the whole model; '' if it cannot be read."""
+    """Return the layout of the personalised tensors laid over the shared ones, or '' if they cannot be read."""
     try:
         return layout(tensor[:3] for tensor in overlay_tensors(personalised, shared))
     except WireError:
@@ -57,7 +72,10 @@ def _layout(personalised: Buffer, shared: Buffer | None) -> str:
 
 
 def _expected_layouts(entry: JobEntry, group: str, layouts: list[str]) -> set[str]:
-    """The layout of a group's model. Only nodes can build a user's module, so there the most frequent of their `layouts` count."""
+    """Return the acceptable layouts for a group of slots that train the same model.
+
+    Only nodes can build a user's custom module, so for such a model the most frequent of their `layouts` are accepted.
+    """
     model, model_card = job_for_group(entry.file, group).model, build_model_card(entry)
     if not is_custom_model(model) and model_card.inputs is not None and model_card.outputs is not None:
         try:

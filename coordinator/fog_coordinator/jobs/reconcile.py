@@ -1,4 +1,8 @@
-"""The table of a placed job, brought up to date; while the job is prepared, also whether it can begin. Pure."""
+"""Reconciliation: brings a placed job's table up to date, and decides whether a job that is preparing can begin.
+
+The *table* says which task runs on which node, and the *view* is its version. The *preflight* is the check of data,
+code and resources that each worker makes before the job starts. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ class Reconciler:
         self._fleet_state = fleet_state
 
     def admit_waiting_jobs(self, now: float) -> None:
-        """Start waiting jobs in the order of submission; a job that still waits keeps its claim on the nodes that it needs."""
+        """Start waiting jobs in order of submission. A job that must wait keeps its claim on the nodes that it needs."""
         fleet_state = self._fleet_state
         fleet_state.next_admission_at = None
         for job, log_line in chain(
@@ -48,7 +52,11 @@ class Reconciler:
                 self.reconcile(now, job)
 
     def reconcile(self, now: float, job: Job, nodes: Collection[str] = ()) -> None:
-        """Bring a placed job's table up to date; in PREPARING also see whether it can begin. nodes: those that have changed."""
+        """Bring a placed job's table up to date and, if the job is preparing, see whether it can begin.
+
+        Only the assignments on `nodes`, the nodes that have changed, and the unsettled ones are examined. Setting
+        `entry.unsettled_assignments` to None makes the next pass examine all of them.
+        """
         entry, fleet_state = self._fleet_state.job_table[job.id], self._fleet_state
         if job.sealed and fleet_state.desired_state.has_membership_changed(
             job, job.participants() if entry.unsettled_assignments is None else nodes
@@ -107,13 +115,13 @@ class Reconciler:
         return node is not None and node.leaving
 
     def _refuse_job(self, now: float, entry: JobEntry, problems: list[str]) -> bool:
-        """End a job that cannot begin; returns False, as `_preflight` does then."""
+        """End a job that cannot begin, and return False for `_preflight` to pass on."""
         entry.job.problems, entry.job.refused = [truncate_text(text) for text in problems[:MAX_ITEMS]], True
         self._fleet_state.end_job(now, entry.job, FAILED, "; ".join(problems))
         return False
 
     def _preflight(self, now: float, entry: JobEntry) -> bool:
-        """False if the job ended here."""
+        """Evaluate the workers' preflight reports, and start the job if they allow it. Return False if it has failed."""
         job, fleet_state = entry.job, self._fleet_state
         if not job.view:
             return True
@@ -149,7 +157,8 @@ class Reconciler:
             fix_shared_facts(job, fleet_state.node_table)
             recompute_layout(entry)
             if (text := agree_on_base(job, fleet_state.node_table)) and not entry.method.shared(plan_of(entry.file)[1]):
-                fleet_state.log(now, job, text)  # with `method.layers` the base decides nothing about what travels
+                # With `method.layers`, the frozen base model has no bearing on which tensors are sent.
+                fleet_state.log(now, job, text)
             for text in flattened_column_warnings(job, fleet_state.node_table):
                 fleet_state.log(now, job, text)
             nodes = len(job.participants())

@@ -1,4 +1,9 @@
-"""A better plan for a placed job: before the start, from the workers' measurements; while it runs, if a better place lasts. Pure."""
+"""Improves the plan of a placed job, which says where its *free* tasks (those not tied to data or a tree) run.
+
+Before the start, the plan is revised with the workers' measurements. While the job runs, a task moves if another node
+has been better for long enough. Throughout, `busy_nodes` maps each occupied node to the job that occupies it. This
+module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +26,12 @@ from fog_learning.models import is_custom_model
 
 
 def replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> str:
-    """Replace the plan if another one is clearly better by the workers' measurements; returns a line for the log, '' if the plan stays.
+    """Replace the plan if the workers' measurements show that another one is clearly better.
 
-    A job with a user's own module or Learner gets its first plan here, because the workers have measured it by now.
+    A job with a custom module or Learner gets its first plan here, because only now have the workers measured it.
+
+    Returns:
+        A line for the job's log, or '' if nothing changes.
     """
     if file.learner is UNSET or job.replanned:
         return _replan(job, file, method, node_table, busy_nodes)
@@ -52,12 +60,11 @@ def _replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy
             and job.runner_up is not None
             and job.runner_up.objective_value < current_plan.objective_value
         ):
-            job.runner_up = None  # its price is from before the measurements
+            job.runner_up = None  # its cost was estimated before the measurements
         return ""
     job.runner_up, job.plan = current_plan, better_plan
-    if (
-        job.planned_settings and better_plan.settings != job.planned_settings
-    ):  # keys that the job file fixes are not in `planned_settings`
+    # Keys that the job file fixes are not in `planned_settings`.
+    if job.planned_settings and better_plan.settings != job.planned_settings:
         job.planned_settings = dict(better_plan.settings)
         job.stale_incarnations = {name: worker.incarnation for name, worker in workers_of(job, node_table).items()}
     job.memory_needs = {**job.memory_needs, **better_plan.memory}
@@ -72,7 +79,11 @@ def _replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy
 def relocate(
     now: float, job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_nodes: Mapping[str, str]
 ) -> str:
-    """Mark tasks to move to a place that has been better for long enough; returns a line for the log, '' if none moves."""
+    """Mark the tasks that should move to a node that has been better for long enough.
+
+    Returns:
+        A line for the job's log, or '' if no task moves.
+    """
     assignments = [assignment for assignment in job.assignments if assignment.binding == "free"]
     if not assignments or file.placement is None or not planner.can_plan(file, job.blocks):
         return ""
@@ -81,9 +92,10 @@ def relocate(
     ):
         return ""
     nodes_by_name = {node.node: node for node in node_table}
+    # If a task has moved, the plan's predictions must be made again.
     if job.plan is not None and any(
         job.plan.node_by_task.get(assignment.task) != assignment.node for assignment in assignments
-    ):  # a task has moved: predict again
+    ):
         job.plan = by_cost.current_plan(file, method, job, nodes_by_name) or job.plan
     moves = by_cost.moves_while_running(
         now, file, method, job, nodes_by_name, _candidates_by_task(job, node_table, busy_nodes)
@@ -98,7 +110,7 @@ def relocate(
 
 
 def _candidates_by_task(job: Job, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> dict[str, list[Node]]:
-    """Free task -> nodes that may take it, without regard to memory, which the plan counts."""
+    """Return the nodes that may take each free task. Memory is ignored here, because the plan accounts for it."""
     return {
         assignment.task: eligible_nodes(
             node_table, replace(needs_of_task(job, assignment), memory_bytes=0), job, busy_nodes

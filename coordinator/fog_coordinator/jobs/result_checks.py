@@ -1,4 +1,8 @@
-"""Does a result fit its job? The root of a job is trusted with the model, not with the account of it. Pure."""
+"""Checks that a delivered result is plausible for its job.
+
+A job's root task, such as the FedAvg server, is trusted to compute the model. What it reports about the rounds, the
+metrics and the model's tensors is checked. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +17,16 @@ from fog_common.wire.tensors import Buffer, layout_of
 from fog_coordinator.state.jobs.job_table import JobEntry
 
 DEFAULT_ROUNDS_PER_S: Final = 20.0
-"""Rounds per second of a job that has not reported any."""
+"""The speed that is assumed for a job that has not reported any round."""
 MAX_SPEEDUP: Final = 5.0
-"""So many times as fast as before a job may have become."""
+"""The largest plausible factor by which a job can have sped up since its last reported round."""
 
 
 def sender_refusal(entry: JobEntry | None, task: str, node: str) -> str | None:
-    """None if this task's result from this node is waited for, '' if the job has ended already, else why it is refused."""
+    """Return None if a result is expected from this task on this node.
+
+    Otherwise return '' if the job has already ended, or the code of the reason why the result is refused.
+    """
     if entry is None:
         return "unknown_job"
     if entry.job.state in ENDED_STATES:
@@ -37,8 +44,17 @@ def result_problem(
     rounds: Iterable[RoundRecord],
     models: Mapping[int, Buffer | None],
 ) -> str | None:
-    """Why a result is refused, for a person; None if it fits. why: reason of a failed job. models: 0 -> the result's weights, an earlier round ->
-    those that the job keeps; None: they did not come."""
+    """Return why a result is refused, as text for a user, or None if it is valid.
+
+    Args:
+        now: The coordinator's time.
+        entry: The job.
+        reason: Why the job has failed according to its root, or '' if it has succeeded.
+        metrics: The final metrics.
+        rounds: The round records that came with the result.
+        models: The final weights under key 0, and the kept weights of earlier rounds under their round. A value of None
+            means that the weights did not arrive.
+    """
     records = list(rounds)
     problem = _rounds_problem(
         now, entry, {record.round for record in records}, ran_all_rounds=not reason and not entry.job.stop_reason
@@ -48,7 +64,11 @@ def result_problem(
 
 
 def _rounds_problem(now: float, entry: JobEntry, reported_rounds: set[int], ran_all_rounds: bool) -> str | None:
-    """whole: the job ends because all its rounds are closed. A root may have lost the account of some rounds; it cannot have skipped them."""
+    """Return what is implausible about the reported rounds, or None.
+
+    `ran_all_rounds` says that the job neither failed nor was stopped. A root may have lost the records of some rounds,
+    but there must have been time to run them.
+    """
     job, newest = entry.job, entry.history.newest_round
     if out_of_range := [round_number for round_number in reported_rounds if not 0 <= round_number <= job.rounds]:
         return f"it completes round {out_of_range[0]} of {job.rounds}"
@@ -65,7 +85,7 @@ def _rounds_problem(now: float, entry: JobEntry, reported_rounds: set[int], ran_
 
 
 def _max_unreported_rounds(now: float, entry: JobEntry) -> float:
-    """Most rounds that can have been closed since the newest one that was reported."""
+    """Return the most rounds that can have been completed since the newest reported one."""
     job, newest = entry.job, entry.history.newest_round
     since = started_at = job.started_at if job.started_at is not None else now
     if newest in entry.history.rounds:
@@ -76,6 +96,7 @@ def _max_unreported_rounds(now: float, entry: JobEntry) -> float:
 
 
 def _metrics_problem(entry: JobEntry, all_metrics: Iterable[Mapping[str, float]]) -> str | None:
+    """Describe the first of the method's primary metrics (`headline_of`) that exceeds its maximum (`most`), if any."""
     limits = {metric.name: metric.most for metric in entry.method.headline_of(entry.file) if metric.most is not None}
     for metrics in all_metrics:
         for name, limit in limits.items():
@@ -86,7 +107,7 @@ def _metrics_problem(entry: JobEntry, all_metrics: Iterable[Mapping[str, float]]
 
 
 def _models_problem(entry: JobEntry, models: Mapping[int, Buffer | None]) -> str | None:
-    """Names, shapes and types of all tensors must be those of the model that the job's workers have built."""
+    """Describe the first model whose tensors differ in name, shape or type from those that the workers have built."""
     expected_layout = entry.job.layout if entry.method.gives_model else ""
     for round_number, content in models.items() if expected_layout else ():
         name = f"the model of round {round_number}" if round_number else "the model"

@@ -1,4 +1,7 @@
-"""A new tree for a running job with `topology: auto`, when one of its rounds has closed (ADR 71). Pure."""
+"""Replaces the aggregation tree of a running job with `topology: auto` after one of its rounds (ADR 71).
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +17,16 @@ from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_learning.job.sections import PlacementSection
 
 NEW_TREE: Final = "new tree"
-"""Begins its line in the job's log."""
+"""The start of the line in the job's log that reports a change of tree."""
 SEARCHES_PER_HOLD: Final = 4
-"""Searches in `placement.hold_s`, and at most one a second."""
+"""How often a better tree is searched for within `placement.hold_s`. There is at most one search a second."""
 
 
 def change_tree_if_cheaper(now: float, entry: JobEntry, fleet_state: FleetState) -> None:
-    """Change the tree if another has been clearly cheaper for long enough, and the rounds that are left repay one repeated round.
+    """Change the tree if another one has been clearly cheaper for long enough.
 
-    The caller settles the table.
+    A change costs one repeated round, which the remaining rounds must repay. The caller then brings the job's placement
+    table up to date.
     """
     job, node_table = entry.job, fleet_state.node_table
     if job.tree_view is UNSET or job.state != RUNNING or job.stop_reason or now < entry.next_tree_search_at:
@@ -37,7 +41,7 @@ def change_tree_if_cheaper(now: float, entry: JobEntry, fleet_state: FleetState)
     margin, hold_s = placement.hysteresis()
     entry.next_tree_search_at = now + max(1.0, hold_s / SEARCHES_PER_HOLD)
     parents, best_cost, current_cost = best_tree(job, entry.file, node_table, fleet_state.occupied_by_others(job))
-    # among nodes that move the best tree is another each time, so what must last is that the standing one is poor
+    # With mobile nodes the best tree differs at each search, so what must persist is that the current tree is poor.
     if not job.hysteresis.should_switch(
         now, current_cost, best_cost, "another tree", margin=max(margin, 1 / rounds_left), hold_s=hold_s
     ):

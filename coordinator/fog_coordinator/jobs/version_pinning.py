@@ -1,4 +1,9 @@
-"""The model and the base weights of a new job, looked up in the registry: a tag that moves, or a newer version, changes no job. Pure."""
+"""Pins a new job to exact versions of the models, base weights and code that it names in the registry.
+
+A tag that moves, or a newer version, then changes no existing job. A job's *parent* is the version that it retrains. A
+*base* is a set of pretrained weights, and *shipped* code is code that the coordinator stores and sends to the nodes. A
+version's *card* describes its model and inputs. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +34,14 @@ from fog_learning.models import model_name
 
 
 def pin_versions(file: JobFile, method: Method, models: ModelRegistry) -> tuple[JobFile, tuple[StoredFile, ...]]:
-    """(the job with the number of its model's version, the files that its workers need to start). ConfigError for an unknown model or version."""
+    """Resolve all of the job's references to the registry.
+
+    Returns:
+        The job file with exact versions, and the files that its workers need in order to start.
+
+    Raises:
+        ConfigError: A model or version is unknown, or does not suit the job.
+    """
     file = _pin_parent(file, models)
     parent = [file.retrain.source] if file.retrain and file.retrain.source else []
     module = _shipped_module(file, method, models)
@@ -70,7 +82,7 @@ def _pin_parent(file: JobFile, models: ModelRegistry) -> JobFile:
 
 
 def inherited_inputs(file: JobFile, models: ModelRegistry) -> Inputs | None:
-    """Those of the version that a pinned job retrains. Its weights fit no other scale or vocabulary."""
+    """Return the inputs of the version that a pinned job retrains, whose weights fit no other scale or vocabulary."""
     card = models.resolve(file.retrain.model).card if file.retrain and not file.learner else None
     return None if card is None or card.inputs is None else replace(card.inputs, frozen=UNSET)
 
@@ -125,7 +137,7 @@ def _with_module(model: dict[str, Any], module: ShippedModule | None) -> dict[st
 
 
 def _shipped_module(file: JobFile, method: Method, models: ModelRegistry) -> ShippedModule | None:
-    """The shipped code that the job runs. A job that serves runs none, since it has an export."""
+    """Return the shipped module that the job runs, if any. A serving job runs an export, and so needs none."""
     if (requested := registered_model(file)) is not None:
         version = models.resolve(requested.registry)
         if version.module is not None:
@@ -167,7 +179,11 @@ def _pin_version(file: JobFile, method: Method, models: ModelRegistry) -> tuple[
 
 
 def _exporting_learner(version: ModelVersion, override: dict[str, Any] | None) -> dict[str, Any] | UnsetType:
-    """Other code replaces that of the card in the job, where nodes judge it like any project. The base weights stay those of the version."""
+    """Return the `learner` section with which a version is exported.
+
+    The code in `override` replaces that of the card within the job, where nodes apply their policy to it as to any
+    project. The base weights remain those of the version.
+    """
     section = version.exporting_learner
     if override is None or section is UNSET:
         return section
@@ -177,7 +193,7 @@ def _exporting_learner(version: ModelVersion, override: dict[str, Any] | None) -
 
 
 def unpinned_spec(spec: dict[str, Any]) -> dict[str, Any]:
-    """What a job file and the same job after `pin_versions` have in common."""
+    """Strip from a spec what `pin_versions` changes, so that a job can be compared with its pinned form."""
     spec = with_local_weights(spec)
     if retrain := spec.get("retrain"):
         spec["retrain"] = {**retrain, "model": retrain["model"].partition(":")[0], "source": None}
@@ -203,5 +219,5 @@ def unpinned_spec(spec: dict[str, Any]) -> dict[str, Any]:
 
 
 def _without_pinned_keys(model: dict[str, Any]) -> dict[str, Any]:
-    """Without the keys that only the coordinator sets, and `learner`, which it moves into the card."""
+    """Drop the keys that only the coordinator sets, and `learner`, which it moves into the card."""
     return {key: value for key, value in model.items() if key not in ("source", "card", "learner")}

@@ -1,4 +1,8 @@
-"""Watch over time and absence: silent nodes, overdue tasks and moves, free slots, budgets. Pure."""
+"""Periodic checks for what no event announces: silent nodes, overdue tasks and moves, free slots and budgets.
+
+One pass of these checks is a *sweep*. A *slot* is a share of a job's training data, and to *reconcile* a job is to
+bring its placement table up to date. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +25,17 @@ from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_learning.core.registry import personalised_model_terms
 
 SWEEPS_PER_FULL_CHECK: Final = 10
-"""Number of sweeps after which every table is settled again, even without a change."""
+"""After this many sweeps every placed job is reconciled in full, even if nothing has changed."""
 NODES_PER_SWEEP: Final = 100
-"""A look at the whole fleet without news waits one sweep for so many nodes, so that the mean cost of a sweep does not grow."""
+"""A routine pass over the whole fleet waits one sweep per this many nodes, which bounds a sweep's mean cost."""
 CANCELLED_BY_USER: Final = "cancelled by its user"
 
 
 class Watchdog:
-    """Sweeps every `sweep_s`. Silence of nodes does not count while the bus is down (`connected`)."""
+    """Sweeps every `sweep_s`, and schedules the work that follows from changes of nodes.
+
+    The silence of nodes does not count while `connected` is False, that is, while the broker is unreachable.
+    """
 
     def __init__(self, fleet_state: FleetState) -> None:
         self._fleet_state = fleet_state
@@ -36,7 +43,7 @@ class Watchdog:
         self._split_controller = SplitController(fleet_state)
         self.connected = True
         self.next_sweep_at: float | None = None
-        """Time of the next sweep; None before the first event."""
+        """The time of the next sweep, or None before the first event."""
         self._sweeps = 0
 
     def sweep(self, now: float) -> None:
@@ -78,7 +85,7 @@ class Watchdog:
             fleet_state.schedule_admission(now)
 
     def on_node_changed(self, now: float, node: Node) -> None:
-        """A node came, went, began to drain, or announced other facts: its tasks, and tasks that wait for a node, may have to change."""
+        """Schedule reconciliation and admission after a node has come, gone, begun to drain or changed its profile."""
         for job in self._fleet_state.job_table.jobs:
             if job.state in PLACED_STATES:
                 self._fleet_state.schedule_reconcile(now, job, node.node)
@@ -86,15 +93,14 @@ class Watchdog:
                 self._fleet_state.schedule_admission(now)
 
     def on_drain_changed(self, now: float, node: Node) -> None:
-        """The node begins or ends a drain."""
+        """Handle the start or the end of a node's drain."""
         node.leaving_since = now
         self.on_node_changed(now, node)
-        self._fleet_state.desired_state.mark_changed(
-            node.node, force=True
-        )  # its workers answer with their present round
+        # A forced Desired makes the node's workers report their current round.
+        self._fleet_state.desired_state.mark_changed(node.node, force=True)
 
     def on_node_announced(self, now: float, node: Node) -> None:
-        """The node has announced itself, or has a new record: it may take a slot."""
+        """Handle a node that has announced itself or has a new operator's record, and so may now take a slot."""
         if node.certificate_holder is not None:
             self._fleet_state.revocations.record_certificate(node.certificate_holder)
         self.on_node_changed(now, node)
@@ -103,7 +109,7 @@ class Watchdog:
                 entry.newcomers.add(node.node)
 
     def admit_newcomers(self, now: float, entry: JobEntry) -> None:
-        """Give slots to the job's newcomers; the log names those for which none is free."""
+        """Give slots to the nodes that have newly appeared. Those for which none is free are logged and put on standby."""
         job, fleet_state = entry.job, self._fleet_state
         nodes = [node for name in sorted(entry.newcomers) if (node := fleet_state.node_table.get(name)) is not None]
         entry.newcomers.clear()
@@ -121,7 +127,7 @@ class Watchdog:
             fleet_state.write_job_soon(now, job)
 
     def _assign_slots(self, now: float, entry: JobEntry, nodes: list[Node]) -> set[str]:
-        """Give slots to the eligible ones of these nodes, all in one view; returns those for which none is free."""
+        """Give slots to the eligible ones of these nodes in one change of the table, and return those that got none."""
         job, fleet_state = entry.job, self._fleet_state
         if (
             not (nodes or job.serves)
@@ -151,7 +157,7 @@ class Watchdog:
         return {name for name, text in texts.items() if not text}
 
     def _relocate(self, now: float, entry: JobEntry) -> None:
-        """Move the job's free tasks, in order, to places that have been clearly better for long enough."""
+        """Start an orderly move of the job's free tasks to nodes that have been clearly better for long enough."""
         job, fleet_state = entry.job, self._fleet_state
         if text := relocate(
             now, job, entry.file, entry.method, fleet_state.node_table, fleet_state.occupied_by_others(job)
@@ -161,7 +167,7 @@ class Watchdog:
 
 
 def has_root_finished(job: Job, node_table: NodeTable) -> bool:
-    """Whether the root has finished, and its node is there to hand in the result."""
+    """Whether the root task has finished, and its node is available to deliver the result."""
     assignment = job.assignment_of(job.root)
     node = node_table.get(assignment.node) if assignment is not None else None
     worker = worker_of(job, node)
@@ -173,7 +179,10 @@ def has_root_finished(job: Job, node_table: NodeTable) -> bool:
 
 
 def needs_reconcile(entry: JobEntry, node_table: NodeTable) -> bool:
-    """Whether a node of the job is gone or leaves, so that a task or copy may have to move, or a round to go on without a task."""
+    """Whether a node of the job is gone or leaving.
+
+    A task or a replica may then have to move, or a round may have to continue without a task.
+    """
     job, assignments = entry.job, entry.watched_assignments
     if any(assignment.gone_since is not None or assignment.drain_round is not None for assignment in assignments):
         return True

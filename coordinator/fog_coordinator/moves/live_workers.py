@@ -1,4 +1,9 @@
-"""The worker that runs a task now, and the time for a task with data to finish on a node that leaves. Pure."""
+"""Decides whether a task counts as live, and how long a task with data may take to return or to finish its round.
+
+A worker's *incarnation* is a number that rises each time it is started. An assignment holds the incarnation that runs
+its task, or 0 if the task is not live. An *instance* of a task is its run in one incarnation on one node. A node
+*drains* when it leaves in an orderly way. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +21,13 @@ from fog_coordinator.state.nodes.outages import MAX_STALLED_CONNECTIONS
 from fog_coordinator.state.timeouts import Rules
 
 MAX_RETURN_WAIT_S: Final = 120.0
-"""Longest wait for a worker that starts slowly, and the wait for a node that went amid a slow transfer."""
+"""The longest wait for a worker that starts slowly, and the wait for a node that vanished during a slow transfer."""
 MAX_OUTAGE_WAIT_S: Final = 600.0
+"""The longest wait for a node whose link has recently had outages."""
 
 
 def _live_incarnation(job: Job, assignment: Assignment, node: Node | None) -> int:
-    """Incarnation of the worker that runs this task now; 0 if no worker does."""
+    """Return the incarnation of the worker that runs this task now, or 0 if none does."""
     if node is None or node.state == OFFLINE:
         return 0
     if node.awaits_heartbeat:  # a node without a heartbeat yet counts as running its tasks
@@ -52,14 +58,15 @@ def _has_failed(assignment: Assignment, worker: WorkerState) -> bool:
 
 
 def incarnation_with_grace(now: float, job: Job, assignment: Assignment, node: Node | None, rules: Rules) -> int:
-    """As _live_incarnation, but a task with data keeps its incarnation for `return_s` after its node or worker is gone.
+    """Return the incarnation under which the task counts as live, or 0, and update `assignment.gone_since`.
 
-    Such a task may have an update that no other task has. A new instance counts at once; a node that leaves in order keeps its task
-    until the round is finished.
+    A task with data may hold an update that no other task has, so it keeps its incarnation until `grace_deadline` after
+    its node or worker is gone. A new instance counts at once. A draining node keeps its task until the round is
+    finished.
     """
-    if (
-        node is None and job.serves and assignment.slot < 0
-    ):  # a helper that is not heard yet after a lost journal; its seat goes if it stays so
+    # After the loss of the journal, a node that computes part of a served model may not have reported yet. Its
+    # assignment is dropped if it stays silent.
+    if node is None and job.serves and assignment.slot < 0:
         return assignment.incarnation
     incarnation = _live_incarnation(job, assignment, node)
     if node is not None and incarnation != assignment.incarnation and node.is_flapping(now):
@@ -84,7 +91,7 @@ def incarnation_with_grace(now: float, job: Job, assignment: Assignment, node: N
 
 
 def not_live_reason(now: float, job: Job, assignment: Assignment, node: Node | None) -> str:
-    """Why `incarnation_with_grace` gives a task no worker on its node, for a person."""
+    """Return why `incarnation_with_grace` finds no worker for the task, as text for a user."""
     if node is None:
         return "the node was removed"
     if node.state == OFFLINE:
@@ -108,7 +115,7 @@ def not_live_reason(now: float, job: Job, assignment: Assignment, node: Node | N
 
 
 def runs_last_instance(job: Job, assignment: Assignment, node: Node | None) -> bool:
-    """Whether the node's worker runs the task's last instance, of which the coordinator has lost the incarnation."""
+    """Whether the node's worker still runs the task's last instance, whose incarnation the coordinator has lost."""
     worker = node.workers.get(job.id) if node is not None else None
     return (
         worker is not None
@@ -121,19 +128,21 @@ def runs_last_instance(job: Job, assignment: Assignment, node: Node | None) -> b
 
 
 def grace_deadline(job: Job, assignment: Assignment, node: Node, gone_since: float, rules: Rules) -> float:
-    """Time at which a task with data that is gone ceases to count as live.
+    """Return the time at which an absent task with data stops counting as live.
 
-    The wait is twice the time that the last worker of the job took to start there, because torch takes longer on a machine that is busy with
-    its return; at least `return_s`, at most MAX_RETURN_WAIT_S. A node behind a bad link gets longer.
+    The wait is twice the time that the job's last worker took to start on that node, because torch loads more slowly on
+    a machine that is busy restarting. It is at least `return_s` and at most `MAX_RETURN_WAIT_S`, but a node behind a
+    bad link gets longer.
     """
     start_s = job.worker_start_s.get(assignment.node, 0.0)
     return gone_since + max(rules.return_s, min(2 * start_s, MAX_RETURN_WAIT_S), _outage_wait_s(job, node, rules))
 
 
 def _outage_wait_s(job: Job, node: Node, rules: Rules) -> float:
-    """Return the wait for a node whose link has probably broken: it went amid a slow transfer, or its link has broken lately. Otherwise 0.
+    """Return how long to wait for a node whose link has probably broken, and 0 for any other node.
 
-    If rounds went on without such a node at each outage, none of its updates might ever count.
+    The link is suspected if the node vanished during a slow transfer, or if it has had a recent outage. If rounds went
+    on without that node at every outage, none of its updates might ever count.
     """
     link = node.link
     if (
@@ -150,14 +159,15 @@ def _outage_wait_s(job: Job, node: Node, rules: Rules) -> float:
 
 
 def drain_deadline(node: Node, rules: Rules) -> float:
-    """Time at which a task with data must have left a draining node."""
+    """Return the time by which a task with data must have left a draining node."""
     return node.leaving_since + rules.finish_s
 
 
 def is_finishing_round(now: float, job: Job, assignment: Assignment, node: Node | None, rules: Rules) -> bool:
-    """Whether a live task with data on a draining node is still in the round in which the drain began, and its update would be lost.
+    """Whether a live task with data on a draining node still needs time, or its update would be lost.
 
-    The task has finished once a later report shows another round, or no computing, saving or sending.
+    It has finished once a later report shows a round other than that in which the drain began, or shows that it is no
+    longer computing, checkpointing or sending.
     """
     state = _draining_task_state(job, assignment, node)
     if node is None or state is None or now >= drain_deadline(node, rules):
@@ -166,7 +176,10 @@ def is_finishing_round(now: float, job: Job, assignment: Assignment, node: Node 
 
 
 def round_at_drain(job: Job, assignment: Assignment, node: Node | None) -> int | None:
-    """Round of a live task with data when its node began to drain; None if the node does not drain, or the round is not reported yet."""
+    """Return the round that a live task with data was in when its node began to drain.
+
+    The result is None if the node is not draining, or has not reported the round yet.
+    """
     worker, state = worker_of(job, node), _draining_task_state(job, assignment, node)
     if node is None or worker is None or state is None:
         return None
@@ -176,7 +189,10 @@ def round_at_drain(job: Job, assignment: Assignment, node: Node | None) -> int |
 
 
 def _draining_task_state(job: Job, assignment: Assignment, node: Node | None) -> TaskState | None:
-    """Last report of a live task with data, if its node drains; otherwise None. A task that serves has no round to finish."""
+    """Return the last report of a live task with data on a draining node, or None for any other task.
+
+    A serving task has no round to finish, so it gets None too.
+    """
     if (
         job.serves
         or node is None

@@ -1,8 +1,16 @@
-"""Moves of a job's tasks. Pure.
+"""Moves a job's tasks away from nodes that fail or drain.
 
-A task with data waits for its node. Any other task moves: in order (its node drains; the successor's worker is prepared first), or
-to a copy of its newest Save when its node is gone for `move_after_s`. If all copies are gone it waits for its node; if none was
-ever made, it begins anew elsewhere after `orphan_after_s`. The task of a slot without data (`Assignment.dataless_slot`) is such another task (ADR 51).
+A task with data normally waits for its node. The exception is an *inheritable* task, whose samples other nodes can
+read: a neighbour takes over its slot, or share of the data. Any other task is *movable*, including that of a slot
+without data (`Assignment.dataless_slot`, ADR 51):
+
+- If its node drains, the worker on its *successor* node is prepared first, and then the task moves.
+- If its node has been gone for `move_after_s`, it resumes elsewhere from a replica of its newest checkpoint.
+- If all replicas are gone too, it waits for its node.
+- If no replica was ever made, it restarts from scratch elsewhere after `orphan_after_s`.
+
+Throughout, `busy` maps each node that is occupied to the other job that occupies it. Only cluster heads have a `home`,
+the site and tier where they belong. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -46,7 +54,7 @@ def move_tasks(
     busy: Mapping[str, str],
     assignments: Iterable[Assignment],
 ) -> list[str]:
-    """Give new places to those of the seats that need them; returns lines for the log. busy: node -> another job that has it."""
+    """Give new nodes to those of the assignments that need them, and return lines for the job's log."""
     log_lines: list[str] = []
     for assignment in assignments:
         node = node_table.get(assignment.node)
@@ -65,7 +73,8 @@ def move_tasks(
                     log_lines += _reassign_parent(job, assignment)
                     if node.awaits_heartbeat or assignment.gone_since is not None:
                         assignment.incarnation = 0  # an instance does not continue at another site
-        if job.serves:  # a segment does not move: its entries get other chains
+        # A serving task does not move. Requests are routed through other tasks instead.
+        if job.serves:
             continue
         if not assignment.movable:
             if assignment.inheritable:
@@ -95,9 +104,12 @@ def move_tasks(
 
 
 def place_root_elsewhere(job: Job, node_table: NodeTable, busy: Mapping[str, str]) -> str:
-    """Before a job begins, take its root from a node that may not run its strategy; returns a line for the log, or '' if the root stays.
+    """Before a job begins, move its root task off a node whose policy forbids the job's strategy.
 
-    Only nodes of the same tier without other tasks of the job are asked, each once.
+    Only nodes of the same tier without other tasks of the job are tried, each once.
+
+    Returns:
+        A line for the job's log, or '' if the root stays.
     """
     assignment = job.assignment_of(job.root)
     node = node_table.get(assignment.node) if assignment is not None and assignment.movable else None
@@ -119,7 +131,10 @@ def place_root_elsewhere(job: Job, node_table: NodeTable, busy: Mapping[str, str
 
 
 def _reassign_parent(job: Job, assignment: Assignment) -> list[str]:
-    """Give a node with data that is at another site now a parent there, unless the job names its parent or forms its own tree."""
+    """Give a task with data whose node has changed site a parent at the new site.
+
+    Nothing changes if the job has no cluster heads, names its parents, or forms its tree automatically.
+    """
     if (
         not any(other.home[0] for other in job.assignments)
         or job.tree_view is not UNSET
@@ -136,7 +151,10 @@ def _reassign_parent(job: Job, assignment: Assignment) -> list[str]:
 
 
 def _hand_over_slot(now: float, job: Job, assignment: Assignment, node_table: NodeTable, rules: Rules) -> list[str]:
-    """Give the slot of a node that leaves or is gone for good to a peer of its site, with the newest Save if one can be fetched."""
+    """Give the slot of a node that is leaving or gone for good to another node of its site.
+
+    The task resumes from its newest checkpoint if one can be fetched.
+    """
     node = node_table.get(assignment.node)
     is_leaving = node is not None and node.online and node.leaving
     if is_leaving and is_finishing_round(now, job, assignment, node, rules):
@@ -170,7 +188,7 @@ def _hand_over_slot(now: float, job: Job, assignment: Assignment, node_table: No
 
 
 def _check_preferred_node(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mapping[str, str]) -> bool:
-    """Whether placement has found a better node that can still take the task."""
+    """Return whether placement has found a better node that can still take the task. If not, clear the preference."""
     node = node_table.get(assignment.preferred_node) if assignment.preferred_node else None
     if node is None or node.node == assignment.node or refusals(node, needs_of_task(job, assignment), job, busy):
         assignment.preferred_node = ""
@@ -180,7 +198,10 @@ def _check_preferred_node(job: Job, assignment: Assignment, node_table: NodeTabl
 def _choose_target(
     job: Job, assignment: Assignment, node_table: NodeTable, busy: Mapping[str, str], replica_holder: str
 ) -> Node | None:
-    """New node of a task that must leave its node; None without one. holder: node with a copy of its Saves."""
+    """Return the new node for a task that must leave its node, or None if there is no candidate.
+
+    `replica_holder` is the node that has a replica of the task's checkpoints.
+    """
     candidates = eligible_nodes(
         (node for node in node_table if node.node != assignment.node), needs_of_task(job, assignment), job, busy
     )
@@ -196,7 +217,11 @@ def _choose_target(
 
 
 def _load_sort_key(job: Job, assignment: Assignment, node: Node) -> tuple[int, int, bool, str]:
-    """Sorts the best node for a slot first: the fewest slots of the job, the fewest tasks, the site of the seat. Tasks on their way count."""
+    """Return a key that sorts the best node for a slot first.
+
+    The best node has the fewest slots of the job, then the fewest tasks, and then the assignment's site. Tasks that are
+    moving to a node count as being there.
+    """
     others = [
         other for other in job.assignment_index.involving(node.node) if (other.successor or other.node) == node.node
     ]
@@ -275,7 +300,7 @@ def _drain(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mappin
 def _switch_checkpoint_source(
     now: float, job: Job, assignment: Assignment, node_table: NodeTable, rules: Rules
 ) -> list[str]:
-    """Ask another node for the Save, if the one that was asked is gone."""
+    """Make a task fetch its checkpoint from another node if the node that it has asked is gone."""
     source = node_table.get(assignment.checkpoint_source)
     if source is not None and (source.state != OFFLINE or now - source.since < rules.move_after_s):
         return []
@@ -285,13 +310,14 @@ def _switch_checkpoint_source(
     name = newest_holder(replicas)
     assignment.checkpoint_source = name if name != assignment.node else ""
     job.assignment_index.reindex(assignment)
-    assignment.last_instance = ("", assignment.last_instance[1])  # a new instance: the host asks again
+    # This makes the task start as a new instance, which fetches again.
+    assignment.last_instance = ("", assignment.last_instance[1])
     action = f"asks {name} for its replica" if name else "restarts from scratch"
     return [f"{assignment.task} {action}: the node with its latest checkpoint is gone"]
 
 
 def _assign_to_node(job: Job, assignment: Assignment, node: Node, source: str) -> None:
-    """source: the node with the task's newest checkpoint; '' if there is none."""
+    """Put a task on a node. `source` is the node with its newest checkpoint, or '' if there is none."""
     assignment.node, assignment.site, assignment.tier = node.node, node.profile.site, node.profile.tier
     (
         assignment.incarnation,
@@ -307,7 +333,7 @@ def _assign_to_node(job: Job, assignment: Assignment, node: Node, source: str) -
 
 
 def take_over(job: Job, assignment: Assignment, node: Node, node_table: NodeTable) -> None:
-    """Give a task of a node that is gone for good to another node, with a copy of the newest Save if there is one."""
+    """Give the task of a node that is gone for good to another node, with the newest replica if there is one."""
     _assign_to_node(
         job,
         assignment,

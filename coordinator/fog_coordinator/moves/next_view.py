@@ -1,4 +1,9 @@
-"""The next view of a job's table: live tasks and their nodes. Pure."""
+"""Computes the next view of a job's placement table: which tasks are live, and on which nodes.
+
+The *view* is the table's version. A worker's *incarnation* rises each time it is started, and a task whose assignment
+has incarnation 0 is not live. An *instance* of a task is its run in one incarnation on one node. This module does no
+I/O.
+"""
 
 from __future__ import annotations
 
@@ -32,9 +37,18 @@ def update_table(
     busy: Mapping[str, str],
     assignments: Sequence[Assignment],
 ) -> tuple[bool, list[str]]:
-    """Bring the job's table up to date; returns (whether its view was raised, lines for the log).
+    """Bring the job's table up to date, and raise its view if anything has changed.
 
-    busy: node -> another job that has it. seats: those that may have to change; all others are at rest.
+    Args:
+        now: The coordinator's time.
+        job: A placed job.
+        node_table: All nodes.
+        rules: The coordinator's timeouts.
+        busy: Maps each occupied node to the other job that occupies it.
+        assignments: The assignments that may have to change. All others must be settled.
+
+    Returns:
+        Whether the view was raised, and lines for the job's log.
     """
     old_table = (
         {assignment.task: assignment.peer() for assignment in assignments},
@@ -55,10 +69,11 @@ def update_table(
             assignment.last_instance = (assignment.node, assignment.incarnation)
     update_replica_holders(now, job, node_table, rules)
     job.row_terms = row_terms(job, node_table)
+    # A task that stays live becomes a new instance when it must ask another node for its checkpoint.
     has_new_instance = any(
         assignment.incarnation and (assignment.node, assignment.incarnation) != assignment.last_instance
         for assignment in assignments
-    )  # a live task asks another node for its Save
+    )
     if (
         job.view
         and not has_new_instance
@@ -116,7 +131,7 @@ def update_table(
 
 
 def _absence_suffix(now: float, node: Node | None, rules: Rules) -> str:
-    """Why a node that has just returned was away, as the end of a line; '' if it has not said."""
+    """Return why a node that has just returned was away, as the end of a log line, or '' if it has not said."""
     reason = (
         node.link.absence
         if node is not None and node.link is not None and now - node.since < rules.offline_after_s
@@ -126,7 +141,7 @@ def _absence_suffix(now: float, node: Node | None, rules: Rules) -> str:
 
 
 def _fetch_root_replica(job: Job, assignment: Assignment, node_table: NodeTable) -> list[str]:
-    """A root that starts again on a node without its Saves fetches the newest copy."""
+    """Make a root task that restarts on a node without its checkpoints fetch the newest replica."""
     if assignment.task != job.root or assignment.checkpoint_source or newest_label(job, assignment) != NO_CHECKPOINT:
         return []
     assignment.checkpoint_source, assignment.checkpoint_fetched = (

@@ -1,4 +1,8 @@
-"""When, and from which checkpoint, a task whose node is gone goes on elsewhere. Pure."""
+"""Decides when, and from which checkpoint, a task whose node is gone resumes elsewhere.
+
+A checkpoint's *label* is the number by which a task's checkpoints are ordered. The *root* is the task whose checkpoints
+make a round final. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -13,22 +17,28 @@ from fog_coordinator.state.timeouts import Rules
 from fog_learning.job.privacy import Privacy
 
 NO_CHECKPOINT: Final = -1
-"""Label of a task without a Save, or of one that went back to its beginning."""
+"""The label of a task that has no checkpoint, or that has rolled back to its beginning."""
 
 
 class RecoveryPlan(Struct, frozen=True):
-    """Recovery of a task that is bound to no data."""
+    """When and from where to recover a task that is not bound to data."""
 
     due_at: float | None
-    """Seconds of the coordinator's clock; None: only on its node, which has the only Save."""
+    """When the task moves, by the coordinator's clock. None means that it waits for its node, which has the only
+    checkpoint.
+    """
     source: str = ""
-    """Node with the newest Save; '' = the task begins anew."""
+    """The node with the newest checkpoint, or '' if the task restarts from scratch."""
     label: int = 0
-    """Label of that Save."""
+    """The label of that checkpoint."""
 
 
 def available_replicas(job: Job, task: str, node_table: NodeTable, exclude: str = "") -> dict[str, int]:
-    """Online nodes with a copy of the task's Saves -> newest label. A root whose rounds are final waits for the newest copy."""
+    """Map each online node that has checkpoints of the task to its newest label.
+
+    If the job's privacy settings forbid repeating a round, only the newest of all replicas will do for the root, even
+    if it has to wait for it.
+    """
     newest_labels = {}
     for name, labels in sorted(job.checkpoints.get(task, {}).items()):
         node = node_table.get(name)
@@ -36,21 +46,20 @@ def available_replicas(job: Job, task: str, node_table: NodeTable, exclude: str 
             newest_labels[name] = labels[-1]
     if newest_labels and convert(job.spec.get("privacy") or {}, Privacy).forbids_repeated_rounds:
         best = max(labels[-1] for name, labels in job.checkpoints[task].items() if labels and name != exclude)
-        if (
-            newest_labels.get(holder := job.replica_holders.get(task, "")) == best
-        ):  # a label is saved twice, and an earlier holder may have the first
+        # A label is checkpointed twice, and an earlier holder may have only the first of the two.
+        if newest_labels.get(holder := job.replica_holders.get(task, "")) == best:
             return {holder: best}
         return {name: label for name, label in newest_labels.items() if label == best or task != job.root}
     return newest_labels
 
 
 def newest_holder(replicas: dict[str, int]) -> str:
-    """The node with the newest Save; '' if there is none."""
+    """Return the node with the newest checkpoint, or '' if there is none."""
     return max(replicas, key=lambda name: (replicas[name], name), default="")
 
 
 def newest_label(job: Job, assignment: Assignment) -> int:
-    """Of the task's Saves where it runs and where it fetches them; NOTHING if there is none."""
+    """Return the task's newest label on its node and on the node that it fetches from, or `NO_CHECKPOINT`."""
     labels_by_node = job.checkpoints.get(assignment.task, {})
     return max(
         (*labels_by_node.get(assignment.node, ()), *labels_by_node.get(assignment.checkpoint_source, ())),
@@ -61,11 +70,12 @@ def newest_label(job: Job, assignment: Assignment) -> int:
 def plan_recovery(
     job: Job, assignment: Assignment, gone_since: float, node_table: NodeTable, rules: Rules
 ) -> RecoveryPlan:
-    """Recovery of a task whose node is gone since `gone_since`.
+    """Plan the recovery of a task whose node has been gone since `gone_since`.
 
-    A head may begin anew after `move_after_s`: its members keep the inputs that they gave it. So may the evaluator, which has no state.
-    Any other task that ran needs a copy of its Save; if none was ever made, it begins anew, a stateful one only after `orphan_after_s`.
-    The task of a slot always waits so long, because its log stays on its node.
+    A cluster head may restart from scratch after `move_after_s`, because its members keep the inputs that they gave it.
+    So may the evaluator, which has no state. Any other task that has run needs a replica of its checkpoint. If none was
+    ever made it restarts from scratch, a stateful task only after `orphan_after_s`. The task of a slot waits for that
+    longer time even with a replica, because its log stays on its node.
     """
     can_restart_fresh = assignment.binding == "tree" or assignment.role == job.evaluator_role
     if assignment.has_run and any(job.checkpoints.get(assignment.task, {}).values()):
@@ -89,5 +99,5 @@ def plan_recovery(
 
 
 def takeover_time(assignment: Assignment, gone_since: float, rules: Rules) -> float | None:
-    """Time at which a neighbour takes over a task with data whose node is gone; None: its samples stay on the node."""
+    """Return when a neighbour takes over a task with data whose node is gone, or None if its samples cannot move."""
     return gone_since + rules.orphan_after_s if assignment.inheritable else None

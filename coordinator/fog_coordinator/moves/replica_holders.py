@@ -1,4 +1,4 @@
-"""Which node keeps the replica of each task's checkpoints. Pure."""
+"""Chooses the node that holds the replica of each task's checkpoints. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fog_coordinator.state.timeouts import Rules
 
 
 def update_replica_holders(now: float, job: Job, node_table: NodeTable, rules: Rules) -> None:
-    """Bring `job.buddies` up to date. They stay as they are while no task runs."""
+    """Bring `job.replica_holders` up to date. They stay as they are while no task runs."""
 
     def is_running(assignment: Assignment) -> bool:
         return assignment.incarnation > 0 and (
@@ -54,12 +54,23 @@ def choose_replica_holders(
     bandwidth: Callable[[str], float] = lambda node: 0.0,
     disk_rank: Callable[[str], int] = lambda node: 0,
 ) -> dict[str, str]:
-    """For each stateful task another node of the job that keeps a copy of its Saves; a known buddy stays while it is usable.
+    """Choose, for each stateful task, another node of the job to hold a replica of its checkpoints.
 
-    usable: whether a node of the job runs a live task of it. may_keep: (node, role of the task) -> whether it may have the copy. refusers: task ->
-    nodes that kept none, which come last. Then same site first, then by `disk_rank`, the same tier, and the fewest copies; for the root
-    `disk_rank` comes before the site. In a job that compresses, a copy is much larger than an update, so that nodes with less than a
-    tenth of the best `bandwidth` come behind the others.
+    A current holder stays for as long as it is usable. Otherwise nodes of the same site are preferred, and then those
+    with the best `disk_rank`, the same tier and the fewest replicas. For the root task, `disk_rank` matters more than
+    the site.
+
+    Args:
+        job: The job, with its current holders.
+        is_usable: Whether a node runs a live task of the job.
+        may_hold_replica: Whether a node may hold the replica of a task of the given role.
+        refusers: For each task, the nodes that did not keep its replicas. They are chosen last.
+        bandwidth: A node's bandwidth. In a job with compression, a replica is much larger than an update, so nodes with
+            less than a tenth of the best bandwidth rank behind the others.
+        disk_rank: How suitable a node's disk is, where 0 is best.
+
+    Returns:
+        The holder of each task for which there is one.
     """
     chosen: dict[str, str] = {}
     load: dict[str, int] = {}
@@ -85,7 +96,8 @@ def choose_replica_holders(
                 if candidate.node != assignment.node and candidate.node not in refusing_nodes
             ]
             if assignment.task == job.root and all(disk_rank(candidate.node) for candidate in candidates):
-                candidates = []  # the largest writer is worth a way to another site
+                # The root writes the most, so a better disk is worth a transfer to another site.
+                candidates = []
             candidates = candidates or [
                 candidate for site in sites.values() for candidate in site if candidate.node != assignment.node
             ]
@@ -113,7 +125,7 @@ def choose_replica_holders(
 
 
 def _refusing_nodes(job: Job, node_table: NodeTable) -> dict[str, tuple[str, ...]]:
-    """Task -> nodes that kept no copies of its Saves, as the node of the task says."""
+    """Return, for each task, the nodes that did not keep its replicas, as the task's own node reports."""
     workers = {
         assignment.task: worker_of(job, node_table.get(assignment.node)) for assignment in job.assignment_index.stateful
     }

@@ -1,1 +1,4 @@
-"""What a coordinator does if its journal is lost, older than the fleet, damaged or of an earlier format. Read `adoption.py` first."""
+"""What a coordinator does if its journal is lost, out of date, damaged or in an earlier format.
+
+Read `adoption.py` first.
+"""

@@ -1,16 +1,18 @@
-"""Jobs of which nodes know more than the coordinator, because its state was lost or replaced by an older copy. Pure.
+"""Adoption: recovers jobs from the nodes after the coordinator's journal was lost or replaced by an older copy.
 
-Such a job goes on as it is (`Desired.untouched_jobs`). The coordinator asks a node for the job's table, and takes it over once every node with a
-live task was heard of, so that no task seems lost; nodes that are away hold this up no longer than `silent_s` after the start.
+A job's *table* is its placement, with one row per task, and the *view* is the table's version. Nodes keep the tables
+that they were sent, and can send them back. This module does no I/O.
 
-Few nodes have the whole table (ADR 23). If none of them shows it within TABLE_TIMEOUT_S, the part that another node shows replaces those rows of the older
-table that is here; a job that is unknown here waits for one of them.
+**Training jobs.** Few nodes have the full table (ADR 23). If none of them sends it within `TABLE_TIMEOUT_S`, a partial
+table from another node replaces the corresponding rows of the coordinator's older one. A job that the coordinator does
+not know at all waits for a full table.
 
-Nodes store their tables, so a job without workers is taken over too, as a paused one. They also keep the ends of their jobs, and one end
-outweighs all tables of its job (ADR 55). A job that runs is left alone until an operator has admitted its nodes, which would get no key.
+**Jobs without workers.** Nodes store their tables on disk, so these jobs are adopted too, as paused jobs. Nodes also
+keep a record of each job that has ended, and one such record outweighs all tables of that job (ADR 55).
 
-No node has the whole table of a serving job. Each shows its own row, and the newest view says which version is served. Nodes that
-compute a split model together are taken over together: a helper that was told of some of its entries only would drop the chains of the others.
+**Serving jobs.** No node has the full table. Each sends its own row, and the newest view says which version is served.
+If the model is split, *entries* take the requests and pass them along *chains* of *helpers*. These nodes are adopted
+together, because a helper that was told of only some of its entries would drop the chains of the others.
 """
 
 from __future__ import annotations
@@ -50,9 +52,9 @@ from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
 
 TABLE_TIMEOUT_S: Final = 10.0
-"""Time in which a node shows a newer table that it claims to know."""
+"""How long a node may take to send a newer table that it claims to have."""
 MAX_REMEMBERED: Final = 10_000
-"""Names that are remembered, as nodes can make them up."""
+"""The most entries in each cache of names. Nodes can invent names, so the caches must be bounded."""
 NO_WORKER_REASON: Final = "paused by the coordinator, which found no worker of it"
 K = TypeVar("K")
 V = TypeVar("V")
@@ -60,7 +62,7 @@ V = TypeVar("V")
 
 @dataclass(slots=True)
 class _PendingTables:
-    """Tables of one serving job that wait for those of the other nodes which they name."""
+    """The tables of one serving job that wait for the tables of the other nodes that they name."""
 
     since: float
     submitted_at: float
@@ -69,22 +71,50 @@ class _PendingTables:
 
 
 class Adoption:
-    """Asks nodes for the tables of jobs that the journal lacks or has in an older state, and takes these jobs over."""
+    """Asks nodes for the tables of jobs that the journal lacks or has in an older state, and adopts those jobs.
+
+    **Phases of a job's adoption.**
+
+    1. Reported. A heartbeat shows an unknown job or a newer view. The job keeps running there as it is
+       (`Desired.untouched_jobs`), and `request_tables` asks for its table.
+    2. Waiting. `on_tables` verifies the table, and waits until every node with a live task has reported, so that no
+       task seems lost. Absent nodes delay this for at most `Rules.offline_after_s` after the coordinator's start, the
+       *grace period*.
+    3. Adopted. The job is created or updated from the table and written to the journal. From then on it is reconciled
+       like any other.
+
+    A job that cannot be adopted stays untouched, and `unadoptable` says why. An operator can end it with `discard_job`.
+
+    **Invariants.**
+
+    - Only tables and records of ended jobs that carry the coordinator's MAC are believed.
+    - A running job is left alone until an operator has admitted or revoked its online nodes, which would otherwise get
+      no key.
+    - A node that claims a newer view but does not send it in time is distrusted, so that it cannot block the job.
+
+    **After a crash** adoption starts again from the next heartbeats. This class journals none of its own state.
+    """
 
     def __init__(self, fleet_state: FleetState) -> None:
         self._fleet_state = fleet_state
         self._last_asked_at: dict[tuple[str, bool], float] = {}
-        """(job, whether the node has only a part of its table) -> time of the last question for that; `job/node` if it serves."""
+        """The time of the last request, by the job and by whether the node has only a partial table.
+
+        For a serving job, the key has `job/node` in place of the job.
+        """
         self._partial_since: dict[str, float] = {}
-        """Job -> time since which nodes show parts of a newer table, and none the whole."""
+        """For each job, since when nodes have sent only parts of a newer table."""
         self._first_asked_at: dict[tuple[str, str], float] = {}
-        """(node, job) -> time of the first question for it since the node last showed it."""
+        """For each (node, job), the time of the first request since the node last sent that table."""
         self._pending_tables: dict[str, _PendingTables] = {}
         self.unadoptable: dict[str, str] = {}
-        """Job that cannot be taken over -> reason, for a person."""
+        """For each job that cannot be adopted, the reason as text for an operator."""
 
     def request_tables(self, now: float, node: Node) -> None:
-        """Ask the node for the tables of jobs of which it knows more, one node at a time; of a job that serves, every node."""
+        """Ask the node for the tables of the jobs about which it knows more than the coordinator.
+
+        For a training job one node is asked at a time. For a serving job every node is asked.
+        """
         job_table, rules = self._fleet_state.job_table, self._fleet_state.rules
         for worker in node.workers.values():
             if (
@@ -111,7 +141,7 @@ class Adoption:
             self._fleet_state.effects.emit(SendToNode(node.node, node.profile.site, Identify(tuple(jobs))))
 
     def on_job_ends(self, now: float, ends: Iterable[JobEnd]) -> None:
-        """Take in the ends that a node keeps. What the journal says of a job stands, unless that came from a node too."""
+        """Handle a node's records of ended jobs. The journal prevails, unless it has the job by adoption too."""
         fleet_state = self._fleet_state
         for end in ends:
             entry = fleet_state.job_table.get(end.job)
@@ -134,7 +164,7 @@ class Adoption:
                 )
 
     def nodes_with_job(self, name: str) -> list[Node]:
-        """Nodes that run or hold a job that is not taken over."""
+        """Return the nodes that run or store a job that the coordinator does not know."""
         if name in self._fleet_state.job_table:
             return []
         return [
@@ -142,7 +172,7 @@ class Adoption:
         ]
 
     def discard_job(self, name: str) -> bool:
-        """End a job that nodes have and that is not taken over; False if there is none."""
+        """End a job that only the nodes know, and return whether there was one of this name."""
         desired_state, nodes = self._fleet_state.desired_state, self.nodes_with_job(name)
         for node in nodes:
             _remember(desired_state.ended_jobs, (name, desired_state.reported_jobs(node)[name].submitted_at), None)
@@ -150,7 +180,10 @@ class Adoption:
         return bool(nodes)
 
     def on_tables(self, now: float, node: Node, tables: Iterable[DesiredJob], in_grace_period: bool) -> None:
-        """Take over tables that this node was asked for. patient: nodes that were not heard of yet may still come."""
+        """Handle the tables that a node has sent on request, and adopt their jobs where possible.
+
+        `in_grace_period` says that the coordinator has only just started, so that more nodes may still report.
+        """
         fleet_state = self._fleet_state
         for table in tables:
             entry = fleet_state.job_table.get(table.job)
@@ -163,7 +196,8 @@ class Adoption:
             if is_authentic and entry is not None and entry.job.state in ENDED_STATES:
                 if table.submitted_at <= entry.job.submitted_at or table.job in fleet_state.ending_jobs:
                     continue
-                fleet_state.remove_job(entry.job)  # this state is older than the removal that freed the name
+                # The journal predates the removal that freed this name for a later job.
+                fleet_state.remove_job(entry.job)
                 fleet_state.job_table.forgotten.discard(table.job)
                 entry = None
             live = (peer.node for peer in table.placement.tasks if peer.live)
@@ -175,9 +209,8 @@ class Adoption:
             ):
                 fleet_state.job_table.forgotten.add(table.job)
                 fleet_state.desired_state.mark_changed(node.node)
-            elif (
-                entry is not None and entry.job.submitted_at != table.submitted_at
-            ):  # an earlier job of this name: its worker ends
+            elif entry is not None and entry.job.submitted_at != table.submitted_at:
+                # The table is of an earlier job of this name, whose worker must end.
                 entry.job.view = max(entry.job.view, table.placement.view)
                 fleet_state.raise_view(now, entry.job, f"{node.node} still ran an earlier job of this name")
                 if fleet_state.desired_state.reported_jobs(node)[table.job].view > entry.job.view:
@@ -193,9 +226,8 @@ class Adoption:
                 self._first_asked_at.pop((node.node, table.job), None)
             elif table.deployment is not None and not should_pause:
                 self._on_serving_table(now, node, table)
-            elif (
-                entry is not None and table.placement.view <= entry.job.view
-            ):  # an old table: what the node says of its view is not true
+            elif entry is not None and table.placement.view <= entry.job.view:
+                # The table is old, so the view that the node has reported is not true.
                 entry.distrusted_nodes.add(node.node)
             elif table.placement.partial and table.deployment is None:
                 self._on_partial_table(now, node, table, in_grace_period)
@@ -203,9 +235,11 @@ class Adoption:
                 self._adopt(now, node.node, table)
 
     def _should_pause(self, table: DesiredJob) -> bool:
-        """Whether the job is to be paused. Without a worker it may have been paused or stopped while this node was away, so a person decides.
+        """Whether the job should be adopted as a paused one.
 
-        A job that serves runs on: its entries answer by their stored tables, also if they are away and only a helper shows its own.
+        A job without workers may have been paused or stopped while this node was away, so an operator must decide. A
+        serving job keeps running: its entries answer requests from their stored tables, even if they are out of reach
+        and only a helper has sent its table.
         """
         if table.pause is not UNSET:
             return True
@@ -218,7 +252,7 @@ class Adoption:
         )
 
     def _on_partial_table(self, now: float, node: Node, table: DesiredJob, in_grace_period: bool) -> None:
-        """A node has shown a part of a newer table: it counts once the whole does not come."""
+        """Handle a part of a newer table. It is used only once the full table has failed to arrive in time."""
         fleet_state, partial_table = self._fleet_state, table.placement
         _remember(self._partial_since, table.job, self._partial_since.get(table.job, now))
         if in_grace_period or now - self._partial_since[table.job] <= TABLE_TIMEOUT_S:
@@ -244,7 +278,7 @@ class Adoption:
             entry.distrusted_nodes.add(node.node)
 
     def _on_serving_table(self, now: float, node: Node, table: DesiredJob) -> None:
-        """A node has shown its part of a serving job."""
+        """Handle a node's part of the table of a serving job."""
         fleet_state, entry = self._fleet_state, self._fleet_state.job_table.get(table.job)
         is_newer = (
             entry is None
@@ -269,7 +303,11 @@ class Adoption:
                 self.adopt_serving_tables(now, entry)
 
     def _collect_tables(self, now: float, node: Node, table: DesiredJob) -> dict[str, DesiredJob]:
-        """Node -> table, of all that were shown, once the nodes that they name have shown theirs or TABLE_TIMEOUT_S are over; until then {}."""
+        """Add a node's table to those pending for a serving job, and return them by node once they are complete.
+
+        They are complete when all nodes that they name have sent theirs, or after `TABLE_TIMEOUT_S`. Until then the
+        result is empty.
+        """
         pending = self._pending_tables.get(table.job)
         if pending is None or pending.submitted_at != table.submitted_at:
             pending = self._pending_tables[table.job] = _PendingTables(now, table.submitted_at)
@@ -282,9 +320,8 @@ class Adoption:
         if now - pending.since <= TABLE_TIMEOUT_S and any(
             self._may_send_table(name, table.job) for name in pending.awaited_nodes
         ):
-            for other in (
-                self.nodes_with_job(table.job) if is_first else ()
-            ):  # their next heartbeats may come after TABLE_TIMEOUT_S
+            # Ask the other nodes now, since their next heartbeats may come after TABLE_TIMEOUT_S.
+            for other in self.nodes_with_job(table.job) if is_first else ():
                 if other.online and other is not node:
                     self.request_tables(now, other)
             return {}
@@ -299,7 +336,7 @@ class Adoption:
         )
 
     def adopt_serving_tables(self, now: float, entry: JobEntry) -> None:
-        """Take over the rows that nodes of a serving job have shown, all at once."""
+        """Adopt all the rows that the nodes of a serving job have sent, in one step."""
         received_tables, entry.received_tables = entry.received_tables, {}
         if received_tables and entry.job.state == RUNNING:
             for table in sorted(received_tables.values(), key=_authority_sort_key):
@@ -311,13 +348,14 @@ class Adoption:
                 table.deployment is not None and table.deployment.active.split is not None
                 for table in received_tables.values()
             ):
-                entry.job.view += 1  # helpers and entries have more rows, which a host reads only under a new view
+                # Helpers and entries now have more rows, which a worker reads only under a new view.
+                entry.job.view += 1
             self._fleet_state.desired_state.forget_tables(entry.job)
             self._fleet_state.reindex_job(now, entry.job)
             self._fleet_state.write_job(entry.job)
 
     def describe_unknown_jobs(self, node: Node) -> list[str]:
-        """Jobs that the coordinator does not know and a node runs or holds, one line each, for a person."""
+        """Return a line for an operator about each job that the node runs or stores and the coordinator does not know."""
         jobs = (
             [
                 job
@@ -339,13 +377,14 @@ class Adoption:
         ]
 
     def _have_all_reported(self, table: DesiredJob, should_pause: bool) -> bool:
-        """Whether every node with a live task of the table has said what it runs; of an idle job, every node with a task."""
+        """Whether every node with a live task has reported what it runs. For a job to be paused, all tasks count."""
         nodes = [
             self._fleet_state.node_table.get(peer.node) for peer in table.placement.tasks if peer.live or should_pause
         ]
         return all(node is not None and node.online and not node.awaits_heartbeat for node in nodes)
 
     def _adopt(self, now: float, node: str, table: DesiredJob) -> None:
+        """Create or update a job from the table that `node` has sent, or record why that is impossible."""
         fleet_state, name = self._fleet_state, table.job
         try:
             file, method = fleet_state.check_job(table.spec)
@@ -393,7 +432,10 @@ class Adoption:
             self._end_superseded(now, job.serving.model)
 
     def _end_superseded(self, now: float, model: str) -> None:
-        """A model has one serving job at a time, so all but the last had ended when that was submitted."""
+        """Stop all but the newest serving job of a model.
+
+        A model has one serving job at a time, so the others had ended when the newest was submitted.
+        """
         jobs = [
             entry.job
             for entry in self._fleet_state.job_table.live
@@ -405,7 +447,7 @@ class Adoption:
 
 
 def _remember(cache: dict[K, V], key: K, value: V) -> None:
-    """Remember something of a name, the last MOST of them."""
+    """Store a value in a cache that keeps the last `MAX_REMEMBERED` entries."""
     cache.pop(key, None)
     cache[key] = value
     if len(cache) > MAX_REMEMBERED:
@@ -413,7 +455,7 @@ def _remember(cache: dict[K, V], key: K, value: V) -> None:
 
 
 def _pause(now: float, job: Job, pause: PauseRecord, fleet_state: FleetState) -> None:
-    """Pause a job that has just got its table. The view stays, so that any later table of a node still counts."""
+    """Pause a job that has just been adopted. Its view is not raised, so that any later table of a node still counts."""
     if job.under_way:
         job.started_at, job.paused_s = now - pause.age_s, 0.0
     job.max_incarnations |= {
@@ -432,12 +474,18 @@ def _pause(now: float, job: Job, pause: PauseRecord, fleet_state: FleetState) ->
 
 
 def _authority_sort_key(table: DesiredJob) -> tuple[int, bool]:
-    """Sorts first the table that says which version a job serves: the newest, and a helper's before that of an entry, which may be on trial."""
+    """Return a key that sorts first the table that says which version a job serves.
+
+    That is the newest one. A helper's table precedes that of an entry, which may be trying a version in a rollout.
+    """
     return -table.placement.view, table.deployment is None or not table.deployment.is_helper
 
 
 def _merge_tables(old: Placement, partial_table: Placement) -> Placement | None:
-    """A whole table out of an older one and a part of a newer one, under a view of its own; None if a slot in between is in neither."""
+    """Merge a part of a newer table into an older full one, under a new view.
+
+    Return None if the slots (the numbered shares of the data) would have a gap.
+    """
     rows = {peer.task: peer for peer in (*old.tasks, *partial_table.tasks)}
     slots = {peer.slot for peer in rows.values() if peer.slot >= 0}
     if slots != set(range(len(slots))):
@@ -452,7 +500,7 @@ def _merge_tables(old: Placement, partial_table: Placement) -> Placement | None:
 
 
 def _job_from_table(now: float, table: DesiredJob, file: JobFile, method: Method) -> Job:
-    """A job that is known only by its table. Its plan and its first rounds are lost."""
+    """Create a job that is known only from its table. Its plan and the records of its first rounds are lost."""
     token = f"{table.job}/{table.submitted_at}"
     job = new_job(
         file, method, table.spec, id=table.job, user=table.user, token=token, submitted_at=table.submitted_at or now
@@ -463,7 +511,7 @@ def _job_from_table(now: float, table: DesiredJob, file: JobFile, method: Method
 
 
 def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, method: Method) -> None:
-    """Give the job the table's tasks, as if this coordinator had placed them."""
+    """Give the job the assignments of the table, as if this coordinator had placed them."""
     placement = table.placement
     live = method.serves or any(peer.live for peer in placement.tasks)
     if job.state != RUNNING:
@@ -476,9 +524,8 @@ def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, me
     job.adopted, job.files = True, table.files
     job.apply_job_file(file, method)
     if job.serves:
-        drop_assignments(
-            job, [assignment.node for assignment in job.assignments]
-        )  # the other nodes show their rows themselves
+        # The other nodes send their rows themselves.
+        drop_assignments(job, [assignment.node for assignment in job.assignments])
         job.max_incarnations = {}
         _adopt_serving_row(now, job, table, file, method)
         return
@@ -494,19 +541,19 @@ def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, me
     )
     job.tree_view = placement.tree
     for assignment in job.assignments if placement.tree is not UNSET else ():
-        assignment.stateful &= assignment.binding != "tree"  # as in auto_tree.seat_tree
+        assignment.stateful &= assignment.binding != "tree"  # as in auto_tree.assign_tree
     job.ingress, job.published_ingress, job.inputs = dict(placement.ingress), dict(placement.ingress), table.inputs
     job.record_incarnations()
 
 
 def _receiver_rows(table: DesiredJob) -> list[Peer]:
-    """Of a serving job: the row of the node that the table was made for."""
+    """Return the row of the task for whose node this table of a serving job was made, as a list."""
     assert table.deployment is not None
     return [peer for peer in table.placement.tasks if peer.task == table.deployment.task]
 
 
 def _adopt_serving_row(now: float, job: Job, table: DesiredJob, file: JobFile, method: Method) -> None:
-    """Give a serving job the task of a node's table; with an entry also its helpers and its chains."""
+    """Add the task of a node's table to a serving job. For an entry, add its helpers and chains too."""
     assert table.deployment is not None
     (peer,), deployment = _receiver_rows(table), table.deployment
     split_state = (job.serving.split_state if job.serving is not None else None) or new_split_state(file)
@@ -537,7 +584,11 @@ def _adopt_serving_row(now: float, job: Job, table: DesiredJob, file: JobFile, m
 def _assignment_from_peer(
     now: float, peer: Peer, method: Method, checkpoint_sources: Mapping[str, str], index: Mapping[str, int]
 ) -> Assignment:
-    """A head counts as at home where it is; a task that is not live counts as one that ran, until its node says more (moves.live_workers.goes_on)."""
+    """Rebuild an assignment from a row of a table.
+
+    A cluster head's current site and tier become its `home`. A task that is no longer live counts as one that has run,
+    until its node reports more (see `live_workers.runs_last_instance`).
+    """
     role = method.role(peer.role)
     return Assignment(
         task=peer.task,

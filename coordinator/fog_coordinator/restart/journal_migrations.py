@@ -1,6 +1,7 @@
-"""Conversion of the journal's rows from earlier format versions. Pure.
+"""Converts the journal's rows from earlier format versions. This module does no I/O.
 
-The rows of version 2 are those of today. A job of version 1 is known by its field `top`, and each of its rounds by its field `bytes`.
+Rows of version 2 need no conversion. A job of version 1 is recognised by its field `top`, the highest incarnation of
+its workers, and each of its rounds by the field `bytes`. The stored field `seats` holds a job's assignments.
 """
 
 from __future__ import annotations
@@ -19,7 +20,10 @@ from fog_learning.data.known import find_known_dataset
 
 
 def migrate_rows(tables: JournalTables) -> list[JournalRow]:
-    """Return the rows to write so that an unmarked journal has the present format. A row that cannot be read is left as it is."""
+    """Return the rows to write so that a journal without a format marker has the current format.
+
+    A row that cannot be read is left as it is.
+    """
     rounds: dict[str, list[dict[str, Any]]] = {}
     for (name, *_), body in tables.get("rounds", []):
         if "bytes" in (stored := _decode_fields(body)):
@@ -43,7 +47,11 @@ def _decode_fields(body: bytes) -> dict[str, Any]:
 
 
 def _migrate_job(stored: dict[str, Any]) -> Job:
-    """`unfit` is dropped, since such a node refuses again when it is asked. No method of version 1 used `rewind`."""
+    """Convert a job of version 1.
+
+    Its field `unfit` is dropped, because a node that refused the job refuses again when it is asked. `rewind` is
+    dropped because no method of version 1 used it.
+    """
     for assignment in stored["seats"]:
         assignment["live_link"] = {
             name: value or None
@@ -61,7 +69,10 @@ def _migrate_job(stored: dict[str, Any]) -> Job:
 
 
 def _migrate_history(job: Job, rounds: list[dict[str, Any]]) -> list[JournalRow]:
-    """A round of version 1 held the job's bytes and joules so far. Their growth from round to round goes to the table `usage`."""
+    """Convert a job's rounds of version 1.
+
+    Each held the job's cumulative bytes and joules. Their growth from round to round goes into the table `usage`.
+    """
     spans: list[UsageSpan] = []
     rows: list[JournalRow] = []
     sent, joules, total_j = 0, 0.0, fsum(job.energy_j.values())

@@ -1,4 +1,8 @@
-"""What a job serves, by the tables that its nodes show to a coordinator whose journal is lost or older. Pure."""
+"""Recovers what a serving job serves from its nodes' deployments, after the journal was lost or restored.
+
+If the model is split across nodes, an *entry* task takes the requests and passes them along a *chain* of *helpers*. The
+*cuts* say where the model is split. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +19,14 @@ LOST_REASON: Final = "the reason was lost with the coordinator's journal"
 
 
 def adopt_serving_state(now: float, job: Job, node: str, deployment: Deployment, view: int) -> ServingJobState:
-    """A rollout that was under way ends with the job's version by the newest table. A stuck node keeps its own. view: of the node's table."""
+    """Merge one node's deployment into the job's serving state, and return that state.
+
+    `view` is the version of the node's placement table. A rollout that was under way ends with the job's version
+    according to the newest table. A node that is stuck on another version keeps it.
+    """
     serving, stable = job.serving, deployment.stable_release or deployment.active
-    adopted_view = (
-        serving.active.adopted_view if serving is not None and _has_no_known_rollout(serving) else 0
-    )  # a later rollout stands
+    # A rollout that this coordinator has started is newer than any adopted view.
+    adopted_view = serving.active.adopted_view if serving is not None and _has_no_known_rollout(serving) else 0
     if serving is None or view > (adopted_view or job.view):
         scales = dict(serving.active.scales) if serving is not None and serving.active.export == stable.export else {}
         active = ServedVersion(stable.version, stable.export, scales, view, stable.exits)
@@ -52,13 +59,14 @@ def adopt_serving_state(now: float, job: Job, node: str, deployment: Deployment,
 
 
 def adopt_cuts(now: float, job: Job, split_state: SplitState, deployment: Deployment) -> None:
-    """An entry goes on with its helpers and its chain, so that no request notices."""
+    """Let an entry keep its helpers and its chains, so that no request is disturbed."""
     cuts = split_state.entries[deployment.task] = EntryCuts(
         [task for task in deployment.links if job.assignment_of(task) is not None]
     )
     chains = deployment.active.split.chains if deployment.active.split is not None else ()
     if chains := tuple(chain for chain in chains if set(chain.tasks[1:]).issubset(cuts.helpers)):
-        is_local_fallback = not chains[0].hops and bool(split_state.plan.cuts)  # it only stands in
+        # If the plan wants a split, a chain without helpers is only a fallback.
+        is_local_fallback = not chains[0].hops and bool(split_state.plan.cuts)
         cuts.versions[deployment.active.version] = CutChoice(
             now, None if is_local_fallback else chains[0], older_chains=list(chains[1:]), measured=True
         )
@@ -66,5 +74,5 @@ def adopt_cuts(now: float, job: Job, split_state: SplitState, deployment: Deploy
 
 
 def _has_no_known_rollout(serving: ServingJobState) -> bool:
-    """Whether this coordinator knows of no rollout but from nodes."""
+    """Whether the coordinator knows of no rollout, other than one that it has inferred from the nodes."""
     return serving.rollout is None or serving.rollout.adopted

@@ -1,4 +1,4 @@
-"""Rows of the journal that cannot be read: set aside, so that the coordinator starts without them. Pure."""
+"""Filters out the journal's rows that cannot be decoded, so that the coordinator can start without them."""
 
 from __future__ import annotations
 
@@ -34,11 +34,15 @@ DECODERS: Final[Mapping[str, Callable[[bytes], Any]]] = {
     "audit": decode_entry,
     "checks": msgspec.json.Decoder(CheckModel).decode,
 }
+"""The decoder of each journal table. "standings" holds certificates and revocations, and "tickets" enrolment tokens."""
 MAX_REASON_CHARS: Final = 200
 
 
 def drop_unreadable_rows(tables: JournalTables) -> tuple[JournalTables, tuple[str, ...]]:
-    """(the tables without rows that cannot be read, one line for each table with such rows). The rows stay in the journal."""
+    """Return the tables without their unreadable rows, and a line for an operator about each affected table.
+
+    The rows are not deleted from the journal.
+    """
     readable_tables, lines = dict(tables), []
     for name, decode in DECODERS.items():
         bad: list[tuple[str, str]] = []

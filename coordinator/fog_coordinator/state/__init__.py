@@ -1,1 +1,4 @@
-"""What the coordinator knows of jobs, nodes and served models, and its rows in the journal. Read `jobs/job.py` first, then `effects.py`."""
+"""What the coordinator knows about jobs, nodes and served models, and how that is stored in the journal.
+
+Read `jobs/job.py` first, then `effects.py`.
+"""

@@ -1,7 +1,8 @@
-"""Sums of the counters of many processes, which never fall, even if a process ends or begins anew. Pure.
+"""Totals of counters over many processes, which never decrease even if a process ends or restarts.
 
-A process counts from zero. A sum is `base`, the counts of ended processes, plus the last values of the live one. The journal keeps
-both with the name of the process: after a restart of the coordinator a live process adds only its counts since then.
+Each process counts from zero. A total is `base`, the counts of the processes that have ended, plus the last values of
+the live process. The journal stores both together with the name of the process. After a restart of the coordinator, a
+live process therefore adds only what it has counted since. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ from fog_common.wire.types import (
 from fog_coordinator.state.effects import JournalRow
 
 MAX_COUNTERS_PER_PROCESS: Final = 200
-"""Largest number of counters of one process, so that no peer fills our memory."""
+"""The most counters that one process may report, so that no peer can fill the coordinator's memory."""
 
 
 MAX_SUMS: Final = 2000
-"""Largest number of names in a sum over processes: each new one may make up others."""
+"""The most names in a total over processes. Each new process could otherwise invent more of them."""
 
 
 def _add_to_sums(sums: dict[str, float], growth: Mapping[str, float]) -> None:
@@ -44,17 +45,17 @@ def _add_to_sums(sums: dict[str, float], growth: Mapping[str, float]) -> None:
 
 
 class CounterTotals(Struct):
-    """Counters of successive processes in one place: a node's agent, a job's worker on a node."""
+    """The counters of processes that succeed each other, such as a node's agents or a job's workers on a node."""
 
     process: ShortStr = ""
-    """Name of the process that counts now; '' before the first."""
+    """The name of the process that is counting now. It is empty before the first report."""
     base: FleetCounters = {}
     last_values: CounterValues = field(default={}, name="last")
     updated_at: Finite = field(default=0.0, name="at")
-    """Time at which values were taken last; 0: unknown."""
+    """The time of the last report, or 0 if it is unknown."""
 
     def update(self, process: str, values: Mapping[str, float]) -> dict[str, float]:
-        """Take over the counters of a process; returns the growth of each sum."""
+        """Record the current counters of a process, and return by how much each total has grown."""
         if len(values) > MAX_COUNTERS_PER_PROCESS:
             values = dict(list(values.items())[:MAX_COUNTERS_PER_PROCESS])
         if process != self.process:
@@ -64,9 +65,8 @@ class CounterTotals(Struct):
         last_values = self.last_values
         for name, value in values.items():
             previous = last_values.get(name, 0.0)
-            if previous < value < inf or (
-                value == previous and name not in last_values
-            ):  # a counter that falls is wrong: the old value stays
+            # A counter that decreases is wrong, so its old value is kept.
+            if previous < value < inf or (value == previous and name not in last_values):
                 last_values[name], growth[name] = value, value - previous
         return growth
 
@@ -80,43 +80,46 @@ class CounterTotals(Struct):
 
 
 class EnergyReading(Struct, frozen=True):
-    """Counters of a node and its worker of a job at a heartbeat, with which the next heartbeat is compared."""
+    """A snapshot of the energy counters of a node and of one job's worker, to compare with the next heartbeat."""
 
     process: ShortStr
-    """Nonce of the node's agent."""
+    """The nonce that identifies the process of the node's agent."""
     joules: CounterValues
     """Joules by source."""
     joules_by_use: CounterValues = field(name="uses")
-    """Joules by `joules/SOURCE/USE`."""
+    """Joules by keys of the form `joules/SOURCE/USE`."""
     incarnation: NonNegativeInt
-    """Incarnation of the worker."""
+    """The worker's incarnation, a number that rises each time the worker is started."""
     work: tuple[NonNegativeFloat, NonNegativeFloat, NonNegativeFloat]
-    """(CPU seconds, bytes sent, bytes received) of the worker."""
+    """The worker's CPU seconds, bytes sent and bytes received."""
     role_seconds: CounterValues = field(name="roles")
     """Seconds of computing by role."""
     modelled_joules: tuple[NonNegativeFloat, NonNegativeFloat] = field(default=(0.0, 0.0), name="modelled")
-    """(preparing, training): the worker's joules by its own model."""
+    """The joules that the worker's energy model estimates for preparing and for training."""
     taken_at: Finite = field(default=0.0, name="at")
     """Time of the heartbeat."""
 
 
 class WorkerCounters:
-    """Sums of the counters of all workers of a job."""
+    """The totals of the counters of all workers of one job."""
 
     def __init__(self, body: bytes | None = None) -> None:
-        """body: of `row()`, from the journal."""
+        """Start from zero, or restore the totals from the `body` of a journal row that `row()` has made."""
         stored = decode_worker_counters(body) if body is not None else WorkerCountersRow()
         self.sums: dict[str, float] = stored.sums
         self._workers: dict[str, CounterTotals] = stored.workers
 
     def update(self, now: float, node: str, incarnation: int, counters: Mapping[str, float]) -> None:
-        """counters: of a worker, see `flatten_counters`."""
+        """Record a worker's current counters, as `flatten_counters` returns them."""
         totals = self._workers.setdefault(node, CounterTotals())
         totals.updated_at = now
         _add_to_sums(self.sums, totals.update(str(incarnation), counters))
 
     def last_values(self, node: str, process: str) -> tuple[dict[str, float], float]:
-        """(last values of this worker, the time at which values of the node were taken last); ({}, 0.0) if nothing is known."""
+        """Return the last values of a worker process, and the time of its node's last report.
+
+        The values are empty if another process has reported last. The time is 0.0 if the node is unknown.
+        """
         totals = self._workers.get(node)
         if totals is None:
             return {}, 0.0
@@ -127,15 +130,15 @@ class WorkerCounters:
         return node in self._workers
 
     def node_total(self, node: str, name: str) -> float | None:
-        """Sum of one counter over all workers of a node; None without this node."""
+        """Return the total of one counter over all workers of a node, or None if it was never reported."""
         return self.node_totals(node).get(name)
 
     def node_totals(self, node: str) -> dict[str, float]:
-        """Sums over all workers of a node."""
+        """Return the totals over all workers of a node."""
         return self._workers[node].sums() if node in self._workers else {}
 
     def received_bytes(self, node: str) -> float:
-        """Payload bytes on all planes that came to the workers of a node."""
+        """Return the payload bytes that a node's workers have received, over all kinds of traffic (`PLANES`)."""
         sums = self.node_totals(node)
         return sum(sums.get(f"received_bytes/{plane}", 0.0) for plane in PLANES)
 
@@ -143,23 +146,23 @@ class WorkerCounters:
         return sorted(self._workers)
 
     def row(self, job: str) -> JournalRow:
-        """The journal's row of the tally; sums that were shown never fall after a restart."""
+        """Return the journal row with the totals, which keeps them from decreasing after a restart."""
         return JournalRow("counts", (job,), msgspec.msgpack.encode(WorkerCountersRow(self.sums, self._workers)))
 
 
 class WorkerCountersRow(Struct):
-    """Row of a tally in the journal."""
+    """The form in which the journal stores `WorkerCounters`."""
 
     sums: FleetCounters = {}
     workers: Annotated[dict[Id, CounterTotals], Meta(max_length=MAX_FLEET_ITEMS)] = {}
-    """node -> its workers, one after another."""
+    """For each node, the totals of its successive workers."""
 
 
 decode_worker_counters = msgspec.msgpack.Decoder(WorkerCountersRow).decode
 
 
 def flatten_counters(worker: WorkerState) -> dict[str, float]:
-    """A worker's counters and received bytes under one set of names."""
+    """Return a worker's counters and its received bytes in one dictionary."""
     counters = dict(worker.counters)
     for plane in PLANES:
         if received := getattr(worker.received, plane):

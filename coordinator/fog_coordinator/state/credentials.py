@@ -1,4 +1,4 @@
-"""The coordinator's keys, as the core knows them. Pure."""
+"""The coordinator's keys and security settings, as the pure core sees them."""
 
 from __future__ import annotations
 
@@ -10,28 +10,30 @@ from fog_common.identity.interfaces import CertificateHolder, HolderKind, Identi
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
+    """What the coordinator can sign and verify, and how it manages the users of the broker."""
+
     keys: IdentityKeys | None = None
-    """None: the configuration has no `identity:`."""
+    """The coordinator's keys, or None if the configuration has no `identity:`."""
     issuer: Issuer | None = None
-    """None: it has no `ca_key:`."""
+    """Signs certificates as the fleet's CA. It is None if the configuration has no `ca_key:`."""
     insecure: bool = False
-    """The configuration says `insecure: true`."""
+    """Whether the configuration says `insecure: true`."""
     dynamic_security: bool = False
-    """The broker is a mosquitto whose users the coordinator may change."""
+    """Whether the broker is a Mosquitto whose users the coordinator may change."""
     password_port: int = 0
-    """Of the broker's listener for one-time users."""
+    """The port of the broker's listener at which one-time users log in to enrol a node."""
     fleet: str = "main"
-    """Whose topics those users get."""
+    """The name of the fleet whose topics those one-time users may access."""
     rabbitmq: bool = False
-    """The broker is RabbitMQ, whose users the coordinator creates."""
+    """Whether the broker is RabbitMQ, whose users the coordinator creates."""
 
     @property
     def seals_jobs(self) -> bool:
-        """Whether new jobs are sealed."""
+        """Whether new jobs are sealed, that is, whether their messages are encrypted end to end."""
         return self.keys is not None and not self.insecure
 
     def verify_certificate(self, certificate: bytes, name: str, kind: HolderKind) -> CertificateHolder | None:
-        """The content of a certificate that a user has shown; None unless the fleet's CA has issued it to that user as that kind."""
+        """Return the holder of a certificate, or None unless the fleet's CA has issued it for this name and kind."""
         if self.keys is None or not certificate:
             return None
         try:

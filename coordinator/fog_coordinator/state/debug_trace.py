@@ -1,4 +1,4 @@
-"""The last stimuli of the core with their times, for tests and bug reports. Pure."""
+"""An in-memory record of the last events that the core has handled, for tests and bug reports."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from fog_coordinator.state.jobs.history import LogLine
 from fog_coordinator.state.nodes.node import Node
 
 MAX_EVENTS: Final = 1000
-"""Number of stimuli that are remembered."""
+"""The number of events that are remembered."""
 MAX_TEXT_CHARS: Final = 500
-"""Characters of what one of them says."""
+"""The length to which the text of an event is cut."""
 
 
 class TraceEvent(Struct, frozen=True):
-    """One event of the core. node, job: '' if the event concerns none."""
+    """One event of the core. `node` and `job` are empty if the event concerns no particular one."""
 
     time: float
     kind: str
@@ -31,7 +31,7 @@ class TraceEvent(Struct, frozen=True):
 
 
 class DebugTrace:
-    """The last STIMULI stimuli, without heartbeats that bring no news of a worker."""
+    """The last `MAX_EVENTS` events. The core leaves out heartbeats that bring no news about a worker."""
 
     def __init__(self) -> None:
         self._events: deque[TraceEvent] = deque(maxlen=MAX_EVENTS)
@@ -40,7 +40,10 @@ class DebugTrace:
         self._events.append(TraceEvent(now, kind, node, job, text[:MAX_TEXT_CHARS]))
 
     def lines_for(self, job: str, nodes: Collection[str], log_lines: Iterable[LogLine]) -> list[str]:
-        """Stimuli of the job, of the given nodes and of neither, and the events of the job's log between them, in order of time."""
+        """Return the events that concern a job, merged with its log in order of time.
+
+        These are the events of the job itself, those of the given nodes, and those that name neither a job nor a node.
+        """
         lines = [
             (each.time, each.line())
             for each in self._events
@@ -56,7 +59,7 @@ class DebugTrace:
 
 
 def worker_lines(node: Node | None) -> list[str]:
-    """'digits: ready, incarnation 2, view 5', of each worker on the node."""
+    """Describe each worker on the node in a line such as 'digits: ready, incarnation 2, view 5'."""
     if node is None:
         return []
     return [

@@ -1,4 +1,4 @@
-"""What the coordinator's disk allows at present. Pure."""
+"""Whether the coordinator can currently read and write its journal, and which requests it can therefore answer."""
 
 from __future__ import annotations
 
@@ -11,17 +11,20 @@ from fog_common.wire.api.requests import ApiRequest, OpenInference, Ping
 
 @dataclass(frozen=True, slots=True)
 class DiskStatus:
-    """Set by the shell."""
+    """The health of the coordinator's storage. The shell, which does the I/O, reports it to the core."""
 
     problem: str | None = None
-    """What cannot be stored, where, and what to do; None if all is well."""
+    """What cannot be stored, where, and what to do about it. It is None if all is well."""
     writable: bool = True
-    """False: the journal takes nothing, so the core decides nothing (fog_coordinator.messaging.read_only)."""
+    """If False, the journal takes no writes and the core decides nothing (see `messaging.read_only`)."""
     readable: bool = True
-    """False: the core has not got the journal's rows, and knows no job."""
+    """If False, the journal could not be loaded and the core knows no job."""
 
     def check_request(self, request_type: type[ApiRequest[Any]]) -> None:
-        """Refused if such a question cannot be answered now. Admitting a user to inference changes a job's table."""
+        """Raise `Refused` if a request of this type cannot be answered with the storage in this state.
+
+        `OpenInference` counts as a write, because admitting a user to inference changes a job's placement table.
+        """
         if (
             not self.writable
             and request_type is not Ping

@@ -1,4 +1,8 @@
-"""Effects of the core. Its shell (fog_coordinator.shell, the simulator) performs them one after another, in order."""
+"""The effects that the coordinator's pure core returns instead of doing I/O.
+
+A shell (`fog_coordinator.shell` or the simulator) performs them one at a time, in order. The *journal* is the
+coordinator's durable database, made of tables of keyed rows.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +21,15 @@ from fog_common.wire.topics import CONTROL
 BLOCKED_MARKER: Final = "foglearn barred"
 TEMPORARY_USER_PREFIX: Final = "foglearn guest "
 MEMBER_PREFIX: Final = "foglearn "
-"""Marks of users at the broker; see UserChange."""
+"""These three strings mark the broker's users that the coordinator manages. See `UserChange.marker`."""
 
 
 class JournalRow(Struct, frozen=True):
-    """One row of the journal. key: the table's key columns; body: msgpack; None deletes every row whose key begins with `key`."""
+    """One row to write to the journal.
+
+    `key` holds the table's key columns, and `body` the encoded value, usually msgpack. A body of None deletes every row
+    whose key begins with `key`.
+    """
 
     table: str
     key: tuple[str | int, ...]
@@ -29,33 +37,34 @@ class JournalRow(Struct, frozen=True):
 
 
 class JournalRecord(Struct, frozen=True):
-    """Rows to make durable in one transaction before the next effect; later records may share it."""
+    """Make these rows durable in one transaction before the next effect. Later records may share the transaction."""
 
     rows: tuple[JournalRow, ...]
 
 
 def merge_records(records: Iterable[JournalRecord]) -> tuple[JournalRow, ...]:
-    """Rows with the effect of these records one after another, each key once."""
+    """Return rows that have the same effect as these records in sequence, with each key only once."""
     rows: dict[tuple[str, tuple[str | int, ...]], JournalRow] = {}
     for record in records:
         for row in record.rows:
-            rows.pop((row.table, row.key), None)  # the row goes behind a deletion that came between
+            # Move the row to the end, so that it follows any deletion that came in between.
+            rows.pop((row.table, row.key), None)
             rows[row.table, row.key] = row
     return tuple(rows.values())
 
 
 class SendToNode(Struct, frozen=True):
-    """A control message to the agent of a node."""
+    """Send a control message to the agent of a node."""
 
     node: str
     site: str
     message: ControlMessage
     kind: str = CONTROL
-    """Of the inbox."""
+    """Which of the node's inbox topics receives the message."""
 
 
 class SendReply(Struct, frozen=True):
-    """The reply to a request of one session of a user."""
+    """Send the reply to a request to the user's session that made it."""
 
     user: str
     session: str
@@ -63,25 +72,25 @@ class SendReply(Struct, frozen=True):
 
 
 class SendToBroker(Struct, frozen=True):
-    """Commands for the broker itself, to publish with QoS 0."""
+    """Publish commands for the broker itself, with QoS 0."""
 
     topic: str
     payload: bytes
 
     def __repr__(self) -> str:
-        """Without the payload, which may hold passwords."""
+        """Leave out the payload, which may contain passwords."""
         return f"TellBroker({self.topic})"
 
 
 class TemporaryUser(Struct, frozen=True):
-    """A user with a password and these topics alone."""
+    """A broker user that logs in with a password and may use only these topics."""
 
     password: str
     publish_topics: tuple[str, ...] = field(name="writes")
     subscribe_topics: tuple[str, ...] = field(name="reads")
 
     def __repr__(self) -> str:
-        """Without the password."""
+        """Leave out the password."""
         return f"BrokerGuest({self.publish_topics}, {self.subscribe_topics})"
 
     @property
@@ -90,50 +99,57 @@ class TemporaryUser(Struct, frozen=True):
 
 
 class UserChange(Struct, frozen=True):
+    """The state that one user of the broker should have."""
+
     user: str
     marker: str
-    """What the user is to be: GUEST and a hash, BARRED, or MEMBER and its kind; '' deletes it."""
+    """`TEMPORARY_USER_PREFIX` followed by a hash, `BLOCKED_MARKER`, or `MEMBER_PREFIX` followed by the kind of member.
+    An empty marker deletes the user.
+    """
     temporary_user: TemporaryUser | None = None
 
 
 class ChangeUsers(Struct, frozen=True):
-    """Change users through the broker's management API, then list them all for Core.on_broker_users."""
+    """Change users through the broker's management API, then list all users for `Core.on_broker_users`."""
 
     batch: str
     changes: tuple[UserChange, ...]
 
 
 class ShareResult(Struct, frozen=True):
-    """Put the weights of an ended job into the store of files, from which fogctl fetches them."""
+    """Put the weights of an ended job into the file store, from which fogctl fetches them."""
 
     job: str
     digest: str
     round: int = 0
-    """Earlier round whose weights are meant; 0: the result's."""
+    """The earlier round whose weights are meant, or 0 for the final weights."""
 
 
 class EraseResult(Struct, frozen=True):
-    """Delete the stored result of a job that is not remembered any more."""
+    """Delete the stored result of a job that has been removed."""
 
     job: str
 
 
 class EraseFiles(Struct, frozen=True):
-    """Call StoredFiles.erase: nothing in the journal needs these stored files any more."""
+    """Call `StoredFiles.erase`, because nothing in the journal needs these files any more."""
 
     names: tuple[str, ...]
 
 
 class CheckModel(Struct, frozen=True):
-    """Let the child process export a file in float32, or check an export of it; its outcome goes to Registrar.on_checked."""
+    """Have a child process export a model file in float32, or verify an export of it.
+
+    The outcome goes to `Registrar.on_checked`.
+    """
 
     name: str
     number: int
-    """Of the version; 0: `user` has pushed the file, which becomes a version if it passes."""
+    """The version number. It is 0 for a file that `user` has pushed, which becomes a version if it passes."""
     source: StoredFile
     card: ModelCard | None = None
     claimed_export: Export | None = field(default=None, name="claimed")
-    """An export that a node has made."""
+    """An export that a node has made, and that is to be verified."""
     user: str = ""
 
     @property
@@ -158,11 +174,11 @@ Effect = (
 )
 
 JournalTables = dict[str, list[tuple[tuple[str | int, ...], bytes]]]
-"""A loaded journal: table -> rows (key, body), sorted by key."""
+"""A loaded journal. It maps the name of each table to its (key, body) rows, sorted by key."""
 
 
 class EffectQueue:
-    """Collects effects. Written rows are recorded before the next emitted effect."""
+    """Collects effects in order. Rows are batched into one `JournalRecord`, which precedes the next emitted effect."""
 
     def __init__(self) -> None:
         self._effects: list[Effect] = []

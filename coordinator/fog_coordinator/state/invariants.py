@@ -1,4 +1,9 @@
-"""Invariants of the coordinator's state, which hold after every event; checked by tests and the fault campaigns. Pure."""
+"""Invariants of the coordinator's state that hold after every event. Tests and fault campaigns check them.
+
+In the texts below, a "seat" is an `Assignment` of a task to a node, and the "cuts" are the state of split inference.
+There an *entry* task takes requests, and passes them along a *chain* of *helpers* that compute later blocks of the
+model.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +16,7 @@ from fog_coordinator.state.serving.splits import MAX_OLDER_CHAINS, HelperIndex, 
 
 
 def violations(job_table: JobTable) -> Iterator[str]:
-    """One sentence for each rule that a job breaks."""
+    """Yield one sentence for each invariant that a job breaks."""
     orders = [entry.job.order for entry in job_table]
     if len(orders) != len(set(orders)):
         yield f"two jobs have the same place in the order of submission: {sorted(orders)}"

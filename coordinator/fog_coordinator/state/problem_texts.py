@@ -1,4 +1,4 @@
-"""Nodes in texts for a person: lists of them, equal problems of several, and the nodes behind tasks and slots."""
+"""Formatting of problems for users: merge those that several nodes share, and name the nodes behind tasks and slots."""
 
 from __future__ import annotations
 
@@ -10,9 +10,12 @@ from typing import Final
 from fog_common.wire.text import format_list, mask_paths_and_numbers
 
 MAX_TEXT_CHARS: Final = 10_000
-"""Characters of one text for a person, which may name every node of a large fleet. Rows of the journal with longer ones could not be read."""
+"""The longest text for a user, who could otherwise be shown every node of a large fleet.
+
+A journal row with a longer text could not be read back.
+"""
 MAX_NAMED_NODES: Final = 3
-"""Largest number of nodes with one problem that are all named; of more nodes, the first two are."""
+"""Up to this many nodes with the same problem are all named. Of more nodes, only the first two are."""
 
 
 def truncate_text(text: str) -> str:
@@ -20,7 +23,7 @@ def truncate_text(text: str) -> str:
 
 
 def group_by_value(values: Mapping[str, Hashable]) -> list[list[str]]:
-    """Groups of nodes with the same value, the first node's group first."""
+    """Group the nodes that have the same value. The group of the first node comes first."""
     groups: dict[Hashable, list[str]] = {}
     for name, value in values.items():
         groups.setdefault(value, []).append(name)
@@ -28,7 +31,10 @@ def group_by_value(values: Mapping[str, Hashable]) -> list[list[str]]:
 
 
 def merge_problems(problems: Iterable[tuple[str, str]]) -> list[str]:
-    """(node, text) … -> one line per text: 'pi-1, pi-2 and 10 more: torch is missing', in the order of the first of each."""
+    """Merge (node, text) pairs into one line per text, in order of first appearance.
+
+    A line looks like 'pi-1, pi-2 and 10 more: torch is missing'.
+    """
     nodes: dict[str, list[str]] = {}
     for name, text in dict.fromkeys(problems):
         nodes.setdefault(text, []).append(name)
@@ -39,7 +45,7 @@ def merge_problems(problems: Iterable[tuple[str, str]]) -> list[str]:
 
 
 class SimilarProblems:
-    """Nodes whose words have the same gist. The words of the first stand for all."""
+    """Nodes whose error texts differ at most in paths and numbers. The text of the first node stands for all."""
 
     def __init__(self, node: str, text: str) -> None:
         self.nodes = {node: None}
@@ -59,7 +65,7 @@ class SimilarProblems:
 
 
 def group_similar(problems: Iterable[tuple[str, str]]) -> list[SimilarProblems]:
-    """(node, a worker's words) … -> one group per mistake. Different words of one node are different mistakes."""
+    """Group (node, error text) pairs by their cause. Different texts from one node count as different causes."""
     groups: dict[tuple[str, int], SimilarProblems] = {}
     seen = Counter[tuple[str, str]]()
     for node, text in dict.fromkeys(problems):
@@ -70,12 +76,16 @@ def group_similar(problems: Iterable[tuple[str, str]]) -> list[SimilarProblems]:
 
 
 def merge_similar_problems(problems: Iterable[tuple[str, str]]) -> list[str]:
-    """As `merge_problems`, for the words of workers: one line per mistake."""
+    """Merge workers' errors as `merge_problems` does, but also texts that differ only in paths and numbers."""
     return merge_problems((node, group.text) for group in group_similar(problems) for node in group.nodes)
 
 
 def add_node_names(text: str, owners: Mapping[str, str]) -> str:
-    """A task's text with the node before each task and slot: 'slot 2: no data' -> 'pi-3 (slot 2): no data'. owners: see Job.owners."""
+    """Insert the node before each task and slot that a text mentions.
+
+    For example, 'slot 2: no data' becomes 'pi-3 (slot 2): no data'. `owners` maps tasks and slots to their nodes, as
+    `Job.owners` does.
+    """
     return re.sub(
         r"\b(slot \d+|[a-z][a-z0-9-]*-\d+)\b",
         lambda match: f"{owners[match[0]]} ({match[0]})" if match[0] in owners else match[0],

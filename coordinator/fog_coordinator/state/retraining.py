@@ -1,4 +1,8 @@
-"""The retraining loops, as the journal has them. Pure."""
+"""The state of the retraining loops, as the journal stores it.
+
+A *loop* retrains a served model as labels arrive, and a *cycle* is one training together with its rollout. The
+decisions are made in `fog_coordinator.retraining`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ MAX_KEPT_CYCLES: Final = 20
 
 
 class Loop(Struct):
-    """One model's retraining loop, with its last cycles."""
+    """The retraining loop of one model, with its most recent cycles."""
 
     file: LoopFile
     user: ShortStr
@@ -28,20 +32,23 @@ class Loop(Struct):
     stopped: bool = False
     cycles: list[Cycle] = []
     used_label_counts: dict[Id, NonNegativeInt] = field(default={}, name="used")
-    """Node -> its `labels_total` at the start of the last cycle that did not fail."""
+    """Each node's `labels_total` at the start of the last cycle that did not fail."""
     pending_label_counts: dict[Id, NonNegativeInt] = field(default={}, name="using")
-    """The same for the nodes of the cycle under way."""
+    """Each node's `labels_total` at the start of the current cycle."""
     cycle_file: LoopFile | None = field(default=None, name="running")
-    """The file with which that cycle began."""
+    """The loop's settings as they were when the current cycle began."""
     format: int = LOOP_FORMAT
 
     @property
     def current_cycle(self) -> Cycle | None:
-        """The one under way."""
+        """The cycle that is under way, if there is one."""
         return self.cycles[-1] if self.cycles and self.cycles[-1].phase in ACTIVE_CYCLE_PHASES else None
 
     def token(self, step: str) -> str:
-        """By which the newest cycle finds its jobs and its rollout again, so that none is begun twice."""
+        """Return the idempotency token of a step of the newest cycle.
+
+        The cycle finds its jobs and its rollout again by these tokens, so that none is started twice.
+        """
         cycle = self.cycles[-1]
         return "loop-" + blake3(repr((self.file.model, cycle.number, cycle.started_at, step)).encode()).hexdigest(12)
 
@@ -52,11 +59,13 @@ def decode_loop(body: bytes) -> Loop:
 
 
 class LoopTable:
+    """All retraining loops, by the name of their model."""
+
     def __init__(self, tables: JournalTables, effects: EffectQueue) -> None:
         self._effects = effects
         self.by_model = {loop.file.model: loop for loop in (decode_loop(body) for _, body in tables.get("loops", []))}
         self.wait_reasons: dict[str, str] = {}
-        """Model -> what its loop waited for at the last step."""
+        """For each model, what its loop was waiting for at the last step."""
         self.next_step_at = 0.0
 
     def write(self, loop: Loop) -> None:
@@ -65,7 +74,7 @@ class LoopTable:
         self._effects.write(JournalRow("loops", (loop.file.model,), msgspec.json.encode(loop)))
 
     def digests(self) -> list[str]:
-        """Of the projects that later cycles will run."""
+        """Return the digests of the shipped code that later cycles will run, which must stay in the file store."""
         projects = (
             code for loop in self.by_model.values() if not loop.stopped for code in job_projects(loop.file.job).values()
         )

@@ -8,56 +8,63 @@ from fog_common.wire.control.link_report import SLOW_HEARTBEAT_S
 
 
 class Rules(Struct, frozen=True):
-    """Waiting times and limits of the coordinator. Times are seconds."""
+    """The coordinator's timeouts and limits. All times are in seconds."""
 
     heartbeat_s: float = 5.0
-    """Time between two heartbeats of an agent."""
+    """The time between two heartbeats of an agent."""
     grace_s: float = 5.0
-    """A node is offline after three heartbeats plus this time of silence."""
+    """A node counts as offline once it has been silent for three heartbeats plus this time."""
     coalesce_s: float = 0.15
-    """Changes within this time share one view."""
+    """Changes within this time are gathered into one new view, that is, one version of a job's placement table."""
     pace_s: float = 0.0002
-    """Time for each node between two runs of work that looks at all of them, so that its share of the processor does not grow with the fleet."""
+    """The pause per node between two passes over all nodes. It keeps their share of the CPU from growing with the
+    fleet.
+    """
     resend_s: float = 1.0
-    """Shortest time between two identical Desired messages to a node."""
+    """The shortest time before a node is sent the same desired state again."""
     sweep_s: float = 1.0
-    """Time between two sweeps for silence and overdue moves."""
+    """The time between two checks for silent nodes and overdue moves."""
     move_after_s: float = 5.0
-    """Absence of its node after which a movable task moves."""
+    """How long a node must be absent before its movable tasks move."""
     orphan_after_s: float = 60.0
-    """Absence of its node after which a task begins anew elsewhere, if no copy of its state was ever made."""
+    """How long a node must be absent before a task whose state was never replicated restarts from scratch elsewhere."""
     prepare_s: float = 300.0
-    """Time for a node to start its worker and look at its data; a job with a quorum below 1 begins without a slower one."""
+    """How long a node may take to start its worker and inspect its data. A job with a quorum below 1 then begins
+    without it.
+    """
     return_s: float = 10.0
-    """Absence of its node or worker up to which a task with data counts as live, at least (see live_workers.given_up_at); then rounds go on
-    without it."""
+    """The least time for which a task with data still counts as live while its node or worker is absent. After that,
+    rounds continue without it. See `live_workers.grace_deadline`.
+    """
     finish_s: float = 15.0
-    """Longest time for a task with data on a draining node to finish its round (an agent waits drain_s, 20 s, after SIGTERM)."""
+    """How long a task with data on a draining node may take to finish its round. An agent waits for `drain_s`, 20 s,
+    after SIGTERM.
+    """
     cancel_s: float = 60.0
-    """Longest wait of a cancelled job for the root to stop; the transfer of the model has no limit."""
+    """How long a cancelled job waits for its root task to stop. The transfer of the model has no limit."""
     close_s: float = 2.0
-    """Longest wait of a finished job for the last figures of its workers; more for a large job, see `final_report_wait_s`."""
+    """How long a finished job waits for its workers' last metrics. Large jobs wait longer (`final_report_wait_s`)."""
     jobs_per_node: int = 1
-    """Workers of a node at a time; further jobs wait in the queue."""
+    """How many workers a node runs at a time. Further jobs wait in the queue."""
     keep_jobs: int = 200
-    """Number of ended jobs that are remembered."""
+    """How many ended jobs are remembered."""
     keep: int = 5
-    """Number of the newest versions of a model that stay."""
+    """How many of the newest versions of a model are kept."""
     certificate_s: float = 365 * 86_400.0
-    """Lifetime of the certificate of a node."""
+    """The lifetime of a node's certificate."""
     witnesses: int = 2
-    """Nodes of a job beside the root's that are told its whole table, for a coordinator that has lost its state."""
+    """How many nodes besides the root's receive a job's full table, for a coordinator that has lost its state."""
     inline_rows: int = 16
-    """A table with more rows travels as a compressed delta."""
+    """A placement table with more rows than this is sent as a compressed delta."""
 
     @property
     def offline_after_s(self) -> float:
-        """Silence after which a node is offline."""
+        """The silence after which a node counts as offline."""
         return 3 * self.heartbeat_s + self.grace_s
 
     @property
     def slow_heartbeat_s(self) -> float:
-        """Time between two heartbeats of a metered node that neither trains nor downloads."""
+        """The time between two heartbeats of a node on a metered link that neither trains nor downloads."""
         return max(self.heartbeat_s, SLOW_HEARTBEAT_S)
 
     @property
@@ -65,9 +72,9 @@ class Rules(Struct, frozen=True):
         return 3 * self.slow_heartbeat_s + self.grace_s
 
     def coalesce_delay_s(self, nodes: int) -> float:
-        """Time for which changes are gathered before a look at so many nodes."""
+        """Return how long to gather changes before a pass over this many nodes."""
         return max(self.coalesce_s, nodes * self.pace_s)
 
     def final_report_wait_s(self, nodes: int) -> float:
-        """Longest wait of an ended job for the last figures of so many workers."""
+        """Return how long an ended job with this many nodes waits for its workers' last metrics."""
         return max(self.close_s, 20 * nodes * self.pace_s)
