@@ -1,4 +1,9 @@
-"""A task of a job and its place, as the coordinator knows them. Pure."""
+"""The assignment of one task of a job to a node, and an index of a job's assignments.
+
+A job's *table* lists all of its assignments, and the *view* is the table's version. A *slot* is a numbered share of the
+training data, and a task without one has a negative `slot`. A worker's *incarnation* rises each time it is started. An
+*instance* of a task is its run in one incarnation on one node.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,10 @@ from fog_common.wire.types import CheckpointLabel, Finite, IdOrNone, NonNegative
 
 
 class AssignmentIndex:
-    """An index of a list of seats. Call `reindex` after a seat got another node, successor or source of its Save."""
+    """Lookups over a list of assignments.
+
+    Call `reindex` after an assignment has got another node, successor or checkpoint source.
+    """
 
     def __init__(self, assignments: list[Assignment], root_role: str) -> None:
         self._assignments = assignments
@@ -29,11 +37,11 @@ class AssignmentIndex:
             self.reindex(assignment)
 
     def is_index_of(self, assignments: list[Assignment]) -> bool:
-        """Whether this is the indexed list, and no seat was added."""
+        """Whether this is the list that was indexed, and nothing has been added to it behind the index's back."""
         return assignments is self._assignments and len(assignments) == len(self.by_task)
 
     def append(self, assignment: Assignment) -> None:
-        """Add a seat at the end of the list."""
+        """Add an assignment to the end of the list and to the index."""
         self.by_task[assignment.task], self._positions[assignment.task] = assignment, len(self._assignments)
         self._assignments.append(assignment)
         if assignment.stateful:
@@ -48,15 +56,15 @@ class AssignmentIndex:
             self._by_node.setdefault(node, {})[assignment.task] = assignment
 
     def involving(self, node: str) -> Iterable[Assignment]:
-        """Seats that have the node in `Assignment.nodes`, or had it."""
+        """Return the assignments that have the node in `Assignment.nodes`, or once had it."""
         return self._by_node.get(node, {}).values()
 
     def on_node(self, node: str) -> list[Assignment]:
-        """Seats that are placed on the node."""
+        """Return the assignments that are placed on the node."""
         return [assignment for assignment in self.involving(node) if assignment.node == node]
 
     def in_order(self, assignments: Iterable[Assignment]) -> Sequence[Assignment]:
-        """The seats in the order of the table, each once."""
+        """Return the assignments in the order of the table, without duplicates."""
         return [
             self._assignments[position]
             for position in sorted({self._positions[assignment.task] for assignment in assignments})
@@ -64,7 +72,7 @@ class AssignmentIndex:
 
     @cached_property
     def owners(self) -> dict[str, str]:
-        """Task with data, and its slot as 'slot 3' -> their node."""
+        """The node of each task with a slot, both by the task's name and by a name such as 'slot 3'."""
         return {
             name: assignment.node
             for assignment in self._assignments
@@ -74,12 +82,12 @@ class AssignmentIndex:
 
 
 def memory_key_of(role: str, group: str) -> str:
-    """Name of the tasks of a role that have the model of a group; the role's for the job's model."""
+    """Return the key in `Job.memory_needs` for a role's tasks with a group's model. An empty group is the job's model."""
     return f"{role}/{group}" if group else role
 
 
 class Assignment(Struct):
-    """One task and its place: a row of the placement table, and the state of its moves."""
+    """One task and the node that runs it: a row of the placement table, together with the state of any move."""
 
     task: Task
     role: ShortStr
@@ -90,53 +98,57 @@ class Assignment(Struct):
     stateful: bool = False
     parent: TaskOrNone = ""
     home: tuple[ShortStr, ShortStr] = ("", "")
-    """(site, tier) to which the head of a cluster belongs; ('', '') for other tasks."""
+    """The (site, tier) to which a cluster head belongs. It is ('', '') for other tasks."""
     layer: NonNegativeInt = 0
-    """Layer of the head of a cluster; 1 is the lowest, 0 for other tasks."""
+    """The layer of a cluster head, where 1 is the lowest. It is 0 for other tasks."""
     index: NonNegativeInt = 0
-    """Number of a free task in its role."""
+    """The number of a free task, one that may run anywhere, among the tasks of its role."""
     inheritable: bool = field(default=False, name="heir")
-    """A peer of its site takes this task with data over if its node leaves, or is gone for good."""
+    """Whether another node of the site takes over this task with data if its node leaves or is gone for good."""
     incarnation: NonNegativeInt = 0
-    """Incarnation of the worker that runs the task; 0 = not live."""
+    """The incarnation of the worker that runs the task, or 0 if the task is not live."""
     live_since_view: NonNegativeInt = field(default=0, name="since")
-    """View in which the last instance went live."""
+    """The view in which the last instance went live."""
     last_instance: tuple[IdOrNone, NonNegativeInt] = field(default=("", 0), name="last")
-    """(node, incarnation) of the last live instance; if the same one comes back, the instance is not new."""
+    """The (node, incarnation) of the last live instance. If the same pair comes back, the instance is not new."""
     preferred_node: IdOrNone = field(default="", name="wanted")
-    """A better node, to which the task moves in order; '' for none."""
+    """A better node to which the task is making an orderly move, or '' if there is none."""
     successor: IdOrNone = ""
-    """The node that is prepared to take the task in an orderly move; '' for none."""
+    """The node that is being prepared to take the task in an orderly move, or '' if there is none."""
     checkpoint_source: IdOrNone = field(default="", name="fetch")
-    """The node with the task's newest Save, after the task was moved away from its Saves."""
+    """The node from which the task fetches its newest checkpoint after a move."""
     checkpoint_fetched: bool = field(default=False, name="fetched")
-    """The task runs at its new place, so that the next view drops `checkpoint_source`."""
+    """Whether the task is running on its new node, so that the next view can drop `checkpoint_source`."""
     away_since: Finite | None = None
-    """Time since which its node is gone."""
+    """The time since which the task's node has been gone."""
     live_link: NodeLink = NodeLink()
-    """Link of its node when this instance went live. Later figures would raise the view each time."""
+    """The node's link when this instance went live. It is not updated, since each update would raise the view."""
     examples: NonNegativeInt = 0
-    """Training rows of its slot, as the first node told that had it; 0: unknown."""
+    """The number of training rows in the slot, as first reported by a node that had it, or 0 if unknown."""
     class_counts: ClassCounts = ()
-    """These rows by label, as its node told; (): unknown."""
+    """The number of those rows in each class, as the node has reported. It is empty if unknown."""
     live_at: Finite = 0.0
-    """Time at which its last instance went live."""
+    """The time at which the last instance went live."""
     gone_since: Finite | None = None
-    """Time since which no worker is known to run a live task with data. It stays live for a while, because its update may still come."""
+    """The time since which no worker is known to run this live task with data.
+
+    The task stays live for a while, because its update may still arrive.
+    """
     drain_round: NonNegativeInt | None = field(default=None, name="leaves_in")
-    """Round of a live task with data when its node began to drain."""
+    """The round that a live task with data was in when its node began to drain."""
     left_reason: Text = field(default="", name="why_left")
-    """Why its last instance ceased to be live, for a person; '' while one is live."""
+    """Why the last instance stopped being live, as text for a user. It is empty while one is live."""
     model: ShortStr | UnsetType = UNSET
-    """See Peer.model."""
+    """The group whose model the task trains, in a job with several models. See `Peer.model`."""
     dataless_slot: bool = field(default=False, name="roams")
-    """Its slot is bound to no data, so that the task moves as a free one does, among the nodes that `nodes.select` admits."""
+    """Whether the slot has no data, so that the task moves like a free one among the nodes that `nodes.select` admits.
+    """
     has_no_examples: bool = field(default=False, name="empty")
-    """Its node has reported that the Learner has no examples, so no update is expected."""
+    """Whether the node has reported that the Learner has no examples, so that no update is expected."""
 
     @property
     def memory_key(self) -> str:
-        """Key of its memory in Job.memory_needs."""
+        """The task's key in `Job.memory_needs`."""
         return memory_key_of(self.role, self.model or "")
 
     @property
@@ -146,7 +158,7 @@ class Assignment(Struct):
 
     @property
     def binding(self) -> Literal["slot", "free", "tree"]:
-        """Binding of the task's role (see fog_learning.core.method.Role)."""
+        """What the task is bound to: a slot, the aggregation tree, or nothing. See `fog_learning.core.method.Role`."""
         return "slot" if self.slot >= 0 else "tree" if self.home[0] else "free"
 
     @property
@@ -155,12 +167,12 @@ class Assignment(Struct):
 
     @property
     def nodes(self) -> list[str]:
-        """Nodes that the seat names: its own, its successor, the source of its Save, and that of its last instance."""
+        """The task's node, its successor, its checkpoint source and the node of its last instance."""
         return [node for node in (self.node, self.successor, self.checkpoint_source, self.last_instance[0]) if node]
 
     @property
     def is_settled(self) -> bool:
-        """Whether this is a live task with data and without a timer: only news of its own node can change the seat."""
+        """Whether this is a live task with a slot and no timer or move, which only news of its node can change."""
         has_timer = self.away_since is not None or self.gone_since is not None or self.drain_round is not None
         return (
             self.slot >= 0
@@ -171,6 +183,7 @@ class Assignment(Struct):
         )
 
     def peer(self) -> Peer:
+        """Return the row of the table that nodes receive for this task."""
         return Peer(
             task=self.task,
             role=self.role,

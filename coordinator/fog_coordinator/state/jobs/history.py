@@ -1,4 +1,9 @@
-"""A job's closed rounds and the last events of its log, each with rows of its own in the journal. Pure."""
+"""A job's completed rounds and the last lines of its log. Both have their own rows in the journal.
+
+A *slot* is one node's numbered share of the training data, and the *root* is the task that closes the rounds. In a
+`RoundRecord`, `numbers` holds the metrics, `slots` the slots whose data the model includes, and `unchosen` the slots
+that client sampling left out.
+"""
 
 from __future__ import annotations
 
@@ -26,15 +31,15 @@ from fog_learning.core.source_contributions import (
 
 MAX_LOG_LINES: Final = 500
 MAX_ROUND: Final = 1_000_000_000
-"""Highest round number that is accepted from a peer."""
+"""The highest round number that is accepted from a peer."""
 
 
 class ClosedRound(Struct, frozen=True):
-    """One row of the history."""
+    """One completed round in a job's history."""
 
     record: RoundRecord
     received_at: Finite = field(name="at")
-    """Coordinator time at which the record came."""
+    """The coordinator's time when the record arrived."""
 
 
 class LogLine(Struct, frozen=True):
@@ -50,7 +55,10 @@ decode_line = msgspec.msgpack.Decoder(LogLine).decode
 
 
 def count_slot_occurrences(bitsets: Iterable[bytes], slots: Collection[int]) -> dict[int, int]:
-    """slot -> number of the sets (Slots.bits) that have it. The sets are the rows of one table of bytes, so that a slot is one pass over a column."""
+    """Count, for each slot, the bitsets (`Slots.bits`) that contain it.
+
+    The bitsets are laid out as the rows of one table of bytes, so that counting a slot is one pass over a column.
+    """
     if not slots:
         return {}
     width = max(slots) // 8 + 1
@@ -61,34 +69,36 @@ def count_slot_occurrences(bitsets: Iterable[bytes], slots: Collection[int]) -> 
 
 
 class RoundHistory:
-    """Closed rounds by number. A round that is closed again (after a fall-back) replaces the older record."""
+    """A job's completed rounds by number. A round that is closed again after a rollback replaces the older record."""
 
     def __init__(self, job: str) -> None:
         self._job = job
         self.last_reported_round = 0
-        """The last round that the root's present instance has reported to this process, which it need not report again. Any other round may
-        be one that the root has lost and closes anew."""
+        """The last round that the running root has reported to this process, and need not report again.
+
+        Any other round may be one that the root has lost and will close again.
+        """
         self._clear()
 
     def _clear(self) -> None:
         self.rounds: dict[int, ClosedRound] = {}
         self.newest_round = 0
         self.last_contribution_round: dict[int, int] = {}
-        """slot -> the newest round that says what this source is worth."""
+        """For each slot, the newest round that measures its data's contribution."""
         self.last_evaluated_round: dict[int, int] = {}
-        """slot -> the newest round whose model it has rated on its own rows."""
+        """For each slot, the newest round whose model it has evaluated on its local rows."""
         self.gains: dict[int, tuple[float, int, int]] = {}
-        """slot -> (sum of its contributions, valued rounds, those of them in which it shared a cluster's value)."""
+        """For each slot, its total contribution, the rounds measured, and those in which it shared a cluster's value."""
         self.last_pairwise_round = 0
-        """The newest round that tells a number for each pair of slots; 0: none."""
+        """The newest round that reports a value for each pair of slots, or 0 if none does."""
         self.metric_names: set[str] = set()
-        """Of the numbers of whole rounds that any round has."""
+        """The names of all metrics that any round has, without their breakdowns."""
 
     def load(self, body: bytes) -> None:
         self._put(decode_round(body))
 
     def truncate_after(self, last_round: int) -> list[JournalRow]:
-        """Forget the rounds after `last_round`, which the root has lost; returns the rows that delete them from the journal."""
+        """Forget the rounds after `last_round`, which the root has lost. Return the rows that delete them."""
         rounds = self.rounds
         self._clear()
         for round_number in rounds:
@@ -102,7 +112,7 @@ class RoundHistory:
         ]
 
     def add(self, now: float, records: tuple[RoundRecord, ...], *, max_round: int = MAX_ROUND) -> list[JournalRow]:
-        """Add records; returns the journal's rows of the new ones. most: rounds of the job."""
+        """Add the records of rounds up to `max_round`, and return the journal rows of those that are new or changed."""
         rows = []
         for record in records:
             if not 0 <= record.round <= max_round:
@@ -142,8 +152,11 @@ class RoundHistory:
                 )
 
     def silent_slots(self, slots: Iterable[int]) -> dict[int, int]:
-        """slot -> newest rounds in a row whose models lack its data, if they are more than half of all rounds; {} if the method does not tell
-        whose data a model has. Rounds for which a slot was not chosen do not count."""
+        """Return the slots that have gone silent, each with the number of latest consecutive rounds that lack its data.
+
+        A slot counts if those are more than half of the rounds for which it was sampled. The result is empty if the
+        method does not report whose data a model includes.
+        """
         absent, missed = set(slots), Counter[int]()
         for round_number in sorted(self.rounds, reverse=True):
             if not absent:
@@ -156,7 +169,7 @@ class RoundHistory:
         return {slot: rounds for slot, rounds in missed.items() if 2 * rounds > expected_rounds[slot]}
 
     def expected_rounds(self, slots: Collection[int], after_round: int = 0) -> dict[int, int]:
-        """slot -> rounds after that one in which its update was due: all but those that client sampling left it out of."""
+        """Count, for each slot, the rounds after `after_round` in which client sampling did not leave it out."""
         unsampled_counts = count_slot_occurrences(
             (
                 closed_round.record.unchosen
@@ -172,7 +185,7 @@ class RoundHistory:
 
 
 class JobLog:
-    """The last MAX_LOG_LINES events of a job."""
+    """The last `MAX_LOG_LINES` lines of a job's log. The journal stores them as a ring buffer."""
 
     def __init__(self, job: str) -> None:
         self._job = job
@@ -191,7 +204,7 @@ class JobLog:
         return self._row(line)
 
     def amend(self, number: int, text: str) -> JournalRow | None:
-        """Give a line of this process another text; None if it is not kept any more."""
+        """Replace the text of a line that this process has added. Return its row, or None if it is no longer kept."""
         index = len(self.lines) - (self._next_number - number)
         if index < 0:
             return None

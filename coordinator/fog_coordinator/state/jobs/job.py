@@ -1,4 +1,9 @@
-"""A job as the coordinator knows it, and its row in the journal. Pure."""
+"""A job as the coordinator knows it, which is also its row in the journal.
+
+A job's *table* says which task runs on which node, and the *view* is the table's version. A *slot* is a numbered share
+of the training data. The *root* is the task whose checkpoints make a round final, such as the FedAvg server. A worker's
+*incarnation* rises each time it is started. Where a field has `name=`, that is its name in the journal.
+"""
 
 from __future__ import annotations
 
@@ -59,207 +64,244 @@ from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import rounds_of
 
 LongText = Annotated[str, Meta(max_length=1_000_000)]
-"""What the coordinator wrote itself for a person, out of the texts of many nodes."""
+"""Text for a user that the coordinator has composed, possibly from the texts of many nodes."""
 
 
 class WorkerRefusal(Struct, frozen=True):
-    """A node whose worker refused the job, and the facts of the node that must change before it is asked again."""
+    """A worker's refusal of the job, with the facts about its node that must change before it is asked again."""
 
     incarnation: NonNegativeInt
-    """Incarnation of that worker."""
+    """The incarnation of that worker."""
     nonce: ShortStr
-    """Nonce of the agent's connection then."""
+    """The nonce that identified the agent's connection at the time."""
     profile_digest: LongText = field(name="profile")
-    """Digest of the parts of the node's profile that only a repair changes."""
+    """A digest of those parts of the node's profile that only a repair changes."""
     text: LongText
     """The worker's reason."""
 
 
 class WorkerCrashes(Struct, frozen=True):
-    """Workers that ended by themselves on one node, one after the other."""
+    """A series of consecutive crashes of a job's workers on one node."""
 
     since_round: NonNegativeInt = field(name="since")
-    """Rounds that were closed when the first of them ended."""
+    """The number of completed rounds at the first crash."""
     count: NonNegativeInt = field(default=0, name="times")
     incarnation: NonNegativeInt = 0
-    """Of the last one; `reason` it ended, for a person."""
+    """The incarnation of the last worker that crashed. `reason` tells a user why it did."""
     reason: LongText = field(default="", name="why")
 
 
 class Job(Struct, dict=True):
-    """A job without its history and its log, which have tables of their own. Its indexes are not in its row."""
+    """The durable state of one job. Its history and log have separate tables, and its indexes are not stored.
+
+    **Phases** (`state`).
+
+    - WAITING or QUEUED: the job lacks suitable nodes, or they are busy. Admission fills `roster` and `assignments`.
+    - PREPARING: the job is placed, and its workers run their preflight checks. They decide whether it runs or fails.
+    - RUNNING: `started_at` is set and the job's clock runs, until the root delivers a result or the job is ended.
+    - PAUSED: it keeps its assignments, but has no workers. It resumes by way of QUEUED and PREPARING.
+    - FINISHED, FAILED or CANCELLED: the job has ended, and no longer occupies its nodes.
+
+    **Invariants** (checked by `state.invariants`).
+
+    - Each task has one assignment, and the task of a slot is on the node that `roster` has for that slot.
+    - A placed job has assignments, unless it serves.
+    - Once the job has begun, its clock stands still exactly while it is not RUNNING, and then no task is live.
+    - No task has gone live in a view later than `view`.
+
+    **After a crash** the job is decoded from its row. One that was recovered from its nodes instead is marked
+    `adopted`.
+    """
 
     id: Id
     name: ShortStr
     user: Text
     token: Text
+    """The idempotency token of the submission."""
     spec: Builtins
     method: ShortStr
     root_role: ShortStr
     lockstep: bool
+    """Whether all tasks must advance together. See `Method.lockstep`."""
     rounds: NonNegativeInt
     submitted_at: Finite
     order: NonNegativeInt
-    """Number in the order of submission."""
+    """The job's position in the order of submission."""
     state: ShortStr = WAITING
     since: Finite = 0.0
-    """Time at which the job entered its state."""
+    """The time at which the job entered its state."""
     started_at: Finite | None = None
     ended_at: Finite | None = None
     paused_at: Finite | None = None
-    """Time since which the clock of a job that has begun stands still: from its pause until it runs again."""
+    """The time since which the clock of a started job has stood still. It is set from a pause until the job runs again.
+    """
     paused_s: NonNegativeFloat = 0.0
-    """Length of its earlier pauses."""
+    """The total length of its earlier pauses."""
     reason: LongText = field(default="", name="why")
+    """Why the job is in its state, as text for a user."""
     problems: Annotated[list[LongText], Meta(max_length=MAX_FLEET_ITEMS)] = []
     refused: bool = False
-    """The preflight found that the nodes cannot run the job."""
+    """Whether the preflight has found that the nodes cannot run the job."""
     roster: Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)] = []
-    """Node of each slot."""
+    """The node of each slot."""
     standby_nodes: Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=[], name="watching")
     """Nodes that joined late and found no free slot."""
     blocks: Annotated[tuple[BlockReport, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
-    """Blocks of a user's own module, as a worker reported them."""
+    """The blocks of a user's custom module, as a worker has reported them."""
     classes: ClassSet | None = None
-    """Meaning of the labels on the nodes with which the job began."""
+    """What the labels mean on the nodes with which the job began."""
     inputs: Inputs | None = None
-    """Scale and names of the model's inputs and outputs, fixed when the job began; None before that, and without data."""
+    """The scale and names of the model's inputs and outputs. They are fixed when a job with data begins, and None
+    otherwise.
+    """
     node_moments: Annotated[dict[Id, Moments], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="own_moments")
-    """data.scale: per_node: node -> moments of its rows, as far as it may tell them."""
+    """With `data.scale: per_node`, the statistical moments of each node's rows, as far as the node may share them."""
     versions: Annotated[dict[ShortStr, ShortStr], Meta(max_length=MAX_ITEMS)] = {}
-    """Name -> version of what computes on the root's node."""
+    """The versions of the software that computes on the root's node, by name."""
     initial_weights_digest: ShortStr = field(default="", name="weights")
-    """Digest of the file with the first weights on these nodes."""
+    """The digest of the file with the initial weights on the job's nodes."""
     layout: HashOrNone = ""
-    """Digest of names, types and shapes of the model's tensors, as most of its workers built it; '' = unknown."""
+    """A digest of the names, types and shapes of the model's tensors as most workers built it, or '' if unknown."""
     adopted: bool = False
-    """Its table was taken over from a node, and rounds may be missing."""
+    """Whether the job's table was recovered from a node, in which case rounds may be missing from its history."""
     worker_refusals: Annotated[dict[Id, WorkerRefusal], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="refusers"
     )
-    """node -> refusal of its worker, after training has begun."""
+    """The nodes whose workers have refused the job after training began."""
     sample_receiving_roles: Annotated[list[ShortStr], Meta(max_length=MAX_ITEMS)] = field(default=[], name="insight")
-    """Roles whose tasks get samples of other nodes, see Role.insight."""
+    """The roles whose tasks receive samples of other nodes. See `Role.insight`."""
     torch_free_roles: Annotated[list[ShortStr], Meta(max_length=MAX_ITEMS)] = field(default=[], name="light")
     """Roles whose tasks need no torch."""
     evaluator_role: ShortStr = field(default="", name="rating")
-    """Role that may rate in place of the root, see Role.rates."""
+    """The role that may evaluate the model in place of the root. See `Role.rates`."""
     shared_dataset: IdOrNone = field(default="", name="moving")
-    """Data set whose rows move between nodes of the job, see Data.may_move_rows; '' = none."""
+    """The data set whose rows may move between the job's nodes, or '' if none does. See `Data.may_move_rows`."""
     row_terms: Annotated[dict[Id, RowTerms], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="terms")
-    """Node -> its terms for these rows, as the table of the present view has them."""
+    """The terms on which each node shares those rows, as the table of the current view has them."""
     memory_needs: Annotated[dict[ShortStr, NonNegativeInt], Meta(max_length=MAX_ITEMS)] = field(
         default={}, name="needs"
     )
-    """Assignment.memory_key -> bytes of memory by which placement chose nodes; unknown for a role that is missing here."""
+    """The bytes of memory that placement has assumed, by `Assignment.memory_key`. A missing key means unknown."""
     assignments: Annotated[list[Assignment], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=[], name="seats")
     view: NonNegativeInt = 0
     replica_holders: Annotated[dict[Task, Id], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="buddies")
+    """For each stateful task, the node that holds the replica of its checkpoints."""
     ingress: Annotated[dict[ShortStr, ShortStrs], Meta(max_length=MAX_ITEMS)] = {}
-    """Peer from outside the job -> roles whose tasks it may ask, from the next view on."""
+    """For each peer outside the job, the roles whose tasks it may send requests to from the next view on."""
     ingress_view: NonNegativeInt = 0
-    """View in which the last of them was admitted."""
+    """The view in which the last of those peers was admitted."""
     published_ingress: Annotated[dict[ShortStr, ShortStrs], Meta(max_length=MAX_ITEMS)] = field(
         default={}, name="ingress_told"
     )
-    """The same, as the table of the present view says it."""
+    """`ingress` as the table of the current view has it."""
     max_incarnations: Annotated[dict[Id, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="tops"
     )
-    """node -> highest incarnation of its workers."""
+    """The highest incarnation of the job's workers on each node."""
     meters: Annotated[dict[ShortStr, SentMeter], Meta(max_length=MAX_METERS_PER_NODE * MAX_FLEET_ITEMS)] = {}
-    """`node/incarnation` -> bytes that this worker sent."""
+    """The bytes that each worker has sent, by `node/incarnation`."""
     energy_j: FleetCounters = {}
     """Joules by source."""
     energy_breakdown: FleetCounters = field(default={}, name="energy_by")
     """Joules by `role/source/use`."""
     legacy_energy_total: bool = field(default=False, name="whole_energy")
-    """It ended under format version 1, which counted the power at rest and the preparation in a job's energy."""
+    """Whether the job ended under format version 1, which counted idle power and preparation in a job's energy."""
     node_joules: FleetCounters = {}
     """Joules by node."""
     energy_readings: Annotated[dict[Id, EnergyReading], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="readings"
     )
-    """node -> its last reading whose joules are in these sums."""
+    """For each node, the last reading whose joules are included in these totals."""
     warned: Annotated[set[LongText], Meta(max_length=MAX_FLEET_ITEMS)] = set()
-    """Budgets about which the job has warned, and notes of its workers that its log has."""
+    """The budget warnings and workers' notes that are in the log already, so that none is repeated."""
     overspending_node: IdOrNone = field(default="", name="spender")
-    """Node with data that left because it alone used up a budget; it counts in none any more (jobs.budgets.lone_spender)."""
+    """A node with data that was removed because it alone exhausted a budget, and now counts towards none.
+
+    See `jobs.budgets.find_overspending_node`.
+    """
     stop_reason: LongText = field(default="", name="stop")
-    """Reason for which the root is asked for its present model: a budget is used up, or a person ends the job. '' while it is not asked."""
+    """Why the root is asked to finish early with its current model, such as a spent budget. It is empty otherwise."""
     cancel_by: Finite | None = None
-    """Time by which the root of a cancelled job must have stopped; None: the job was not cancelled."""
+    """The time by which the root of a cancelled job must have stopped, or None if no such cancellation is pending."""
     checkpoints: Annotated[
         dict[Task, Annotated[dict[Id, CheckpointLabels], Meta(max_length=MAX_FLEET_ITEMS)]],
         Meta(max_length=MAX_FLEET_ITEMS),
     ] = field(default={}, name="saves")
-    """task -> node -> labels of its Saves there, as last reported."""
+    """The labels (numbers) of each task's checkpoints on each node, as last reported."""
     metrics: Annotated[dict[ShortStr, AnyFloat], Meta(max_length=MAX_ITEMS)] = field(default={}, name="numbers")
-    """Numbers of the result."""
+    """The metrics of the result."""
     digest: HashOrNone = ""
-    """Digest of the result's weights."""
+    """The digest of the result's weights."""
     registered_as: NonNegativeInt = 0
-    """Number of the version that they became, under the job's name; 0: none."""
+    """The version that those weights became in the registry, under the job's name, or 0 if none."""
     kept_digests: Annotated[dict[NonNegativeInt, Hash], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="kept"
     )
-    """Earlier round -> digest of its weights, which came with the result."""
+    """The digests of the weights of earlier rounds that came with the result, by round."""
     personalised_models: Annotated[
         dict[NonNegativeInt, Blob | MissingModelReason], Meta(max_length=MAX_FLEET_ITEMS)
     ] = field(default={}, name="own")
-    """Slot -> the stored file with its node's own model, or why the result lacks it."""
+    """For each slot, the stored file with its personalised model, or why the result lacks it."""
     faults: Annotated[dict[Text, OpFailure], Meta(max_length=MAX_METERS_PER_NODE * MAX_FLEET_ITEMS)] = {}
-    """`task/incarnation` -> what keeps this task with data from taking part."""
+    """The failure that keeps a task with data from taking part, by `task/incarnation`."""
     worker_crashes: Annotated[dict[Id, WorkerCrashes], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="ends"
     )
-    """node -> ends of its workers since the job began, or since one of them did lasting work."""
+    """Each node's worker crashes since the job began, or since a worker there last did lasting work."""
     plan: PlacementPlan | None = None
-    """Places of the tasks and predicted cost of a step; None if unknown."""
+    """Where the tasks run and the predicted cost of a step, or None if unknown. `runner_up` is the second-best plan."""
     runner_up: PlacementPlan | None = None
     planned_settings: Builtins = field(default={}, name="settled")
-    """Keys of the `method` section that placement has fixed."""
+    """The keys of the `method` section that placement has chosen."""
     replanned: bool = False
-    """The plan was checked again after the workers measured their nodes."""
+    """Whether the plan was checked again after the workers had measured their nodes."""
     stale_incarnations: Annotated[dict[Id, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="stale"
     )
-    """node -> incarnation of a worker that is to be replaced, and does not count as ready. It was started for another cut, or its peers know
-    a newer one of this node, started on a second machine with the same id."""
+    """For each node, the incarnation up to which a worker must be replaced and does not count as ready.
+
+    For example, the worker was started for another split of the model, or its peers know a newer worker that was
+    started on a second machine with the same id.
+    """
     worker_start_s: Annotated[dict[Id, NonNegativeFloat], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="starts"
     )
-    """node -> seconds that its last worker took to start."""
+    """The seconds that each node's last worker took to start."""
     hysteresis: Hysteresis = field(default_factory=Hysteresis, name="steady")
     pinned_model: tuple[Id, NonNegativeInt] | None = field(default=None, name="pinned")
-    """(name, version) of the model of the registry with which it was submitted."""
+    """The (name, version) of the registry's model with which the job was submitted."""
     files: Annotated[tuple[StoredFile, ...], Meta(max_length=MAX_ITEMS)] = ()
     """Files that its nodes fetch before their workers start."""
     serves: bool = False
-    """See Method.serves."""
+    """Whether the job serves a model instead of training one. See `Method.serves`."""
     serving: ServingJobState | None = None
-    """None for a job that does not serve, and while it waits for its model's export."""
+    """The state of serving. It is None for other jobs, and while the job waits for its model's export."""
     sealed: bool = False
-    """Its frames are sealed, from its submit to its end."""
+    """Whether the job's messages are encrypted end to end. This is fixed at submission."""
     adopted_round: NonNegativeInt = 0
-    """Round after which it was paused, by the table from which it was taken over; 0 once its root has reported a round."""
+    """The round after which the job was paused, according to its adopted table. It is 0 once the root has reported a
+    round.
+    """
     epsilon_spent: NonNegativeFloat | UnsetType = UNSET
-    """The most that a node has reported."""
+    """The highest differential privacy epsilon that any node has reported as spent."""
     rdp: RdpCurve | UnsetType = UNSET
-    """With differential privacy, a bound on its Rényi curve on any node: zeros before the first report, and UNSET if a node's noise is unknown."""
+    """With differential privacy, a bound on the job's Rényi curve on any node.
+
+    It is all zeros before the first report, and UNSET if some node's noise is unknown.
+    """
     inherited_privacy: LineageAccount | UnsetType = field(default=UNSET, name="inherited")
     """The privacy account of the models from which it starts."""
     simulated: bool | UnsetType = UNSET
-    """It is private, and has run on simulated nodes."""
+    """Whether this is a private job that has run on simulated nodes."""
     tree_view: NonNegativeInt | UnsetType = field(default=UNSET, name="tree")
-    """As in Placement."""
+    """With `topology: auto`, the view in which the current tree was formed. See `Placement.tree`."""
     warnings: Annotated[
         dict[LongText, Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)]], Meta(max_length=MAX_ITEMS)
     ] = {}
-    """A warning -> the nodes that have reported it; see `job_warnings`."""
+    """Each warning with the nodes that have reported it. See `job_warnings`."""
 
     def apply_job_file(self, file: JobFile, method: Method) -> None:
-        """Note which rows of others its nodes will see, which tasks need no torch, and which model it takes."""
+        """Set the fields that follow from the job file and its method, such as the roles' properties and the model."""
         self.evaluator_role = next((role.name for role in method.roles if role.rates), "")
         self.torch_free_roles = method.light_roles(file)
         self.sample_receiving_roles = [role.name for role in method.roles if role.insight]
@@ -268,9 +310,9 @@ class Job(Struct, dict=True):
         self.pinned_model = (model.name, model.version) if (model := registered_model(file)) is not None else None
 
     def serving_bytes(self, node: str = "", memory: NodeMemory | None = None) -> int:
-        """Memory of a worker that serves, with room for the second version of a rollout. node: of a model that is cut, the blocks there count.
+        """Return the memory that a serving worker needs, including room for the second version of a rollout.
 
-        memory: in place of what is noted for the node.
+        If the model is split, only the blocks on `node` count. `memory` overrides what is recorded for the node.
         """
         if (declared_mb := self.spec["resources"]["memory_mb"]) is not None:
             return int(declared_mb) * 1_000_000
@@ -286,11 +328,11 @@ class Job(Struct, dict=True):
 
     @property
     def max_batch(self) -> int:
-        """Of a job that serves."""
+        """The largest batch of a serving job."""
         return int(self.spec["method"].get("max_batch", DEFAULT_MAX_BATCH))
 
     def memory_on(self, node: str) -> int:
-        """Bytes that the job's worker on a node is expected to need; 0: unknown, or the node has no task."""
+        """Return the bytes that the job's worker on a node should need, or 0 if unknown or the node has no task."""
         assignments = self.assignment_index.on_node(node)
         return min(
             MAX_SAFE_INTEGER,
@@ -301,11 +343,11 @@ class Job(Struct, dict=True):
 
     @property
     def module(self) -> ShippedModule | None:
-        """The shipped code that it runs."""
+        """The custom module that the coordinator ships to the job's nodes, if any."""
         return pinned_module(self.spec.get("model", {}))
 
     def model_versions(self) -> set[tuple[str, int]]:
-        """(name, version) of the models of the registry that it needs until it ends."""
+        """Return the (name, version) of each model in the registry that the job needs until it ends."""
         if self.serving is not None:
             versions = (
                 {self.serving.active.version}
@@ -320,19 +362,22 @@ class Job(Struct, dict=True):
         return [model.digest for model in self.personalised_models.values() if isinstance(model, Blob)]
 
     def is_torch_free(self, node: str, roles: Collection[str]) -> bool:
-        """Whether the node's worker needs no torch. roles: of its tasks; without any, those count for which the node is prepared."""
+        """Whether the node's worker can do without torch.
+
+        `roles` are those of the node's tasks. If it has none, the tasks for which it is the successor count.
+        """
         return all(
             role in self.torch_free_roles
             for role in roles or (assignment.role for assignment in self.assignments if assignment.successor == node)
         )
 
     def is_stale(self, node: str, incarnation: int) -> bool:
-        """Whether the worker of a node is to be replaced."""
+        """Whether this incarnation of a node's worker must be replaced."""
         return incarnation <= self.stale_incarnations.get(node, -1)
 
     @property
     def worker_spec(self) -> dict[str, Any]:
-        """The job file for workers, with the keys that placement has fixed."""
+        """The job file as workers receive it, with the keys that placement has chosen."""
         return (
             {**self.spec, "method": {**self.spec["method"], **self.planned_settings}}
             if self.planned_settings
@@ -352,7 +397,7 @@ class Job(Struct, dict=True):
 
     @cached_property
     def checkpointed_tasks(self) -> dict[str, set[str]]:
-        """node -> tasks of which `checkpoints` has labels there, or had them."""
+        """For each node, the tasks for which `checkpoints` has or once had an entry there."""
         tasks: dict[str, set[str]] = {}
         for task, labels_by_node in self.checkpoints.items():
             for node in labels_by_node:
@@ -365,21 +410,21 @@ class Job(Struct, dict=True):
 
     @property
     def owners(self) -> dict[str, str]:
-        """See AssignmentIndex.owners."""
+        """The node of each slot and of its tasks. See `AssignmentIndex.owners`."""
         return self.assignment_index.owners
 
     def assignment_of(self, task: str) -> Assignment | None:
         return self.assignment_index.by_task.get(task)
 
     def record_incarnations(self) -> None:
-        """Workers that a table names count in `max_incarnations`."""
+        """Raise `max_incarnations` to cover the workers that the assignments name."""
         for assignment in self.assignments:
             for node, incarnation in ((assignment.node, assignment.incarnation), assignment.last_instance):
                 if node and incarnation:
                     self.max_incarnations[node] = max(self.max_incarnations.get(node, 0), incarnation)
 
     def placement(self, locations: dict[str, tuple[str, str]]) -> Placement:
-        """The present table. places: node -> (site, tier)."""
+        """Return the current table. `locations` gives the (site, tier) of nodes that it names but that have no task."""
         task_nodes = {assignment.node for assignment in self.assignments}
         checkpoint_sources = {
             assignment.task: assignment.checkpoint_source
@@ -404,7 +449,7 @@ class Job(Struct, dict=True):
         )
 
     def participants(self) -> set[str]:
-        """Nodes with a task of this job, or with a Save that a task fetches, or prepared as a successor."""
+        """Return the nodes that have a task of this placed job, are the source of a checkpoint, or are a successor."""
         if self.state not in PLACED_STATES:
             return set()
         return {
@@ -435,10 +480,11 @@ class Job(Struct, dict=True):
         return BytesByPlane(*(min(MAX_SAFE_INTEGER, sum(plane)) for plane in planes))
 
     def ideal_bytes(self) -> int:
+        """Return the payload of the tensors that the job's workers have sent, each counted once."""
         return sum(meter.ideal_bytes for meter in self.meters.values())
 
     def energy(self) -> Energy:
-        """Joules of the job by use. The label is that of the least certain part."""
+        """Return the job's joules by use, labelled with the least certain of their sources."""
         sources = [source for source in ENERGY_SOURCES if source in self.energy_j]
         if not sources:
             return Energy()
@@ -457,11 +503,11 @@ class Job(Struct, dict=True):
         )
 
     def final_state(self, reason: str) -> str:
-        """State of the job when its root has finished. why: reason of a failure, or ''."""
+        """Return the job's state once its root has finished. `reason` says why it failed, and is '' if it did not."""
         return CANCELLED if self.cancel_by is not None else FAILED if reason else FINISHED
 
     def age_s(self, now: float) -> float:
-        """Job time at `now`: seconds since the first training step could begin, without pauses."""
+        """Return the job's clock at `now`: the seconds since training could begin, without pauses."""
         return (
             0.0
             if self.started_at is None
@@ -469,20 +515,20 @@ class Job(Struct, dict=True):
         )
 
     def wall_s(self, now: float) -> float:
-        """Job time at `now`, or at the job's end if it has ended."""
+        """Return the job's clock at `now`, or at its end if it has ended."""
         return self.age_s(self.ended_at if self.ended_at is not None else now)
 
     def total_paused_s(self, now: float) -> float:
-        """Seconds until `now` for which the job's clock has stood still."""
+        """Return the seconds up to `now` for which the job's clock has stood still."""
         return self.paused_s + (0.0 if self.paused_at is None else max(0.0, now - self.paused_at))
 
     @property
     def under_way(self) -> bool:
-        """Whether the job has begun and not ended, so that it may have a model; it need not run now."""
+        """Whether the job has begun and not ended, so that it may have a model. It may be paused."""
         return self.started_at is not None and self.state not in ENDED_STATES
 
     def nodes_with_files(self) -> set[str]:
-        """Nodes that may have files of the job."""
+        """Return the nodes that may have files of the job."""
         return {
             *self.max_incarnations,
             *(node for assignment in self.assignments for node in (assignment.node, assignment.successor) if node),
@@ -495,7 +541,7 @@ class Job(Struct, dict=True):
 def new_job(
     file: JobFile, method: Method, spec: dict[str, Any], *, id: str, user: str, token: str, submitted_at: float
 ) -> Job:
-    """A job that has no nodes and no place in the order of submission yet. spec: the job file as builtins."""
+    """Create a job without nodes or a position in the order of submission. `spec` is the job file as plain values."""
     return Job(
         id,
         file.name,

@@ -1,4 +1,8 @@
-"""The jobs that the coordinator remembers: one entry per job, with its history, log, counters and seats. Pure."""
+"""The jobs that the coordinator remembers: one entry per job, with its history, log and counters.
+
+A job's *table* is its placement of tasks on nodes, and the *view* is the table's version. To *reconcile* a job is to
+bring that table up to date. The *journal* is the coordinator's durable database.
+"""
 
 from __future__ import annotations
 
@@ -26,30 +30,30 @@ from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
 
 MERGE_WINDOW_S: Final = 300.0
-"""Age of a line up to which the same mistake is added to it."""
+"""Up to this age, a line of the log absorbs further reports of the same problem."""
 MAX_OPEN_LINES: Final = 32
-"""Lines to which something can be added, the newest ones."""
+"""How many of the newest lines can still absorb reports."""
 
 
 @dataclass(slots=True)
 class _MergedLine:
     line_number: int
-    """Of its line."""
+    """The line's number in the job's log."""
     logged_at: float
     similar: SimilarProblems
     report_counts: Counter[str]
-    """Node -> its reports."""
+    """How often each node has reported the problem."""
 
 
 class NodeMessageLog:
-    """Words of nodes in a job's log: a mistake has one line, which names more nodes as they report it."""
+    """Writes nodes' messages to a job's log. Each problem gets one line, which names more nodes as they report it."""
 
     def __init__(self, log: JobLog) -> None:
         self._log = log
         self._open_lines: dict[tuple[str, str], _MergedLine] = {}
 
     def add(self, now: float, node: str, prefix: str, text: str) -> JournalRow:
-        """The journal's row of the line 'LEAD: WORDS'. lead: with `{}` in place of the nodes."""
+        """Add or amend the line 'PREFIX: TEXT', and return its journal row. `prefix` has `{}` in place of the nodes."""
         text = truncate_text(text)
         key = (prefix, mask_paths_and_numbers(text))
         if (line := self._open_lines.get(key)) is not None and now - line.logged_at < MERGE_WINDOW_S:
@@ -79,68 +83,70 @@ class NodeMessageLog:
 
 
 JobChecker = Callable[[Mapping[str, Any]], tuple[JobFile, Method]]
-"""Job file as builtins -> (its types, its method). ConfigError if it is invalid."""
+"""Parses a job file that is given as plain values, and finds its method. It raises `ConfigError` for an invalid one."""
 
 
 class JobCounters(Struct, frozen=True):
-    """The sums of a job that a scrape shows."""
+    """The totals of a job that a Prometheus scrape shows."""
 
     sent: BytesByPlane
     ideal_bytes: int
     sums: dict[str, float]
-    """As in Tally."""
+    """The totals of the workers' counters, as in `WorkerCounters.sums`."""
     energy_by: dict[str, float]
     requests: dict[str, float]
-    """Of a job that serves: node -> its inference requests."""
+    """For a serving job, the number of inference requests on each node."""
 
 
 class JobEntry:
-    """A job with its history, log and counters, and what only this process of the coordinator knows of it."""
+    """A job with its history, log and counters, and the state that only this process of the coordinator has of it."""
 
     def __init__(self, job: Job, check_job: JobChecker, counters_row: bytes | None = None) -> None:
-        """counts: the tally's row of the journal."""
+        """Wrap a job. `counters_row` is the journal's row of its `WorkerCounters`, if there is one."""
         self.job = job
         self.history = RoundHistory(job.id)
         self.usage = RoundUsage(job.id)
         self.log = JobLog(job.id)
         self.node_messages = NodeMessageLog(self.log)
         self.worker_counters = WorkerCounters(counters_row)
-        """Counters of the job's workers."""
+        """The totals of the counters of the job's workers."""
         self.noise_settings: set[tuple[float, float]] = set()
-        """The kinds of noise that are known to be in `Job.rdp`."""
+        """The (sigma, sampling rate) pairs of differential privacy that `Job.rdp` is known to cover."""
         self.persisted_counters = self._snapshot_counters()
-        """As the journal has them."""
+        """The totals as the journal has them."""
         self.has_unsaved_reports = False
-        """A worker has reported since they were written."""
+        """Whether a worker has reported since the totals were written."""
         self.round_closed = False
-        """Since the table was last settled, in a job whose tree may change."""
+        """Whether a round has closed since the last reconciliation, in a job whose aggregation tree may change."""
         self.next_tree_search_at = 0.0
-        """Earliest time of the next search for a better tree."""
+        """The earliest time of the next search for a better tree."""
         self.next_persist_at = 0.0
-        """Time before which FleetState.persist_some_counters does not write them again."""
+        """The earliest time at which `FleetState.persist_some_counters` writes the totals again."""
         self.unsettled_assignments: Sequence[Assignment] | None = None
-        """Seats that were not at rest when the table was last brought up to date; None: unknown."""
+        """The assignments that were not settled at the last reconciliation. None means that all must be examined."""
         self.indexed_state: object = None
-        """The facts by which the desk then noted the job's nodes; None: unknown."""
+        """The state, view and moves with which the job's desired states were last indexed, or None if unknown."""
         self.newcomers: set[str] = set()
-        """Nodes without a slot that have announced themselves since then."""
+        """Nodes without a share of the job's data that have announced themselves since the last reconciliation."""
         self.up_to_date_nodes: set[str] = set()
-        """Nodes that have shown a view that is known here: they cannot have heard of a newer one, whatever they say later."""
+        """Nodes that have reported a view that the coordinator knows. They cannot have a newer one, whatever they claim
+        later.
+        """
         self.distrusted_nodes: set[str] = set()
-        """Nodes that say that they know a newer table, and have not shown it."""
+        """Nodes that claim to know a newer table, but have not sent it."""
         self.received_tables: dict[str, DesiredJob] = {}
-        """Node -> what it runs of a serving job, until that is taken over."""
+        """The tables that the nodes of a serving job have sent back, by node, until they are adopted."""
         self._check_job = check_job
         self._parsed: tuple[JobFile, Method] | None = None
 
     @property
     def file(self) -> JobFile:
-        """The job file. ConfigError if this version of the program cannot read it: possible for ended jobs only."""
+        """The job file. Raises `ConfigError` if this program cannot read it, which is possible only for ended jobs."""
         return self._parse()[0]
 
     @property
     def method(self) -> Method:
-        """The method of the job file. ConfigError as of `file`."""
+        """The job's method. Raises `ConfigError` as `file` does."""
         return self._parse()[1]
 
     @property
@@ -149,7 +155,7 @@ class JobEntry:
         return max(self.history.newest_round, self.job.adopted_round)
 
     def rows(self) -> list[JournalRow]:
-        """The journal's rows of the job and its tally, and those of the usage that have changed; for one transaction."""
+        """Return the journal rows of the job, its counters and its changed usage, to be written in one transaction."""
         self.persisted_counters, self.has_unsaved_reports = self._snapshot_counters(), False
         return [self.job.row(), self.worker_counters.row(self.job.id), *self.usage.take_changed_rows()]
 
@@ -172,16 +178,16 @@ class JobEntry:
 
     @property
     def assignments(self) -> Mapping[str, Assignment]:
-        """task -> seat."""
+        """The job's assignments by task."""
         return self.job.assignment_index.by_task
 
     @property
     def watched_assignments(self) -> Sequence[Assignment]:
-        """Seats that may change without news of their own nodes."""
+        """The assignments that may change even without news from their nodes."""
         return self.job.assignments if self.unsettled_assignments is None else self.unsettled_assignments
 
     def invalidate_index(self) -> None:
-        """Any seat may have changed."""
+        """Record that any assignment may have changed."""
         self.unsettled_assignments = self.indexed_state = None
 
     def replace_spec(self, spec: dict[str, Any]) -> None:
@@ -193,7 +199,7 @@ class JobEntry:
                 self._parsed = self._check_job(self.job.spec)
             except ConfigError:
                 raise
-            except Exception as error:  # a fault of the check costs this job, not the others
+            except Exception as error:  # a bug in the check must fail only this job
                 raise ConfigError(f"its job file cannot be read: {type(error).__name__}: {str(error)[:200]}") from error
         return self._parsed
 
@@ -202,13 +208,13 @@ class JobTable:
     """Entries by job id, in the order of submission."""
 
     def __init__(self, check_job: JobChecker, tables: JournalTables) -> None:
-        """tables: of the journal. Jobs that this version cannot run become FAILED, see `unreadable`."""
+        """Load the jobs from the journal's `tables`. Those that this version cannot run fail, and go into `unreadable`."""
         self._check_job = check_job
         self._entries: dict[str, JobEntry] = {}
         self.forgotten: set[str] = set()
-        """Ended jobs that are not remembered; a worker that comes back with one of them ends."""
+        """Ended jobs that have been removed. A worker that comes back with one of them is told to end."""
         self.unreadable: list[Job] = []
-        """Jobs that failed because this version of the program cannot read their job file; the caller writes their rows."""
+        """Jobs that have failed because this program cannot read their job file. The caller writes their rows."""
         self._load(tables)
         self._last_order = max((entry.job.order for entry in self), default=0)
 
@@ -237,16 +243,16 @@ class JobTable:
 
     @property
     def live(self) -> list[JobEntry]:
-        """Entries whose job has not ended."""
+        """The entries whose job has not ended."""
         return [entry for entry in self._entries.values() if entry.job.state not in ENDED_STATES]
 
     @property
     def placed(self) -> list[JobEntry]:
-        """Entries whose job has nodes of its own."""
+        """The entries whose job currently occupies nodes."""
         return [entry for entry in self._entries.values() if entry.job.state in PLACED_STATES]
 
     def serving_entry(self, model: str) -> JobEntry | None:
-        """The one job that serves a model of this name, or is about to."""
+        """Return the one job that serves, or is about to serve, the model of this name."""
         return next(
             (
                 entry
@@ -265,17 +271,17 @@ class JobTable:
         return entry
 
     def would_be_pruned(self, submitted_at: float, keep_jobs: int) -> bool:
-        """Whether a job of that time would have been forgotten by now: `keep_jobs` ended jobs are remembered, and all are newer."""
+        """Whether a job submitted at this time would be forgotten by now, since `keep_jobs` newer ones have ended."""
         ended = [job.submitted_at for job in self.jobs if job.state in ENDED_STATES]
         return len(ended) >= keep_jobs and submitted_at < min(ended)
 
     def prunable_jobs(self, keep_jobs: int) -> list[Job]:
-        """The oldest ended jobs beyond `keep_jobs`."""
+        """Return the oldest ended jobs beyond `keep_jobs`."""
         ended = sorted((job for job in self.jobs if job.state in ENDED_STATES), key=lambda job: job.order)
         return ended[: max(0, len(ended) - keep_jobs)]
 
     def remove(self, name: str) -> list[JournalRow]:
-        """Forget a job; returns the rows that remove it from the journal."""
+        """Forget a job, and return the rows that remove it from the journal."""
         del self._entries[name]
         self.forgotten.add(name)
         return [JournalRow(table, (name,), None) for table in ("jobs", "rounds", "log", "counts", "usage")]
@@ -286,7 +292,8 @@ class JobTable:
             job = decode_job(body)
             entry = self._entries[job.id] = JobEntry(job, self._check_job, counters_row.get(job.id))
             if job.state not in ENDED_STATES:
-                job.record_incarnations()  # the rows of version 0.1 lack this, and what follows
+                # Rows written by version 0.1 lack the incarnations, and the fields that follow from the job file.
+                job.record_incarnations()
                 try:
                     job.apply_job_file(entry.file, entry.method)
                 except ConfigError as error:

@@ -1,4 +1,4 @@
-"""What a job's nodes warn of, although the job goes on (ADR 77). Pure."""
+"""Keeps the warnings of a job's nodes about problems that do not stop the job (ADR 77)."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from fog_coordinator.state.problem_texts import merge_similar_problems
 
 MAX_LENGTH: Final = 1000
 MAX_PER_NODE: Final = 8
-"""So that one node cannot crowd out the warnings of the others."""
+"""The most warnings kept per node, so that one node cannot crowd out those of the others."""
 MAX_SIMILAR: Final = 4
-"""Of texts that differ only in numbers and paths. Further nodes are listed under the first."""
+"""The most texts kept that differ only in numbers and paths. Further nodes are listed under the first of them."""
 MAX_TEXTS: Final = 64
 
 

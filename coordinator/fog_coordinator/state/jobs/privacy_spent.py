@@ -1,4 +1,8 @@
-"""What a job has spent of its nodes' privacy. The nodes keep the ledgers and enforce the limits; the coordinator only shows figures. Pure."""
+"""Computes how much differential privacy budget a job has spent, for display.
+
+The nodes keep the ledgers and enforce the limits. A model's *lineage* is its job together with the jobs of the models
+from which it started, and an *account* is their combined privacy cost, mostly as a Rényi DP (RDP) curve.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +20,14 @@ from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.jobs.worker_reports import READY
 
 MAX_NEW_NOISE_SETTINGS: Final = 16
-"""New kinds of noise in one report. Each takes up to some hundredths of a second to bound."""
+"""The most new (sigma, sampling rate) pairs in one report. Bounding each takes up to some hundredths of a second."""
 
 
 def job_privacy(entry: JobEntry, closed_rounds: int = 0) -> JobPrivacy | UnsetType:
-    """Return UNSET for a job without either defence. closed: rounds that are not in its history yet."""
+    """Return a job's privacy guarantee, or UNSET if it has neither secure aggregation nor differential privacy.
+
+    `closed_rounds` is the number of completed rounds, in case the job's history does not have them yet.
+    """
     job = entry.job
     if not (job.spec.get("privacy") or {}).keys() & {"secure_aggregation", "dp"}:
         return UNSET
@@ -31,9 +38,8 @@ def job_privacy(entry: JobEntry, closed_rounds: int = 0) -> JobPrivacy | UnsetTy
         min(dp.epsilon, job.epsilon_spent or 0.0),
         file.participation is None and file.rounds is None,
     )
-    if max(closed_rounds, entry.history.newest_round) >= job.rounds and (
-        in_every_round or not spent
-    ):  # the result may overtake the last reports
+    # The result may overtake the nodes' last reports, so a job that has run all rounds may have spent its full limit.
+    if max(closed_rounds, entry.history.newest_round) >= job.rounds and (in_every_round or not spent):
         spent = dp.epsilon
     privacy = JobPrivacy(
         secure, dp.unit, dp.epsilon, spent, dp.delta, file.data.name if file.data.local else "", bool(job.simulated)
@@ -42,7 +48,10 @@ def job_privacy(entry: JobEntry, closed_rounds: int = 0) -> JobPrivacy | UnsetTy
 
 
 def record_noise(entry: JobEntry, worker: WorkerState) -> None:
-    """Raise the job's Rényi curve to cover a worker's noise. A task begins only on a worker that was reported ready, so none is missed."""
+    """Raise the job's Rényi curve to cover a worker's noise.
+
+    A task begins only on a worker that has been reported ready, so no worker is missed.
+    """
     job = entry.job
     if job.rdp is UNSET or worker.phase != READY or not (dp := entry.file.privacy.dp):
         return
@@ -59,7 +68,7 @@ def record_noise(entry: JobEntry, worker: WorkerState) -> None:
 
 
 def single_job_account(privacy: JobPrivacy | UnsetType, rdp: RdpCurve | UnsetType = UNSET) -> LineageAccount:
-    """Return the account of one job. It counts with its whole limit, because the nodes' last reports may be missing."""
+    """Return the account of one job. Its full limit is charged, because the nodes' last reports may be missing."""
     if not (privacy and privacy.unit):
         return LineageAccount()
     if rdp and any(rdp):
@@ -70,7 +79,11 @@ def single_job_account(privacy: JobPrivacy | UnsetType, rdp: RdpCurve | UnsetTyp
 
 
 def lineage_account(entry: JobEntry, privacy: JobPrivacy | UnsetType) -> LineageAccount:
-    """Return the account of a job and its ancestors. An adopted job may have had workers of which this coordinator has not heard."""
+    """Return the account of a job and its ancestors.
+
+    The curve of a job that was recovered from its nodes (`adopted`) is not used, because it may have had workers that
+    this coordinator never heard from.
+    """
     job = entry.job
     return combine_accounts(
         job.inherited_privacy or LineageAccount(), single_job_account(privacy, UNSET if job.adopted else job.rdp)
@@ -78,7 +91,7 @@ def lineage_account(entry: JobEntry, privacy: JobPrivacy | UnsetType) -> Lineage
 
 
 def with_lineage(privacy: JobPrivacy, account: LineageAccount) -> JobPrivacy:
-    """Add the lineage's guarantee to that of a job with differential privacy. account: including the job."""
+    """Add the lineage's guarantee to that of a job with differential privacy. `account` must include the job."""
     if not privacy.unit:
         return privacy
     epsilon, delta = privacy.epsilon, privacy.delta

@@ -1,4 +1,7 @@
-"""What the nodes of a serving job say of it. Pure."""
+"""Reads what the nodes of a serving job report about it.
+
+An *entry* task takes inference requests. If the model is split across nodes, *helpers* compute its later blocks.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +13,11 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
 
 MAX_FETCH_FAILURES: Final = 2
-"""Failed downloads after which a node cannot get a version."""
+"""After this many failed downloads, a node counts as unable to get a version."""
 
 
 def serving_state(job: Job, node: Node | None) -> ServingState | None:
-    """The last report of the job's live task on a node that is online; None without one."""
+    """Return the last report of the job's live task on an online node, or None if there is none."""
     if node is None or not node.online or (worker := node.workers.get(job.id)) is None:
         return None
     live = {
@@ -26,7 +29,7 @@ def serving_state(job: Job, node: Node | None) -> ServingState | None:
 
 
 def failed_versions(job: Job, node: Node) -> dict[int, str]:
-    """Version -> why the job's live task on the node cannot get or load it."""
+    """Return the versions that the job's live task on the node cannot download or load, each with the reason."""
     if (state := serving_state(job, node)) is None or job.serving is None:
         return {}
     failed_files = {
@@ -44,7 +47,10 @@ def failed_versions(job: Job, node: Node) -> dict[int, str]:
 
 
 def failed_on_helpers(job: Job, node: Node, state: ServingState) -> dict[int, str]:
-    """Version -> why it does not answer on an entry whose helpers have failed at it. state: of that entry."""
+    """Return the versions that an entry cannot serve because its helpers have failed, each with the reason.
+
+    `state` is that entry's last report.
+    """
     if (serving := job.serving) is None or serving.split_state is None:
         return {}
     cuts = serving.split_state.entries.get(job.assignment_index.on_node(node.node)[0].task)

@@ -1,4 +1,8 @@
-"""Bytes and joules of a job by round, summed over the marks of its workers (fog_common.wire.control.usage). Pure."""
+"""Accounts for the bytes and joules that a job uses, in total and by round.
+
+Workers report cumulative usage snapshots (`fog_common.wire.control.usage`), and the growth from one snapshot to the
+next is added to its round. A worker's *incarnation* rises each time it is started.
+"""
 
 from __future__ import annotations
 
@@ -16,25 +20,25 @@ from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_SAFE_INTEGER, NonNegative
 from fog_coordinator.state.effects import JournalRow
 
 MAX_METERS_PER_NODE: Final = 16
-"""Workers of a node whose bytes are counted apart."""
+"""How many successive workers of a node have their bytes counted separately."""
 
 
 class SentMeter(Struct):
-    """Bytes that one worker has sent. ideal: payload of its tensors, each counted once."""
+    """The bytes that one worker has sent. `ideal_bytes` is the payload of its tensors, each counted once."""
 
     sent: BytesByPlane = BytesByPlane()
     ideal_bytes: NonNegativeInt = field(default=0, name="ideal")
 
 
 class TrafficMeters:
-    """The only writer of `meters`: `node/incarnation` -> the meter of this worker."""
+    """Updates `Job.meters`, which has a meter for each `node/incarnation`, and keeps totals. Nothing else writes it."""
 
     def __init__(self, meters: dict[str, SentMeter]) -> None:
         self._meters = meters
         self.payload_bytes = 0
-        """Bytes of all workers on all planes but control."""
+        """The bytes that all workers have sent, without control traffic."""
         self.by_node: dict[str, float] = {}
-        """The same by node."""
+        """The same total for each node."""
         self._meter_names: dict[str, list[str]] = {}
         for name, meter in meters.items():
             node = name.rpartition("/")[0]
@@ -42,7 +46,7 @@ class TrafficMeters:
             self._add(node, meter.sent.payload)
 
     def update(self, node: str, worker: WorkerState) -> None:
-        """Take over the bytes that a worker has sent; sums of one process never fall."""
+        """Record the bytes that a worker has sent. The totals of one process never decrease."""
         name = f"{node}/{worker.incarnation}"
         if name not in self._meters:
             self._meter_names[node] = [*self._merge_oldest_meters(node), name]
@@ -57,7 +61,10 @@ class TrafficMeters:
         self.by_node[node] = self.by_node.get(node, 0.0) + payload
 
     def _merge_oldest_meters(self, node: str) -> list[str]:
-        """Make room for another worker of a node: the oldest one's sums go into those of worker 0, which never runs. Returns the others' names."""
+        """Make room for another worker of a node, and return the names of the meters that remain separate.
+
+        The oldest meters are merged into that of incarnation 0, which never runs.
+        """
         names = [name for name in self._meter_names.get(node, ()) if not name.endswith("/0")]
         while len(names) >= MAX_METERS_PER_NODE:
             oldest, merged = self._meters.pop(names.pop(0)), self._meters.setdefault(f"{node}/0", SentMeter())
@@ -69,13 +76,13 @@ class TrafficMeters:
 
 
 SPANS_PER_PAGE: Final = 64
-"""Spans of one row of the journal."""
+"""The number of spans in one row of the journal."""
 MAX_EXTRA_SPANS: Final = 10_000
-"""Spans beyond two for each closed round, so that made-up rounds fill no memory."""
+"""The spans allowed beyond two per completed round, so that invented rounds cannot fill the memory."""
 
 
 class UsageSpan(Struct, array_like=True, gc=False):
-    """Usage of the rounds `first` to `last`: of one round, unless reports were lost."""
+    """The usage of the rounds `first` to `last`. That is a single round, unless reports were lost."""
 
     first: NonNegativeInt
     last: NonNegativeInt
@@ -84,7 +91,7 @@ class UsageSpan(Struct, array_like=True, gc=False):
 
 
 class UsageCursor(Struct, array_like=True):
-    """The newest mark of a node's worker that is counted."""
+    """The newest snapshot of a node's worker that has been counted."""
 
     incarnation: NonNegativeInt
     snapshot_number: NonNegativeInt
@@ -93,7 +100,7 @@ class UsageCursor(Struct, array_like=True):
 
 
 class UsageRow(Struct, omit_defaults=True):
-    """A row of the journal: a page of spans, or the rest."""
+    """A row of the journal. Row 0 has the cursors and the total joules, and each later row has a page of spans."""
 
     spans: Annotated[list[UsageSpan], Meta(max_length=SPANS_PER_PAGE)] = []
     cursors: Annotated[dict[Id, UsageCursor], Meta(max_length=MAX_FLEET_ITEMS)] = {}
@@ -104,18 +111,18 @@ decode_usage = msgspec.msgpack.Decoder(UsageRow).decode
 
 
 class RoundUsage:
-    """Memory grows with the rounds and with the nodes, not with their product."""
+    """A job's usage by round. Its memory grows with the rounds and with the nodes, but not with their product."""
 
     def __init__(self, job: str) -> None:
         self._job = job
         self.joules = 0.0
-        """Modelled joules of all workers' training, including those of no round yet."""
+        """The estimated joules of all workers' training, including those not yet attributed to a round."""
         self._pages: dict[int, list[UsageSpan]] = {}
         self._spans: dict[tuple[int, int], tuple[int, UsageSpan]] = {}
-        """(first, last) -> (page, span)."""
+        """Each span with its page, by (first, last)."""
         self._cursors: dict[str, UsageCursor] = {}
         self._dirty_pages: set[int] = set()
-        """Rows that the journal lacks: pages from 1, and 0 for the rest."""
+        """The rows that have changed since they were written. Pages count from 1, and 0 is the summary row."""
 
     def __iter__(self) -> Iterator[UsageSpan]:
         return (span for page in self._pages.values() for span in page)
@@ -129,7 +136,10 @@ class RoundUsage:
             self._cursors, self.joules = row.cursors, row.joules
 
     def update(self, node: str, worker: WorkerState, closed_rounds: int) -> None:
-        """Count the new marks of a report; one that comes twice or late changes nothing. closed: number of rounds in the history."""
+        """Count the new snapshots in a worker's report. One that is repeated or late changes nothing.
+
+        `closed_rounds` is the number of rounds in the job's history, which limits the number of spans.
+        """
         usage, cursor = worker.usage, self._cursors.get(node)
         if not usage.snapshots or (cursor is not None and worker.incarnation < cursor.incarnation):
             return
@@ -160,7 +170,7 @@ class RoundUsage:
         self._dirty_pages.add(0)
 
     def _span_to_update(self, first: int, last: int, closed_rounds: int) -> UsageSpan | None:
-        """The span that is about to change; None if there is no room for another one."""
+        """Find or create a span and mark its page as changed. Return None if there is no room for a new one."""
         if (first, last) not in self._spans:
             if len(self._spans) >= 2 * closed_rounds + MAX_EXTRA_SPANS:
                 return None
@@ -173,7 +183,7 @@ class RoundUsage:
         return span
 
     def take_changed_rows(self) -> list[JournalRow]:
-        """Rows that changed since the last call, for one transaction."""
+        """Return the rows that have changed since the last call, to be written in one transaction."""
         changed, self._dirty_pages = sorted(self._dirty_pages), set()
         summary_row = UsageRow(cursors=self._cursors, joules=self.joules)
         return [

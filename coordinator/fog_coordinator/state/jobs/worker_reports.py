@@ -1,4 +1,8 @@
-"""What a job's workers have reported: their phases and tasks, where checkpoints are, metrics that are not numbers, and which have ended. Pure."""
+"""Reads and checks what a job's workers report: their tasks, checkpoints, counters and metrics, and their end.
+
+A worker's *incarnation* rises each time it is started. A checkpoint's *label* is the number by which a task's
+checkpoints are ordered. A round's metrics are in `RoundRecord.numbers`.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +24,14 @@ from fog_learning.core.source_contributions import without_breakdowns
 
 READY: Final = "ready"
 REFUSED: Final = "refused"
-"""Phases of a worker."""
+"""`READY` and `REFUSED` are two of the phases that a worker reports."""
 
 MAX_COUNTER_GROWTH_PER_S: Final = 1e11
-"""Bytes, seconds or whatever else one worker counts, in a second: more than any machine does."""
+"""A bound on how fast any counter of a worker can grow. No machine counts this many bytes or seconds a second."""
 
 
 MAX_PROBLEMS: Final = 20
-"""Numbers that are none, of which a job tells: a root may make up ever new names."""
+"""The most problems that a job lists for non-finite metrics, since its root task could invent ever new names."""
 
 
 def worker_of(job: Job, node: Node | None) -> WorkerState | None:
@@ -35,13 +39,13 @@ def worker_of(job: Job, node: Node | None) -> WorkerState | None:
 
 
 def workers_of(job: Job, node_table: NodeTable, nodes: Iterable[str] | None = None) -> dict[str, WorkerState]:
-    """Node -> the last report of the job's worker there, in order of names. nodes: None for all of the job."""
+    """Return the last report of the job's worker on each of `nodes`, in order of name. None means all its nodes."""
     names = sorted(job.participants() if nodes is None else nodes)
     return {name: worker for name in names if (worker := worker_of(job, node_table.get(name))) is not None}
 
 
 def task_state(job: Job, assignment: Assignment, node: Node) -> TaskState | None:
-    """Last reported state of the live instance of a task."""
+    """Return the last reported state of a task's live instance, if there is one."""
     worker = worker_of(job, node)
     if worker is None or worker.incarnation != assignment.incarnation:
         return None
@@ -56,10 +60,10 @@ def task_state(job: Job, assignment: Assignment, node: Node) -> TaskState | None
 
 
 def record_checkpoints(entry: JobEntry, node: str, old: WorkerState | None, new: WorkerState) -> None:
-    """Replace the labels of the job's Saves on a node. old: the worker's last report; None if it is unknown.
+    """Record which of the job's checkpoints a node has. `old` is the worker's previous report, if it is known.
 
-    Only of tasks that the node runs or ran, whose copy it keeps by the table, or of which it is known to hold Saves: no other could be asked for
-    one, and a label that anybody made up would draw a task to a Save that is none.
+    A node is believed only about tasks that it runs or ran, whose replicas it is assigned to hold, or whose checkpoints
+    it is known to have. An invented label could otherwise lure a task to a checkpoint that does not exist.
     """
     job, new_labels = entry.job, _checkpoint_labels(new)
     lost_tasks = (
@@ -91,9 +95,10 @@ def _may_hold_checkpoint(entry: JobEntry, node: str, task: str) -> bool:
 def are_counters_plausible(
     now: float, entry: JobEntry, node: str, worker: WorkerState, counters: Mapping[str, float]
 ) -> bool:
-    """Whether a worker's sums can have grown so far since they were taken last. One that jumps to where no later value counts is a lie.
+    """Whether a worker's counters can have grown this much since its last report.
 
-    counters: of the worker, see state.counters.flat.
+    Counters never decrease, so one false jump would hide all later values. `counters` is the result of
+    `state.counters.flatten_counters`.
     """
     last_values, updated_at = entry.worker_counters.last_values(node, str(worker.incarnation))
     max_growth = MAX_COUNTER_GROWTH_PER_S * (now - (updated_at or entry.job.submitted_at) + 1.0)
@@ -111,13 +116,15 @@ def _checkpoint_labels(worker: WorkerState) -> dict[str, tuple[int, ...]]:
 
 
 def drop_non_finite_metrics(job: Job, records: Iterable[RoundRecord]) -> tuple[tuple[RoundRecord, ...], list[str]]:
-    """(the records without numbers that are NaN or infinite, lines for the log). The first such number of each name becomes a problem of the job."""
+    """Return the records without their NaN and infinite metrics, and lines for the job's log.
+
+    The first such value of each metric is also added to the job's problems.
+    """
     finite_records, lines = [], []
     for record in records:
         metrics = {name: value for name, value in record.numbers.items() if isfinite(value)}
-        for name in sorted(
-            without_breakdowns(record.numbers).keys() - metrics.keys()
-        ):  # the worth of sources follows from the others
+        # The breakdowns by data source follow from the other metrics, so they get no line.
+        for name in sorted(without_breakdowns(record.numbers).keys() - metrics.keys()):
             problem = f"{name} is not a number: the model gives NaN or infinity, or its values are too large; lower train.lr, or check the model"
             if len(job.problems) < MAX_PROBLEMS and problem not in job.problems:
                 job.problems.append(problem)
@@ -127,13 +134,14 @@ def drop_non_finite_metrics(job: Job, records: Iterable[RoundRecord]) -> tuple[t
 
 
 class EndingJobs:
-    """Jobs with a result whose workers have not ended yet, and whose last figures still count.
+    """Jobs that have a result, but whose workers have not ended yet and may still report usage.
 
-    Such a job is shown as running for a moment, so that its bytes are complete and its nodes free when it is shown as finished.
+    These jobs are shown as running for a moment longer, so that their byte counts are complete and their nodes are free
+    by the time they are shown as finished.
     """
 
     def __init__(self, max_wait_s: Callable[[int], float]) -> None:
-        """at_most_s: number of workers -> longest wait for them."""
+        """Start empty. `max_wait_s` returns the longest wait for a given number of workers."""
         self._max_wait_s = max_wait_s
         self._jobs: dict[str, tuple[float, set[str]]] = {}
 
@@ -145,7 +153,7 @@ class EndingJobs:
             self._jobs[job] = (now + self._max_wait_s(len(nodes)), nodes)
 
     def on_heartbeat(self, node: Node) -> list[str]:
-        """Ending jobs with a worker on this node; a job whose worker is gone does not wait for the node any more."""
+        """Stop waiting for the node in jobs whose worker there is gone, and return the ending jobs that still have one."""
         ending = [job for job, (_, nodes) in self._jobs.items() if node.node in nodes]
         for job in ending:
             if job not in node.workers:

@@ -1,7 +1,8 @@
-"""A node of the fleet and its state. Pure.
+"""One node of the fleet, as the coordinator knows it.
 
-A node is *online* while its connection (named by a nonce) is known and a message came lately; *unknown* after a restart of the
-coordinator, until its first message or a long silence: tasks on an unknown node count as running.
+A node is *online* while its connection, which a nonce identifies, is known and a message has arrived recently. After a
+restart of the coordinator it is *unknown* until its first message or a long silence, and its tasks count as running
+meanwhile. Otherwise it is *offline*. `Desired` is the message that tells a node what to run.
 """
 
 from __future__ import annotations
@@ -32,17 +33,21 @@ from fog_coordinator.state.nodes.outages import OutageTracker
 from fog_coordinator.state.nodes.plausibility import clamp_to_plausible
 
 MAX_RECENT_RESTARTS: Final = 20.0
+"""The `restart_score` from which a node counts as flapping."""
 RESTART_DECAY_S: Final = 10.0
 STOPPED: Final = "its agent was stopped"
 REVOKED: Final = "revoked"
 REVOKED_ABSENCE_S: Final = 2 * 86_400.0
-"""Longer than every wait for a node that is gone."""
+"""How long a revoked node counts as having been gone. This is longer than every wait for an absent node."""
 DUPLICATE_ID_WARNING_S: Final = 1500.0
-"""Two agents with one id take turns; each waits for at most 600 s (fog_common.bus.backoff)."""
+"""How long the warning about a duplicate id lasts.
+
+Two agents with one id take turns, and each waits for at most 600 s (`fog_common.bus.backoff`).
+"""
 
 
 class NodeRow(Struct, frozen=True):
-    """Row of a node in the journal."""
+    """The part of a node that the journal stores."""
 
     node: Id
     profile: Profile
@@ -58,88 +63,91 @@ class Node(Struct):
 
     node: str
     profile: Profile
-    """What the agent announced, as far as it counts: tier and site are those of the record, figures are plausible."""
+    """What the agent has announced, with the tier and site of the record, and with implausible values corrected."""
     record: NodeRecord | None = None
-    """What an operator says of the node; None: nothing."""
+    """The tier, site and rights that an operator has given the node, or None if there is no record."""
     operator_labels: dict[str, str] = field(default={}, name="given_labels")
     """Labels that operators have set."""
     certificate_holder: CertificateHolder | None = field(default=None, name="holder")
-    """Of the certificate that the node has announced; None unless the fleet's CA has issued it to this node, for the key that was enrolled last."""
+    """The holder of the certificate that the node has announced.
+
+    It is None unless the fleet's CA has issued the certificate to this node, for the key that was enrolled last.
+    """
     renew_at: float = 0.0
-    """Time before which the node is not sent another certificate."""
+    """The earliest time at which the node is sent another certificate."""
     announced_location: tuple[str, str] = field(default=("", ""), name="announced")
-    """(tier, site) in the words of the agent; ('', ''): not heard since the coordinator's start."""
+    """The (tier, site) that the agent has announced. Both are empty until it does so to this process."""
     exclusion_reason: str | None = field(default=None, name="shut")
-    """Why the node gets nothing to run, whatever it offers: for a person, with the remedy. None if it may run tasks."""
+    """Why the node gets nothing to run, with the remedy, as text for an operator. It is None if it may run tasks."""
     drain: bool = False
-    """An operator drains the node, until the drain is undone."""
+    """Whether an operator has drained the node. This lasts until the drain is undone."""
     said_goodbye: bool = field(default=False, name="goodbye")
-    """The agent wants to leave, until it announces itself on another connection."""
+    """Whether the agent wants to leave. This lasts until it announces itself on another connection."""
     leaving_since: float = 0.0
-    """Time of the drain or goodbye; 0: unknown."""
+    """The time of the drain or goodbye, or 0 if it is unknown."""
     nonce: str = ""
     nonces: tuple[str, ...] = ()
-    """The last few connections, each once, the newest last."""
+    """The nonces of the last few connections, each once, with the newest last."""
     duplicate_id_at: float | None = field(default=None, name="doubled_at")
-    """Time at which a former connection last took the place of a newer one, which only happens if two machines have this node's id."""
+    """When an earlier connection last replaced a newer one, which happens only if two machines have this id."""
     state: str = UNKNOWN
     since: float = 0.0
-    """Time at which the node entered its state."""
+    """The time at which the node entered its state."""
     reason: str = field(default="", name="why")
-    """Reason of being offline."""
+    """Why the node is offline."""
     gone_at: float = 0.0
-    """Offline: time of the last sign of the node."""
+    """For an offline node, the time of its last sign of life."""
     silent_since: float = field(default=0.0, name="heard_at")
-    """Start of its silence: the last message, or the moment from which the coordinator could hear one."""
+    """The time of the last message or, if that is later, the moment from which the coordinator could receive one."""
     last_message_at: float = field(default=0.0, name="spoke_at")
-    """Time of the last message of the node itself; 0: none is known."""
+    """The time of the last message from the node itself, or 0 if none is known."""
     persisted_message_at: float = field(default=0.0, name="kept_at")
-    """`last_message_at` in the journal."""
+    """`last_message_at` as the journal has it."""
     persisted_totals: dict[str, float] = field(default={}, name="kept")
-    """Sums of `totals` in the journal."""
+    """The sums of `totals` as the journal has them."""
     last_heartbeat_at: float = field(default=0.0, name="reported_at")
-    """Time of the last heartbeat."""
+    """The time of the last heartbeat."""
     uptime_s: float = 0.0
     clock_offset_s: float | None = None
-    """The node's wall clock minus `now`, at its last heartbeat; None: it did not say."""
+    """The node's wall clock minus the coordinator's time at the last heartbeat, or None if it was not reported."""
     restart_score: float = field(default=0.0, name="returns")
-    """Times that tasks went live here again, less one for each RESTART_DECAY_S since."""
+    """How often tasks have gone live here again. It decays by one every `RESTART_DECAY_S`."""
     last_restart_at: float = field(default=0.0, name="returned_at")
     awaits_heartbeat: bool = field(default=True, name="held")
-    """This connection has sent no heartbeat yet: `workers` are those of an earlier connection."""
+    """Whether this connection has yet to send a heartbeat, so that `workers` are those of an earlier one."""
     workers: dict[str, WorkerState] = {}
-    """job -> its worker on this node, from the last heartbeat."""
+    """The node's workers by job, from the last heartbeat."""
     reserved_bytes: dict[str, int] = field(default={}, name="reserved")
-    """Serving job that runs here -> bytes of memory that are kept for it."""
+    """The memory that is reserved for each serving job on this node."""
     confirmed_desired_number: int = field(default=0, name="desired_heard")
-    """Number of the last Desired that the node has applied."""
+    """The number of the last Desired that the node has applied."""
     desired_number: int = field(default=0, name="number")
-    """Number of the last Desired sent; 0: none by this process."""
+    """The number of the last Desired that was sent, or 0 if this process has sent none."""
     last_desired_content: tuple[object, ...] | None = field(default=None, name="told")
-    """Content of the last Desired, to compare the next one with."""
+    """A summary of the last Desired, with which the next one is compared."""
     removed_jobs: dict[str, float] = field(default={}, name="removed")
-    """As in Desired, until the node has confirmed it."""
+    """The submission times of the removed jobs whose files the node must delete, until it has confirmed that."""
     desired_sent_at: float = field(default=0.0, name="told_at")
-    """Time of the last Desired."""
+    """The time at which the last Desired was sent."""
     unsent_reason: str | None = field(default=None, name="unsent")
-    """Reason for which the last Desired could not be sent; None if it was sent."""
+    """Why the last Desired could not be sent, or None if it was sent."""
     gauges: dict[str, float] = {}
     counters: dict[str, float] = {}
     energy_j: dict[str, float] = {}
     energy_reading: EnergyReading | None = field(default=None, name="reading")
-    """Reading of the last heartbeat (see fog_coordinator.telemetry.energy)."""
+    """The reading of the last heartbeat. See `fog_coordinator.telemetry.energy`."""
     totals: CounterTotals = field(default_factory=CounterTotals)
-    """Sums of the counters of all its successive agents."""
+    """The totals of the counters of all of the node's successive agents."""
     privacy_ledgers: PrivacyLedgerStates = field(default=(), name="ledgers")
     metered: bool = False
-    """An operator has declared its link metered."""
+    """Whether an operator has declared the node's link metered."""
     link: LinkReport | None = None
-    """From the last heartbeat; None: its agent reports none."""
+    """The link report of the last heartbeat, or None if the agent sends none."""
     outages: OutageTracker = field(default_factory=OutageTracker)
     slow_heartbeats: bool = field(default=False, name="slow")
-    """The last heartbeat has announced a long pause."""
+    """Whether the last heartbeat has announced a long pause before the next one."""
     keyframe: bytes = b""
-    """Its last full heartbeat, to which its deltas refer."""
+    """The last full heartbeat, to which the node's heartbeat deltas refer."""
 
     @property
     def online(self) -> bool:
@@ -151,7 +159,7 @@ class Node(Struct):
 
     @property
     def stopped(self) -> bool:
-        """Whether the node is offline because its agent has ended in order."""
+        """Whether the node is offline because its agent has shut down cleanly."""
         return self.reason == STOPPED
 
     @property
@@ -160,12 +168,12 @@ class Node(Struct):
 
     @property
     def lost_since(self) -> float:
-        """Offline: time from which waits for the node count. Nothing waits for a revoked one."""
+        """For an offline node, the time from which waits for it count. Nothing waits for a revoked node."""
         return self.since - REVOKED_ABSENCE_S if self.revoked else self.since
 
     @property
     def free_bytes(self) -> int | None:
-        """Memory that a new worker could have; None = unknown. The heartbeat's figure is newer than the profile's."""
+        """The memory that a new worker could have, or None if unknown. The heartbeat's value overrides the profile's."""
         reported_bytes = self.gauges.get("memory_free_bytes", 0)
         free = int(reported_bytes) if 0 < reported_bytes < float("inf") else self.profile.memory_free_bytes
         if not free:
@@ -179,13 +187,13 @@ class Node(Struct):
         )
 
     def unused_reserved_bytes(self, job: str, needed_bytes: int) -> int:
-        """Those of the bytes that a job needs here which its worker has not taken yet."""
+        """Return how many of the bytes that a job needs here its worker has not allocated yet."""
         used_bytes = self.workers[job].gauges.get("rss_bytes", 0.0) if job in self.workers else 0.0
         return max(0, needed_bytes - max(0, int(used_bytes)))
 
     @property
     def facts(self) -> NodeFacts:
-        """Facts that the agent announced, with newer figures of its workers and heartbeats."""
+        """The facts that the agent has announced, updated with newer measurements from its workers and heartbeats."""
         speed = {name: value for worker in self.workers.values() for name, value in speed_facts(worker.gauges).items()}
         return clamp_to_plausible(replace(self.profile, memory_free_bytes=self.free_bytes or 0, **speed))
 
@@ -201,7 +209,7 @@ class Node(Struct):
         return self.gauges if bandwidth is None else {**self.gauges, "bandwidth_bytes_per_second": bandwidth}
 
     def problems(self, now: float) -> list[str]:
-        """What is wrong with the node, its configuration or its broker, each as a sentence for a person."""
+        """Return a sentence for an operator about each problem of the node, its configuration or its broker."""
         if self.revoked:
             return []
         problems, profile, record, tier = [], self.profile, self.record, self.announced_location[0]
@@ -229,15 +237,18 @@ class Node(Struct):
         return [*problems, *(f"its agent warns: {printable(text)}" for text in profile.warnings if text)]
 
     def missing_rights(self, rights: Iterable[Right]) -> list[Right]:
-        """Those of the rights that the node's record does not give it; a node without a record in an open fleet has all."""
+        """Return those of the rights that the node's record withholds. A node without a record lacks none."""
         return [right for right in rights if self.record is not None and right not in self.record.effective_rights]
 
     def record_restart(self, now: float) -> None:
-        """A task of a running job went live here again."""
+        """Record that a task of a running job has gone live here again."""
         self.restart_score, self.last_restart_at = self._decayed_restart_score(now) + 1.0, now
 
     def is_flapping(self, now: float) -> bool:
-        """Whether its tasks went live so often that the next time has to wait: each time all nodes of the job get a new table."""
+        """Whether the node's tasks have restarted so often that the next restart must wait.
+
+        Each restart sends a new placement table to all nodes of the job.
+        """
         return self._decayed_restart_score(now) >= MAX_RECENT_RESTARTS
 
     def _decayed_restart_score(self, now: float) -> float:
@@ -248,13 +259,17 @@ class Node(Struct):
         return self.drain or self.said_goodbye
 
     def record_removed_job(self, job: str, submitted_at: float) -> None:
-        """The node is to delete the files of a job; beyond FEW the oldest are left to its own time limit."""
+        """Record that the node must delete a job's files.
+
+        Beyond `MAX_ITEMS` jobs, the oldest are left to the node's own time limit.
+        """
         self.removed_jobs = dict([*self.removed_jobs.items(), (job, submitted_at)][-MAX_ITEMS:])
         if job in self.workers and self.workers[job].submitted_at <= submitted_at:
             del self.workers[job]
         self.last_desired_content = None
 
     def row(self) -> JournalRow:
+        """Return the node's journal row, and remember its counters as persisted."""
         self.persisted_message_at, self.persisted_totals = self.last_message_at, dict(self.totals.sums())
         row = NodeRow(
             self.node, self.profile, self.drain, self.totals, self.last_message_at, self.removed_jobs, self.metered

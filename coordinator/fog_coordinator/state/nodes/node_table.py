@@ -1,4 +1,8 @@
-"""All nodes of the fleet, and the events that change their state. Pure."""
+"""All nodes of the fleet, and the events that change their state.
+
+An agent's *announcement* carries the node's profile, and a nonce that identifies its connection. *Presence* messages
+say that a connection has begun or ended, and *heartbeats* report on the node's workers. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,11 @@ MAX_NONCES: Final = 8
 
 
 class NodeTable:
-    """Nodes by id. silent_s: seconds of silence after which a node counts as offline. slow_silent_s: the same after a slow heartbeat."""
+    """The nodes by id.
+
+    A node counts as offline after `offline_after_s` of silence, or after `slow_offline_after_s` if it has announced
+    slow heartbeats.
+    """
 
     def __init__(
         self,
@@ -38,12 +46,14 @@ class NodeTable:
         self.offline_after_s, self._slow_offline_after_s = offline_after_s, max(offline_after_s, slow_offline_after_s)
         self._credentials = credentials
         self.seals_jobs = credentials.seals_jobs
-        """Whether new jobs are sealed, so that their nodes need certificates."""
+        """Whether new jobs are encrypted end to end, so that their nodes need certificates."""
         self.listening_since = 0.0
-        """Time of the last connection to the broker."""
+        """The time at which the coordinator last connected to the broker."""
         self.records = records or OperatorRecords()
         self.public_keys = dict(keys)
-        """Node -> the public key that was enrolled last. It stays when the node is removed, so that older keys never count again."""
+        """The public key that was enrolled last for each node. It outlives the node, so that older keys never count
+        again.
+        """
         self._nodes: dict[str, Node] = {}
         for body in rows or []:
             row = decode_node(body)
@@ -60,7 +70,8 @@ class NodeTable:
             node.metered = row.metered
             self._apply_profile(node, row.profile)
         self._by_last_seen: dict[bool, OrderedDict[str, Node]] = {False: OrderedDict(self._nodes), True: OrderedDict()}
-        """Node.slow_heartbeats -> those nodes that are not offline, the one that was heard longest ago first."""
+        """The nodes that are not offline, in one queue per value of `Node.slow_heartbeats`, the longest silent first.
+        """
         self._by_name: list[Node] | None = None
         self._dirty_nodes: OrderedDict[str, Node] = OrderedDict()
         for node in self._nodes.values():
@@ -68,13 +79,13 @@ class NodeTable:
                 self.mark_revoked(node.last_message_at, node)
 
     def __iter__(self) -> Iterator[Node]:
-        """In order of their names."""
+        """Iterate over the nodes in order of name."""
         if self._by_name is None:
             self._by_name = self.all_except(())
         return iter(self._by_name)
 
     def all_except(self, names: Iterable[str]) -> list[Node]:
-        """All other nodes, in order of their names."""
+        """Return all other nodes, in order of name."""
         return [self._nodes[name] for name in sorted(self._nodes.keys() - names)]
 
     def __len__(self) -> int:
@@ -85,15 +96,15 @@ class NodeTable:
 
     @property
     def changed_count(self) -> int:
-        """Number of rows that `take_changed_rows` can return."""
+        """The number of rows that `take_changed_rows` can return."""
         return len(self._dirty_nodes)
 
     def take_changed_rows(self, max_rows: int) -> list[JournalRow]:
-        """Rows of at most so many nodes that have spoken since they were returned here, those that have waited longest."""
+        """Return the rows of up to `max_rows` nodes that have reported since they were last returned, oldest first."""
         return [self._dirty_nodes.popitem(last=False)[1].row() for _ in range(min(max_rows, len(self._dirty_nodes)))]
 
     def start_listening(self, now: float) -> None:
-        """The coordinator can hear from now on: the silence of every node begins now."""
+        """Count every node's silence from now on, because the coordinator could not receive messages before."""
         self.listening_since = now
         for node in self._nodes.values():
             node.silent_since = max(node.silent_since, now)
@@ -101,7 +112,7 @@ class NodeTable:
                 node.since = now
 
     def on_presence(self, now: float, presence: Presence) -> Node | None:
-        """The node if its state changed; None otherwise. A stale will (of another connection) is ignored."""
+        """Return the node if the message changes its state. An MQTT last will of another connection is ignored."""
         node = self._nodes.get(presence.node)
         if node is None:
             return None
@@ -119,7 +130,7 @@ class NodeTable:
         return node
 
     def on_announce(self, now: float, announce: Announce) -> tuple[Node, bool]:
-        """Take over an announcement; returns (the node, whether its row changed)."""
+        """Apply an announcement, and return the node and whether its profile has changed."""
         node, old_profile = self._nodes.get(announce.node), None
         if node is None:
             node = self._nodes[announce.node] = Node(announce.node, announce.profile)
@@ -136,14 +147,14 @@ class NodeTable:
         return node, node.profile != old_profile
 
     def set_record(self, name: str, record: NodeRecord) -> JournalRow:
-        """An operator's word on a node, which may never have been seen. Returns the journal's row."""
+        """Set an operator's record of a node, which need not have been seen yet, and return the journal row."""
         row = self.records.put(name, record)
         if (node := self._nodes.get(name)) is not None:
             self._apply_profile(node, node.profile)
         return row
 
     def enrol(self, name: str, public_key: bytes) -> JournalRow:
-        """Only certificates of this key count for the node from now on. Returns the journal's row."""
+        """Accept only certificates for this key from the node from now on, and return the journal row."""
         self.public_keys[name] = public_key
         if (node := self._nodes.get(name)) is not None:
             node.certificate_holder = None
@@ -151,12 +162,12 @@ class NodeTable:
         return JournalRow("keys", (name,), public_key)
 
     def mark_revoked(self, now: float, node: Node) -> None:
-        """The node was revoked: it is offline for good."""
+        """Mark a revoked node as offline for good."""
         self._set_offline(now, node, REVOKED, now)
         node.nonce, node.workers, node.drain, node.exclusion_reason = "", {}, False, REVOKED
 
     def remove(self, name: str) -> list[JournalRow]:
-        """Forget a node and its record; returns the rows that remove them from the journal."""
+        """Forget a node and its record, and return the rows that remove them from the journal."""
         if (node := self._nodes.pop(name, None)) is not None:
             self._by_last_seen[node.slow_heartbeats].pop(name, None)
         self._dirty_nodes.pop(name, None)
@@ -164,7 +175,7 @@ class NodeTable:
         return [JournalRow("nodes", (name,), None), *self.records.remove(name)]
 
     def _apply_profile(self, node: Node, profile: Profile) -> None:
-        """Take over a profile as far as it counts beside the node's record."""
+        """Set the node's profile, overridden by its record, and check its version, site and certificate."""
         record = node.record = self.records.get(node.node)
         node.operator_labels = self.records.labels(node.node)
         site, node.exclusion_reason = (
@@ -189,7 +200,7 @@ class NodeTable:
         node.profile = clamp_to_plausible(profile)
 
     def on_heartbeat(self, now: float, heartbeat: Heartbeat) -> Node | None:
-        """The node with the facts of the heartbeat; None if it must announce itself first, or a newer heartbeat came before."""
+        """Apply a heartbeat and return the node, or None if it must announce itself first or the heartbeat is outdated."""
         if not self.is_current_connection(heartbeat):
             return None
         node = self._nodes[heartbeat.node]
@@ -213,7 +224,9 @@ class NodeTable:
         return node
 
     def mark_alive(self, now: float, name: str) -> bool:
-        """Record a heartbeat that reports nothing. False if the node's state is not known, so that it must announce itself."""
+        """Record a heartbeat that has no news. Return False if the node's state is unknown, so that it must announce
+        itself.
+        """
         node = self._nodes.get(name)
         if node is None or node.awaits_heartbeat:
             return False
@@ -227,14 +240,14 @@ class NodeTable:
         return node is not None and bool(node.nonce) and node.nonce == heartbeat.nonce
 
     def offline_deadline(self, node: Node) -> float:
-        """Time after which the node counts as offline if nothing more is heard of it."""
+        """Return the time after which the node counts as offline if it stays silent."""
         return node.silent_since + self._timeout_s(node)
 
     def _timeout_s(self, node: Node) -> float:
         return self._slow_offline_after_s if node.slow_heartbeats else self.offline_after_s
 
     def expire_silent_nodes(self, now: float) -> list[Node]:
-        """Declare nodes offline that are silent for too long, and return them."""
+        """Mark the nodes that have been silent for too long as offline, and return them."""
         expired = [
             node
             for nodes in self._by_last_seen.values()

@@ -1,7 +1,8 @@
-"""The operators' records of nodes. Pure.
+"""The records in which operators give nodes and devices their tier, site and rights.
 
-The configuration gives the first ones (`nodes:`); what `fogctl node set` says later is in the journal and wins. A fleet whose configuration
-has no `nodes:` is open: a node without a record is what its agent announces, and may do everything.
+The configuration's `nodes:` gives the initial records. Later ones from `fogctl node set` are kept in the journal, and
+take precedence. A fleet whose configuration has no `nodes:` is *open*: a node without a record is believed to be what
+its agent announces, and has all rights. A *device* runs no agent, and only sends inference requests.
 """
 
 from __future__ import annotations
@@ -29,7 +30,14 @@ class OperatorRecords:
         revoked: Container[str] = (),
         labels: Mapping[str, bytes] = {},
     ) -> None:
-        """given: of the configuration; None: it has no `nodes:`. rows, labels: node -> body in the journal."""
+        """Merge the records of the configuration with those of the journal.
+
+        Args:
+            configured: The configuration's `nodes:`, or None if it has none.
+            rows: The journal's encoded records, by node.
+            revoked: The names that have been revoked.
+            labels: The journal's encoded labels, by node.
+        """
         self.is_open_fleet = configured is None
         self.revoked = revoked
         self._configured = set(configured or ())
@@ -48,16 +56,16 @@ class OperatorRecords:
         return self._records.get(node)
 
     def is_only_configured(self, node: str) -> bool:
-        """Whether the record is that of the configuration, which knows of no revocation."""
+        """Whether the record comes from the configuration alone, which knows nothing of revocations."""
         return node in self._configured and node not in self._journalled
 
     def inference_clients(self) -> list[str]:
-        """Devices, and nodes with the right `infer`."""
+        """Return all devices, and the nodes that have the right `infer`."""
         return [name for name, record in self._records.items() if record.device or "infer" in record.effective_rights]
 
     @property
     def devices(self) -> DeviceTable:
-        """The same object until a record changes."""
+        """The clients that may send inference requests. This is the same object until a record changes."""
         if self._devices is None:
             self._devices = DeviceTable.of(
                 {name: record.site for name, record in self._records.items() if "infer" in record.effective_rights}
@@ -69,7 +77,9 @@ class OperatorRecords:
         return not (self.is_open_fleet or node in self._records or node in self.revoked)
 
     def exclusion_reason(self, node: str) -> str | None:
-        """Why a node may run nothing, seen or not; None if it has the record of a node, or needs none."""
+        """Return why a node, even one not seen yet, may run nothing. Return None if it has a node's record or needs
+        none.
+        """
         if node in self.revoked:
             return REVOKED
         if node in self._records and self._records[node].device:
@@ -82,7 +92,7 @@ class OperatorRecords:
         return JournalRow("records", (node,), msgspec.msgpack.encode(record))
 
     def labels(self, node: str) -> dict[str, str]:
-        """They are no part of the record, so a label neither admits a node nor changes its rights."""
+        """Return a node's labels. They are not part of its record, so they neither admit it nor change its rights."""
         return self._labels.get(node, {})
 
     def put_labels(self, node: str, labels: dict[str, str]) -> JournalRow:
@@ -90,7 +100,10 @@ class OperatorRecords:
         return JournalRow("labels", (node,), msgspec.msgpack.encode(labels) if labels else None)
 
     def remove(self, node: str) -> list[JournalRow]:
-        """The record of a node in the configuration stays: without the journal's row, rights that were taken away would come back."""
+        """Remove a node's labels and record, and return the rows that delete them from the journal.
+
+        The record of a configured node stays, because without the journal's row it would regain any withdrawn rights.
+        """
         rows = [JournalRow("labels", (node,), None)] if self._labels.pop(node, None) else []
         if node in self._configured or self._records.pop(node, None) is None:
             return rows

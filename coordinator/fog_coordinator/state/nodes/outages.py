@@ -1,4 +1,4 @@
-"""What the outages of a node's link have shown: how long they last, and whether the time between them is of any use. Pure."""
+"""Tracks the outages of a node's link, to tell whether waiting for the node is worthwhile."""
 
 from __future__ import annotations
 
@@ -11,18 +11,20 @@ from fog_common.wire.control.link_report import LinkReport
 from fog_common.wire.control.messages import WorkerState
 
 MAX_STALLED_CONNECTIONS: Final = 3
-"""Connections in a row without progress, after which the node is no longer worth a long wait."""
+"""After this many consecutive connections without progress, a node is no longer worth a long wait."""
 
 
 class OutageTracker(Struct):
+    """Whose fault a node's last outage was, and whether the node makes progress between its outages."""
+
     node_at_fault: bool = field(default=False, name="own")
-    """The coordinator had its broker throughout the last outage, so the node's link was at fault."""
+    """Whether the coordinator was connected throughout the last outage, so that the node's link was at fault."""
     stalled_connections: int = field(default=0, name="fruitless")
     _reconnections: int = 0
     _progress: object = None
 
     def on_report(self, now: float, link: LinkReport, listening_since: float) -> None:
-        """listening_since: the time of the coordinator's last connection to the broker."""
+        """Handle a heartbeat's link report. `listening_since` is when the coordinator last connected to the broker."""
         if link.reconnections != self._reconnections:
             self._reconnections, self.node_at_fault = (
                 link.reconnections,
@@ -30,7 +32,10 @@ class OutageTracker(Struct):
             )
 
     def on_offline(self, link: LinkReport, workers: Iterable[WorkerState]) -> None:
-        """Compare the node's last report with that before its previous outage. A task that computes shows no progress, but makes some."""
+        """Count the connection as stalled if the node's last report equals that before its previous outage.
+
+        A task that is computing counts as progress, although its report does not change.
+        """
         tasks = [task for worker in workers for task in worker.tasks]
         progress = [task.round for task in tasks], [transfer.done_bytes for transfer in link.transfers]
         is_computing = not link.transfers and any(task.busy for task in tasks)

@@ -1,7 +1,8 @@
-"""Figures that a node announces of itself, held to what a machine can be. Pure.
+"""Limits the measurements that a node announces about itself to what a real machine can have.
 
-They rank the nodes that may take a task, so a wrong one must not decide. A figure that cannot be (negative, infinite, none) counts as
-unknown; one that is beyond MOST times the usual one of the node's tier counts as that.
+Placement ranks nodes by these values, so a wrong one must not decide. An impossible value (negative, infinite or NaN)
+becomes unknown. A speed is capped at `MAX_SPEED_FACTOR` times the default of the node's tier, and a bandwidth at
+`MAX_BANDWIDTH_BYTES_S`.
 """
 
 from __future__ import annotations
@@ -15,15 +16,15 @@ from fog_common.wire.facts import NodeFacts
 from fog_learning.job.node_profile import DEFAULT_FLOPS, DEFAULT_FLOPS_BY_TIER
 
 MAX_SPEED_FACTOR: Final = 1000.0
-"""A machine with an accelerator computes about a hundred times as fast as the usual one of its tier."""
+"""This leaves a margin: a machine with an accelerator is about a hundred times as fast as its tier's default."""
 MAX_BANDWIDTH_BYTES_S: Final = 12.5e9
-"""B/s: 100 Gbit/s."""
+"""100 Gbit/s, in bytes per second."""
 MEASURED_FIELDS: Final = ("rtt_s", "op_s", "step_s", "message_s", "save_s", "idle_w", "core_w", "byte_j", "battery")
 F = TypeVar("F", bound=NodeFacts)
 
 
 def clamp_to_plausible(facts: F) -> F:
-    """The same facts where all are plausible."""
+    """Return the facts with implausible values corrected, or the same object if there are none."""
     corrections: dict[str, float | None] = {
         name: None for name in MEASURED_FIELDS if not _is_valid_amount(getattr(facts, name))
     }

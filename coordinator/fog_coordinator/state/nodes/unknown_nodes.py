@@ -1,4 +1,4 @@
-"""Nodes that are asked to announce themselves. Pure."""
+"""Decides when and where to ask an unknown node to announce itself. A node's inbox topic depends on its site."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from fog_coordinator.state.nodes.node_table import NodeTable
 
 MAX_UNKNOWN_NODES: Final = 20_000
 DEFAULT_SITES: Final = (CLOUD_SITE, "home")
-"""Sites at which a node that never announced itself is asked, beside the known sites."""
+"""The sites at which a node that has never announced itself is asked, besides the sites of known nodes."""
 
 
 class UnknownNodes:
@@ -20,7 +20,11 @@ class UnknownNodes:
         self._asked_at: dict[str, float] = {}
 
     def sites_to_ask(self, now: float, name: str, node_table: NodeTable, site: str = "") -> list[str]:
-        """Sites at which to ask the node now. site: its own, if its message names one; otherwise the registry's, or all known sites."""
+        """Return the sites at which to ask the node now, or none if it was asked too recently.
+
+        `site` is the site that the node's message names, if any. Without it, the site in the node table is used, and
+        for a node that is not there, all known sites.
+        """
         if now - self._asked_at.get(name, float("-inf")) < self._interval_s:
             return []
         if len(self._asked_at) >= MAX_UNKNOWN_NODES:

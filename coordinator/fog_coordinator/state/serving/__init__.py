@@ -1,1 +1,4 @@
-"""The part of a serving job's row that holds its versions, rollout and cuts. Read `served.py` first."""
+"""The part of a serving job's state that holds its versions, its rollout and how its model is split across nodes.
+
+Read `served.py` first.
+"""

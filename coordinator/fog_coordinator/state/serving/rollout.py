@@ -1,7 +1,10 @@
-"""The rollout of a version as a state machine over the reports of a job's nodes; a part of the job's row. Pure.
+"""The rollout of a model version: a pure state machine over the reports of a serving job's nodes.
+
+A *canary* is a node that tries the new version first. It *shadows* requests: the old version answers them, and the new
+one computes them too, for comparison. *Gates* are the checks on that comparison (see `rollout_gates`).
 
     phase          nodes that take part          event                               next phase
-    exporting      none                          the export is there                 canary; without canaries, loading
+    exporting      none                          the export is ready                 canary; without canaries, loading
     canary         old answers, new shadows      the gates are passed, or promote    loading
     loading        old answers, new is loaded    all have loaded new                 switching
     switching      new answers, old is loaded    all answer with new                 done
@@ -9,14 +12,20 @@
     done           none                          rollback                            rolling_back
     rolling_back   old answers                   all have dropped new                rolled_back
 
-Rules:
-- A node takes part once its worker runs and reports, so that the new version is not blamed for a worker that was broken before.
-- "All" are the nodes that are there, and at least one. Time counts only while a node is there.
-- A node fails if it says so, if its worker ends CRASHES times, or if a load or a shadowed request takes `load_timeout_s`.
-- A lost canary is replaced. If its replacement is lost, too, the version may take nodes down, and goes back.
-- A node that misses the switch is *behind*: it keeps its version as a fallback until it answers with the stable one. If it fails at that,
-  it stays with its version, and the others with theirs. It is then *stuck*, and takes part in the next rollout with that as its old version.
-- Only reports of the present attempt count, and shadowed requests only of canaries.
+These rules always hold:
+
+- A node takes part only once its worker runs and reports, so that the new version is not blamed for a worker that was
+  already broken.
+- "All" means the nodes that are available, and at least one. Timeouts run only while a node is available.
+- A node fails if it reports a failure, if its worker crashes `MAX_CRASHES` times, or if a load or a shadowed request
+  takes `load_timeout_s`.
+- A lost canary is replaced. If its replacement is lost too, the version may be taking nodes down, and is rolled back.
+- A node that misses the switch is *lagging*. It keeps its version as a fallback until it answers with the stable one.
+  If it fails to, it is *stuck*: it keeps its version while the others keep theirs, and enters the next rollout with
+  that as its old version.
+- Only reports of the current `attempt` count, and only the shadowed requests of canaries.
+
+The rollout is part of the job's row in the journal, so it continues after a crash of the coordinator.
 """
 
 from __future__ import annotations
@@ -44,38 +53,38 @@ from fog_coordinator.state.serving.rollout_gates import (
 )
 
 MAX_CRASHES: Final = 2
-"""Ends of a node's worker that count against a version; one may have any cause."""
+"""The number of crashes of a node's worker at which the version is blamed. A single crash may have any cause."""
 CANARY_LOST_AFTER_S: Final = 10.0
-"""Absence after which a canary is replaced."""
+"""The absence after which a canary is replaced."""
 CANARY_IDLE_AFTER_S: Final = 15.0
-"""Time without a first request after which a canary makes way for a node that has requests."""
+"""A canary that gets no first request for this long makes way for a node that has requests."""
 MAX_REASON_CHARS: Final = 500
-"""Characters of a node's reason."""
+"""The length to which a node's reason for a failure is cut."""
 FORWARD_PHASES: Final = ("exporting", "canary", "loading", "switching")
 
 
 class NodeReport(NamedTuple):
-    """What is known of a node of the job."""
+    """What the coordinator knows about one node of the job."""
 
     available: bool
-    """It is neither offline nor draining."""
+    """Whether the node is neither offline nor draining."""
     state: ServingState | None = None
-    """None: no task reports from there."""
+    """The report of the node's task, or None if no task reports from there."""
     recent_requests: float = 0.0
-    """Requests since the last step."""
+    """The number of requests since the last step."""
     requests: float = 0.0
-    """Requests since its worker began."""
+    """The number of requests since its worker started."""
     silent: bool = False
-    """Its task has reported, and has stopped doing so."""
+    """Whether its task used to report, but has stopped."""
     crashing: bool = False
-    """Its workers end again and again, so that its version is no fallback."""
+    """Whether its workers crash repeatedly, so that its version is no use as a fallback."""
     lost_at: float | None = None
-    """When it was last heard, if it has vanished without a goodbye while the coordinator listened."""
+    """The time of its last message, if it vanished without a goodbye while the coordinator was connected."""
     site: str = ""
 
 
 class VersionAssignment(NamedTuple):
-    """A node's Deployment, in numbers of versions."""
+    """Which version a node answers with and which it loads beside it. This is a `Deployment` in version numbers."""
 
     active: int
     standby: int | None = None
@@ -89,25 +98,25 @@ class NodeTransition(Struct, omit_defaults=True):
     fallback: NonNegativeInt
     """The version that it comes from."""
     waited_s: NonNegativeFloat = 0.0
-    """Time for which it has not done what it is told."""
+    """For how long it has not done what it was told."""
     away_s: NonNegativeFloat = 0.0
     idle_s: NonNegativeFloat = 0.0
-    """Of a canary: time for which it has been ready without a first request."""
+    """For a canary, how long it has been ready without getting a first request."""
     shadowed_requests: NonNegativeInt = field(default=0, name="shadowed")
-    """Of a canary: its shadowed requests at the last step."""
+    """For a canary, the number of its shadowed requests at the last step."""
     replaces: Id | None = None
-    """The lost canary whose place it has."""
+    """The lost canary that this node replaces."""
     crashes: NonNegativeInt = 0
     last_crash_reason: Text = field(default="", name="last_end")
     reason: Text = field(default="", name="why")
-    """Why it has failed; '' if it has not."""
+    """Why the node has failed, or '' if it has not."""
 
 
 NodeTransitions = Annotated[dict[Id, NodeTransition], Meta(max_length=MAX_FLEET_ITEMS)]
 
 
 class Rollout(Struct):
-    """See the module text."""
+    """The switch of a serving job from one version to another. The module's docstring gives its phases and rules."""
 
     old_version: NonNegativeInt = field(name="old")
     new_version: NonNegativeInt = field(name="new")
@@ -115,28 +124,28 @@ class Rollout(Struct):
     started_at: Finite
     attempt: NonNegativeInt = 1
     request_id: ShortStr = field(default="", name="request")
-    """Id of the request that began it."""
+    """The id of the request that began the rollout."""
     phase: RolloutPhase = "exporting"
     transitions: NodeTransitions = field(default={}, name="trials")
     """The nodes that take part."""
     lagging: NodeTransitions = field(default={}, name="behind")
-    """Taken over by the next rollout."""
+    """The nodes that have missed a switch, including the stuck ones. The next rollout inherits them."""
     shadow_counts: ShadowCounts = field(default=ShadowCounts(), name="counts")
     quiet_s: NonNegativeFloat = 0.0
-    """Time for which the phase has waited for requests or for any node, and none has come."""
+    """For how long the phase has waited in silence for requests or for any node."""
     reason: Text = field(default="", name="why")
-    """Why it goes back."""
+    """Why the rollout is rolled back."""
     lost_canaries: Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=[], name="lost")
     """Lost canaries that have no replacement yet."""
     previous_version: NonNegativeInt = field(default=0, name="previous")
-    """The version that `old_version` has replaced, until this rollout is done; 0: none."""
+    """The version that `old_version` has replaced, or 0 if none. It is kept until this rollout is done."""
     adopted: bool = False
-    """It only stands for what stuck nodes have shown to a coordinator without its journal."""
+    """Whether the rollout is only a stand-in for stuck nodes that a coordinator without its journal has found."""
     label_counts: LabelCounts = field(default=LabelCounts(), name="labels")
     label_gate_passed: bool = field(default=False, name="passed")
-    """The gate on labels is passed."""
+    """Whether the new version has passed the comparison on labelled rows."""
     rejected: bool = False
-    """That gate or a person has sent it back, and not the failure of a node."""
+    """Whether that comparison or an operator caused the rollback, as opposed to the failure of a node."""
 
     @property
     def stable_version(self) -> int:
@@ -157,16 +166,16 @@ class Rollout(Struct):
 
     @property
     def rollback_version(self) -> int:
-        """The version that the stable one has replaced; 0: none."""
+        """The version that the stable one has replaced, or 0 if there is none."""
         return self.old_version if self.phase == "done" else self.previous_version
 
     @property
     def not_rolled_back(self) -> list[str]:
-        """Nodes that have failed to go back."""
+        """The nodes that have failed to roll back."""
         return sorted(filter(self._is_stuck_with_new, self.lagging)) if self.phase == "rolled_back" else []
 
     def running_versions(self) -> set[int]:
-        """Versions that a node may run."""
+        """Return the versions that some node may be running."""
         return {
             self.stable_version,
             *(() if self.settled else (self.new_version,)),
@@ -174,7 +183,7 @@ class Rollout(Struct):
         }
 
     def needed_versions(self) -> set[int]:
-        """Those that a node may run, and the way back."""
+        """Return the versions that some node may be running, and the one that a rollback would need."""
         return {*self.running_versions(), self.rollback_version or self.stable_version}
 
     def versions_for(self, node: str) -> VersionAssignment:
@@ -195,7 +204,7 @@ class Rollout(Struct):
         return VersionAssignment(self.stable_version)
 
     def awaited_nodes(self, reports: Mapping[str, NodeReport]) -> list[str]:
-        """The nodes for which this phase waits."""
+        """Return the nodes for which this phase is waiting."""
         lagging = (
             [node for node, transition in self.lagging.items() if not transition.reason]
             if self.phase == "rolling_back"
@@ -213,14 +222,17 @@ class Rollout(Struct):
         self._enter_phase("canary" if self.policy.canary else "loading")
 
     def promote(self) -> None:
-        """Go on without the gates."""
+        """Continue without waiting for the gates."""
         if self.phase == "exporting":
             self.policy = replace(self.policy, canary=0.0)
         elif self.phase == "canary":
             self._enter_phase("loading")
 
     def roll_back(self, reason: str, nodes: Iterable[str] = ()) -> None:
-        """Abort, or undo what is done. nodes: after `done`, those that keep the new version until the old one is loaded."""
+        """Abort the rollout, or undo one that is done.
+
+        In the second case, `nodes` keep the new version until they have loaded the old one.
+        """
         if self.phase not in (*FORWARD_PHASES, "done"):
             return
         was_done, self.reason = self.phase == "done", reason
@@ -229,12 +241,12 @@ class Rollout(Struct):
             self._mark_lagging(nodes, self.new_version)
 
     def retry(self, load_timeout_s: float) -> None:
-        """The nodes that are behind try again."""
+        """Let the lagging nodes try again."""
         self.policy = replace(self.policy, load_timeout_s=load_timeout_s)
         self._mark_lagging((), self.stable_version)
 
     def on_worker_crashed(self, node: str, reason: str, given_up: bool = False) -> None:
-        """A worker has ended by itself. given_up: so often that its agent starts none any more."""
+        """Count a crash of a node's worker. `given_up` says that its agent has stopped restarting it."""
         transition = self.transitions.get(node) or self.lagging.get(node)
         if transition is not None and not transition.reason:
             transition.crashes += MAX_CRASHES if given_up else 1
@@ -243,9 +255,15 @@ class Rollout(Struct):
             )
 
     def step(self, now: float, elapsed_s: float, reports: Mapping[str, NodeReport]) -> list[str]:
-        """Go on by the newest reports; returns the nodes whose worker hangs, and must be replaced.
+        """Advance the rollout with the newest reports.
 
-        elapsed_s: since the last step, as far as nodes could be heard. reports: of all nodes of the job; once settled, of those that are behind.
+        Args:
+            now: The coordinator's time.
+            elapsed_s: The part of the time since the last step in which the coordinator could receive reports.
+            reports: The reports of all of the job's nodes or, once the rollout has ended, of the lagging ones.
+
+        Returns:
+            The nodes whose worker hangs and must be replaced.
         """
         self.transitions = {node: transition for node, transition in self.transitions.items() if node in reports}
         self.lagging = {
@@ -329,7 +347,7 @@ class Rollout(Struct):
         return report.available and (state := self._current_state(report)) is not None and state.is_shadowing
 
     def _mark_lagging(self, nodes: Iterable[str], version: int) -> None:
-        """These nodes are still at `version`. They, and those that were behind already, have a new attempt at the stable one."""
+        """Record that these nodes still run `version`, and give all lagging nodes a new attempt at the stable one."""
         fallbacks = dict.fromkeys(nodes, version) | {
             node: transition.fallback for node, transition in self.lagging.items()
         }
@@ -342,12 +360,13 @@ class Rollout(Struct):
         return report.state if report.state is not None and report.state.attempt == self.attempt else None
 
     def _has_reached_target(self, node: str, report: NodeReport) -> bool:
-        """Whether a node that takes part, or is behind, has done what is asked of it."""
+        """Whether a node that takes part, or is lagging, has done what it was told."""
         if (state := self._current_state(report)) is None:
             return False
         if (transition := self.transitions.get(node)) is None:
             return state.active_version == self.stable_version
-        if state.is_shadowing and self.phase != "canary":  # if that hangs, the worker's next load would, too
+        # Wait for a shadowed request to end. If it hangs, the worker's next load would hang too.
+        if state.is_shadowing and self.phase != "canary":
             return False
         if self.phase == "rolling_back":
             return state.active_version == transition.fallback and self.new_version not in {
@@ -364,7 +383,7 @@ class Rollout(Struct):
         return any(reports[node].available for node in self.transitions) and not self.awaited_nodes(reports)
 
     def _check_node(self, node: str, transition: NodeTransition, report: NodeReport, elapsed_s: float) -> bool:
-        """Note whether the node has failed; True if its worker hangs."""
+        """Update the node's timers, record any failure in `transition.reason`, and return whether its worker hangs."""
         transition.away_s = 0.0 if report.available else transition.away_s + elapsed_s
         if transition.crashes >= MAX_CRASHES:
             transition.reason = transition.reason or transition.last_crash_reason
@@ -378,9 +397,8 @@ class Rollout(Struct):
             else transition.fallback,
             self._current_state(report),
         )
-        not_started = (
-            node not in self.transitions and report.state is None and not report.silent
-        )  # its worker may wait for memory
+        # The worker of a lagging node may still be waiting for memory.
+        not_started = node not in self.transitions and report.state is None and not report.silent
         previous_shadowed, transition.shadowed_requests = (
             transition.shadowed_requests,
             state.shadow.requests if state is not None else 0,
@@ -394,9 +412,8 @@ class Rollout(Struct):
         if state is not None and target_version in state.failed_versions:
             transition.reason = printable(state.failed_versions[target_version], MAX_REASON_CHARS) or "no reason given"
         elif is_shadow_stalled:
-            if transition.waited_s >= (
-                limit_s := max(self.policy.load_timeout_s, CANARY_IDLE_AFTER_S)
-            ):  # a report is some seconds old
+            # The limit has a floor, because a report is some seconds old.
+            if transition.waited_s >= (limit_s := max(self.policy.load_timeout_s, CANARY_IDLE_AFTER_S)):
                 transition.reason = f"a shadowed request has not ended after {limit_s:g} s (--load-timeout)"
                 return True
         elif transition.waited_s >= self.policy.load_timeout_s:
@@ -418,7 +435,10 @@ class Rollout(Struct):
         return False
 
     def _candidates(self, reports: Mapping[str, NodeReport]) -> list[str]:
-        """Nodes that could take part and do not, the busiest first; of those with requests, stuck ones last."""
+        """Return the nodes that could take part but do not yet, the busiest first.
+
+        Among the nodes that have requests, the stuck ones come last.
+        """
         nodes = [node for node, report in reports.items() if report.available and report.state and not report.crashing]
         nodes = [
             node
@@ -445,7 +465,11 @@ class Rollout(Struct):
         )
 
     def _find_lost_canaries(self, reports: Mapping[str, NodeReport]) -> list[str]:
-        """Canaries that have been gone for CANARY_LOST_AFTER_S. If another node of the site went with one, its broker or uplink is the likelier cause."""
+        """Return the canaries that have been gone for `CANARY_LOST_AFTER_S`.
+
+        One that vanished together with another node of its site is left out, since the broker or uplink is the likelier
+        cause.
+        """
         gone = {
             node: lost_at
             for node, transition in self.transitions.items()
@@ -471,11 +495,11 @@ class Rollout(Struct):
         ]
 
     def _find_lost_replacement(self, reports: Mapping[str, NodeReport]) -> str | None:
-        """A lost canary that had replaced a lost one."""
+        """Return a lost canary that had itself replaced a lost one, if there is any."""
         return next((node for node in self._find_lost_canaries(reports) if self.transitions[node].replaces), None)
 
     def _choose_canaries(self, elapsed_s: float, age_s: float, reports: Mapping[str, NodeReport]) -> None:
-        """Replace canaries that are lost or get no requests, and fill their number up."""
+        """Replace the canaries that are lost or get no requests, and add more until there are enough."""
         candidates, lost = (
             [node for node in self._candidates(reports) if not self._is_stuck_with_new(node)],
             set(self._find_lost_canaries(reports)),
@@ -501,7 +525,10 @@ class Rollout(Struct):
             )
 
     def _apply_label_gate(self, gate: LabelGate, reports: Mapping[str, NodeReport]) -> None:
-        """One test decides, once all canaries have answered all their rows. Testing again with each new label would pass a version by chance."""
+        """Compare the versions on labelled rows, once all canaries have evaluated all of theirs.
+
+        A single test decides. Testing again with each new label would eventually pass a version by chance.
+        """
         if not self.label_gate_passed:
             states = [self._current_state(reports[node]) for node in self.transitions]
             node_counts = [
@@ -524,7 +551,7 @@ class Rollout(Struct):
             self._enter_phase("loading")
 
     def _canary_count(self, reports: Mapping[str, NodeReport]) -> int:
-        """The number of canaries."""
+        """Return how many canaries there should be."""
         return max(1, ceil(round(self.policy.canary * sum(report.available for report in reports.values()), 6)))
 
     def _apply_gates(self, age_s: float, reports: Mapping[str, NodeReport]) -> None:

@@ -1,4 +1,8 @@
-"""The gates that a new version must pass on its canaries. Pure."""
+"""The gates: the checks that a new model version must pass on its canaries, the nodes that try it first.
+
+A canary *shadows* requests by computing them with both the old (active) and the new (standby) version. The gates
+compare agreement, latency and errors on those requests, or accuracy on labelled rows.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +19,11 @@ from fog_common.wire.serving.monitoring import MAX_COMPARED_ROWS, LabelCounts
 from fog_common.wire.types import MAX_SAFE_INTEGER
 
 MAX_REQUESTS_PER_S: Final = 100_000
-"""Requests that one worker can compute twice in a second."""
+"""The most requests that one worker can plausibly shadow in a second."""
 JITTER_S: Final = 0.001
-"""Difference of two p95 that a few interrupted requests can cause."""
+"""The difference between two p95 latencies that a few interrupted requests can cause."""
 JITTER_REQUESTS_FACTOR: Final = 5
-"""Such a difference decides against a version only after so many times `min_requests`."""
+"""A difference within `JITTER_S` fails a version only after this multiple of `min_requests`."""
 _ROUNDING: Final = 1e-12
 
 
@@ -34,7 +38,7 @@ def is_plausible(counts: ShadowCounts, age_s: float) -> bool:
 
 
 def sum_shadow_counts(canaries: Sequence[ShadowCounts]) -> ShadowCounts:
-    """The sums of the canaries' counts. Percentiles do not add up: each p95 is the mean of theirs, weighted by requests."""
+    """Add up the canaries' counts. Percentiles do not add up, so each p95 is a mean weighted by requests."""
     requests = sum(each.requests for each in canaries)
     return ShadowCounts(
         requests=min(MAX_SAFE_INTEGER, requests),
@@ -48,7 +52,7 @@ def sum_shadow_counts(canaries: Sequence[ShadowCounts]) -> ShadowCounts:
 
 
 def gate_results(policy: RolloutPolicy, counts: ShadowCounts) -> tuple[GateResult, ...]:
-    """Each gate with its figures; () before the first request."""
+    """Return each gate with its measured and required value. The result is empty before the first request."""
     total, old_s, new_s = counts.requests, counts.active_p95_s, counts.standby_p95_s
     if not total:
         return ()
@@ -81,7 +85,7 @@ def gate_results(policy: RolloutPolicy, counts: ShadowCounts) -> tuple[GateResul
 
 
 def failed_gates(policy: RolloutPolicy, counts: ShadowCounts) -> list[GateResult] | None:
-    """The gates that decide against the version; []: it has passed; None: more requests are needed."""
+    """Return the gates that the version has failed, which are none if it passes, or None if more requests are needed."""
     if counts.requests < policy.min_requests:
         return None
     failed = [each for each in gate_results(policy, counts) if not each.passed]
@@ -90,7 +94,7 @@ def failed_gates(policy: RolloutPolicy, counts: ShadowCounts) -> list[GateResult
 
 
 def sign_test(wins: int, losses: int) -> float:
-    """Return the probability of at least so many wins if each is the toss of a coin (the exact, one-sided McNemar test)."""
+    """Return the probability of at least `wins` wins in fair coin tosses (the exact, one-sided McNemar test)."""
     tosses = wins + losses
     log_scale = math.lgamma(tosses + 1) - tosses * math.log(2)
     return min(
@@ -103,7 +107,7 @@ def sign_test(wins: int, losses: int) -> float:
 
 
 def sum_label_counts(canaries: Iterable[LabelCounts]) -> LabelCounts:
-    """The sums of those counts that are possible."""
+    """Add up the canaries' counts, leaving out those that are impossible."""
     plausible = (
         each
         for each in canaries

@@ -1,4 +1,8 @@
-"""What a job serves, as the journal has it. Pure."""
+"""The versions of a model that a serving job serves, as the journal stores them.
+
+An *export* is a version's ONNX files in one precision. An *entry* task takes inference requests. If the model is *cut*,
+or split across nodes, other tasks compute its later blocks.
+"""
 
 from __future__ import annotations
 
@@ -16,33 +20,33 @@ from fog_learning.serving.inference.split_settings import blocks_memory_bytes
 
 
 class ServedVersion(Struct, frozen=True):
-    """A version of a model in one precision, with all that nodes are told of it."""
+    """A version of a model in one precision, with everything that nodes are told about it."""
 
     version: NonNegativeInt
     export: Export
     scales: Annotated[dict[Id, Scale], Meta(max_length=MAX_FLEET_ITEMS)] = {}
-    """Node -> its numbers, for `Signature.own_scale`."""
+    """Each node's input scaling, for a model whose nodes each scaled their own data (`Signature.own_scale`)."""
     adopted_view: NonNegativeInt = 0
-    """View of the node's table from which it was taken over; 0: it is of the registry."""
+    """The view (version) of the node's table from which this was recovered, or 0 if it comes from the registry."""
     exits: Annotated[tuple[EarlyExit, ...], Meta(max_length=MAX_ITEMS)] = ()
 
     def has_scale_for(self, node: str) -> bool:
-        """Whether the scale of the node's rows is known."""
+        """Whether the scaling of the node's inputs is known, or not needed."""
         return not self.export.signature.own_scale or node in self.scales
 
     def release(self, node: str) -> Release:
-        """The version as one node is told it: with no numbers of another node."""
+        """Return the version as one node receives it, without the scaling of any other node."""
         return Release(self.version, self.export, self.scales.get(node), exits=self.exits)
 
 
 class NodeMemory(Struct, frozen=True):
-    """How a node that runs the whole model differs from the job and from the estimate."""
+    """How a node that runs the full model deviates from the job's batch size and from the estimate of its memory."""
 
     max_batch: NonNegativeInt = 0
-    """0: the job's."""
+    """The node's largest batch, or 0 if it uses the job's."""
     version: NonNegativeInt = 0
     extra_bytes: Finite = 0.0
-    """By so much the worker's peak with `version` was above the estimate; negative if it was below."""
+    """By how much the worker's peak memory with `version` exceeded the estimate. It is negative if it stayed below."""
 
 
 class ServingJobState(Struct):
@@ -51,18 +55,18 @@ class ServingJobState(Struct):
     model: Id
     active: ServedVersion
     rollout: Rollout | None = None
-    """The present or last one."""
+    """The current or most recent rollout."""
     other_versions: Annotated[dict[NonNegativeInt, ServedVersion], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="others"
     )
-    """Its further versions, by number."""
+    """The other versions that the rollout needs, by number."""
     split_state: SplitState | None = field(default=None, name="cutting")
-    """None: each node runs the model's whole file."""
+    """How the model is run in blocks, or None if each node runs the model's full file."""
     memory: Annotated[dict[Id, NodeMemory], Meta(max_length=MAX_FLEET_ITEMS)] = {}
 
     @property
     def all_versions(self) -> tuple[ServedVersion, ...]:
-        """Versions that any node may have to load."""
+        """The versions that some node may have to load."""
         return (self.active, *self.other_versions.values())
 
     @property
@@ -70,7 +74,7 @@ class ServingJobState(Struct):
         return 0 if self.rollout is None else self.rollout.attempt
 
     def split_bytes(self, task: str, is_entry: bool) -> int:
-        """Memory for a task's blocks of the largest version, in a job whose model is cut."""
+        """Return the memory for a task's blocks of the largest version, in a job whose model is split."""
         assert self.split_state is not None
         split = self.split_state.entry_split if is_entry else self.split_state.segment_split
         return max(
@@ -83,7 +87,7 @@ class ServingJobState(Struct):
         return self.split_state is not None and self.split_state.plan.is_cut
 
     def full_model_bytes(self, memory: NodeMemory, max_batch: int) -> int:
-        """Memory for the largest whole version while it answers, and for one more that is loaded beside it."""
+        """Return the memory for the largest full version while it answers, plus another that is loaded beside it."""
         rows = memory.max_batch or max_batch
 
         def two_sessions_bytes(served: ServedVersion) -> int:
@@ -95,7 +99,7 @@ class ServingJobState(Struct):
         return max(map(two_sessions_bytes, self.all_versions))
 
     def versions_of(self, node: str) -> tuple[int, ...]:
-        """Those that the entry on a node is told to load."""
+        """Return the versions that the entry on a node is told to load."""
         return (
             (self.active.version,) if self.rollout is None else tuple(filter(None, self.rollout.versions_for(node)[:2]))
         )
@@ -104,7 +108,7 @@ class ServingJobState(Struct):
         return self.other_versions.get(version, self.active).release(node)
 
     def sync_with_rollout(self) -> None:
-        """Make the rollout's stable version the active one, and drop those that it needs no more."""
+        """Make the rollout's stable version the active one, and drop the versions that it no longer needs."""
         assert self.rollout is not None
         needed = self.rollout.needed_versions()
         self.other_versions = {served.version: served for served in self.all_versions if served.version in needed}

@@ -1,4 +1,9 @@
-"""The cuts of a serving job, as the journal has them, and each task's part in them. Pure."""
+"""How a served model is split across nodes, as the journal stores it, and each task's part in that.
+
+A model is a sequence of *blocks*, and a *cut* is a point between two of them (`Export.borders` has one item per block).
+An *entry* task takes requests and computes the first blocks. It passes the activations along a *chain* of *helpers*,
+also called *segments*, which compute the rest.
+"""
 
 from __future__ import annotations
 
@@ -17,28 +22,28 @@ from fog_coordinator.planning.inference_cost import blocks_fit
 from fog_learning.serving.inference.split_settings import AUTO, CutKeys
 
 MAX_OLDER_CHAINS: Final = 4
-"""Replaced chains of one version that stay, whatever the entry says."""
+"""The most replaced chains of one version that are kept, whatever the entry reports."""
 
 
 class CutChoice(Struct):
-    """Of one entry, for one version."""
+    """The chain that one entry uses for one version."""
 
     first_chosen_at: Finite = field(name="since")
-    """Time of the first choice."""
+    """The time of the first choice."""
     chain: SegmentChain | None = None
     reason: Text = field(default="", name="why")
-    """Why there is none."""
+    """Why there is no chain."""
     awaits_helper: bool = field(default=False, name="waits")
-    """That may change by itself: the worker of a helper starts."""
+    """Whether a chain may soon be possible, because a helper's worker is starting."""
     failed_attempt: NonNegativeInt | None = field(default=None, name="failed_in")
-    """Attempt of the rollout in which there is none because helpers cannot get or load the version."""
+    """The rollout attempt in which there is no chain because helpers cannot download or load the version."""
     older_chains: Annotated[list[SegmentChain], Meta(max_length=MAX_ITEMS)] = field(default=[], name="older")
-    """Earlier choices, which stay until the entry has no request on them."""
+    """Earlier choices, which are kept until the entry has no request on them."""
     measured: bool = False
-    """False: it stands only until the nodes have measured their blocks and links."""
+    """If False, the choice stands only until the nodes have measured their blocks and links."""
     hysteresis: Hysteresis = field(default_factory=Hysteresis, name="steady")
     predicted: tuple[NonNegativeFloat, NonNegativeFloat, NonNegativeFloat] | None = None
-    """(seconds, joules, bytes) of a row."""
+    """The predicted seconds, joules and bytes for one input row."""
 
     @property
     def chains(self) -> list[SegmentChain]:
@@ -46,30 +51,35 @@ class CutChoice(Struct):
 
 
 class HelperFailure(Struct, frozen=True):
-    """A segment cannot get or load a version. It forgets that as soon as no chain needs the blocks there."""
+    """A helper's failure to download or load a version.
+
+    The helper itself forgets the failure as soon as no chain needs its blocks, so the coordinator remembers it.
+    """
 
     reason: str
     retry_at: float
     attempt_key: tuple[int, int]
-    """(attempt of the rollout, incarnation of the worker); with another, it tries again at once."""
+    """The rollout's attempt and the worker's incarnation. If either changes, the helper tries again at once."""
 
 
 class EntryCuts(Struct):
+    """One entry's helpers, and its chain for each version."""
+
     helpers: Annotated[list[Task], Meta(max_length=MAX_ITEMS)] = []
-    """Segments that the entry may use, in the order in which rows pass them."""
+    """The helpers that the entry may use, in the order in which rows pass through them."""
     versions: Annotated[dict[NonNegativeInt, CutChoice], Meta(max_length=MAX_ITEMS)] = {}
 
 
 class HelperIndex:
-    """The entries' cuts as their segments need them. Time and memory are linear in the entries."""
+    """The entries' chains, indexed by helper. Time and memory are linear in the number of entries."""
 
     def __init__(self, entries: dict[str, EntryCuts]) -> None:
         self.partners: dict[str, set[str]] = {}
-        """Task -> those that it may send to or hear from."""
+        """For each task, the tasks that it may send to or receive from."""
         self.downstream: dict[str, set[str]] = {}
-        """Segment -> those to which it may send activations."""
+        """For each helper, the helpers to which it may send activations."""
         self.chains: dict[str, dict[int, list[SegmentChain]]] = {}
-        """Segment -> each version of its entries -> the chains that pass it."""
+        """For each helper and each version of its entries, the chains that pass through it."""
         self.splits: dict[tuple[str, int], NodeSplit] = {}
         for entry, cuts in entries.items():
             for sender, receiver in combinations((entry, *cuts.helpers), 2):
@@ -85,14 +95,16 @@ class HelperIndex:
 
 
 class SplitState(Struct, dict=True):
-    """Of a job whose model is run by blocks. Call `invalidate_index` after a change of `entries` or `capacities`."""
+    """The state of a job whose model is run in blocks. Call `invalidate_index` after changing `entries` or
+    `capacities`.
+    """
 
     plan: CutKeys
     entries: Annotated[dict[Task, EntryCuts], Meta(max_length=MAX_FLEET_ITEMS)] = {}
     capacities: Annotated[dict[Task, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="rooms"
     )
-    """Task -> bytes that its node had for blocks when the task came."""
+    """The bytes of memory that each task's node had for blocks when the task was placed."""
 
     @cached_property
     def index(self) -> HelperIndex:
@@ -100,14 +112,14 @@ class SplitState(Struct, dict=True):
 
     @cached_property
     def failures(self) -> dict[tuple[str, int], HelperFailure]:
-        """By (segment, version); not in the journal."""
+        """The helpers' failures by (helper, version). They are not stored in the journal."""
         return {}
 
     def invalidate_index(self) -> None:
         vars(self).pop("index", None)
 
     def forget(self, tasks: set[str]) -> None:
-        """These tasks have lost their seats."""
+        """Remove tasks that have lost their assignments, and the chains that pass through them."""
         self.entries = {entry: cuts for entry, cuts in self.entries.items() if entry not in tasks}
         self.capacities = {task: capacity for task, capacity in self.capacities.items() if task not in tasks}
         for cuts in self.entries.values():
@@ -119,7 +131,7 @@ class SplitState(Struct, dict=True):
         self.invalidate_index()
 
     def fits_all_blocks(self, task: str, export: Export) -> bool:
-        """Whether the task's node has room for all blocks."""
+        """Whether the task's node has enough memory for all blocks."""
         return not self.plan.is_cut or blocks_fit(export, range(len(export.borders)), self.capacities.get(task, 0))
 
     def entry_split(self, task: str, version: int, export: Export) -> NodeSplit:
@@ -139,7 +151,10 @@ class SplitState(Struct, dict=True):
         return index.splits[task, version]
 
     def _blocks(self, task: str, export: Export, chains: list[SegmentChain], first_block: int) -> Iterator[int]:
-        """Those of its chains, in their order; then, for `auto`, all others from `first_block` on, which it only times."""
+        """Return the blocks that a task loads, beginning with those of its chains in order.
+
+        With `cut: auto`, all other blocks from `first_block` on follow if they fit. The task only times those.
+        """
         count = len(export.borders)
         profiled_blocks = (
             range(first_block, count) if self.plan.cut == AUTO and self.fits_all_blocks(task, export) else ()
