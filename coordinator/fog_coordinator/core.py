@@ -141,17 +141,16 @@ class Core:
         """Subscriptions that the broker has denied the coordinator. The shell sets them, and `ping` shows them."""
         self.refused_senders = RefusedSenders()
         """Users whose messages were refused. `messaging/` records them, and `ping` and `node show` list them."""
-        self.operators, self.callers = Operators(operators), RequestAuthenticator(nonce, credentials, self.wall_clock)
+        self.operators = Operators(operators)
+        self.callers = RequestAuthenticator(nonce, credentials, self.wall_clock)
         readable_tables, self.unreadable_rows = drop_unreadable_rows(tables or {})
         """`unreadable_rows` tells an operator which parts of the journal could not be read."""
         fleet_state = self._fleet_state = FleetState(
             nonce, readable_tables, rules, self.check_job, secret, nodes, credentials
         )
-        self.node_table, self.job_table, self.ending_jobs = (
-            fleet_state.node_table,
-            fleet_state.job_table,
-            fleet_state.ending_jobs,
-        )
+        self.node_table = fleet_state.node_table
+        self.job_table = fleet_state.job_table
+        self.ending_jobs = fleet_state.ending_jobs
         self.audit = AuditTrail((body for _, body in readable_tables.get("audit", [])), fleet_state.effects)
         self.files = StoredFiles(
             files or MemoryFileStore(), fleet_state.desired_state.files_of, fleet_state.effects, credentials
@@ -159,11 +158,9 @@ class Core:
         # An unreadable row might need any file, so keep them all.
         if self.unreadable_rows:
             self.files.claims.append(self.files.store.names)
-        self.models, self.broker_users, self.revocations = (
-            fleet_state.models,
-            fleet_state.broker_users,
-            fleet_state.revocations,
-        )
+        self.models = fleet_state.models
+        self.broker_users = fleet_state.broker_users
+        self.revocations = fleet_state.revocations
         for name in operators or ():
             self.broker_users.add_member(name, "operator")
         for name, record in self.node_table.records.items():
@@ -275,7 +272,8 @@ class Core:
         """Handle a node's periodic report on itself and its workers."""
         self.ensure_started(now)
         known_node = self.node_table.get(heartbeat.node)
-        old_worker_lines, old_reports = worker_lines(known_node), known_node.workers if known_node else {}
+        old_worker_lines = worker_lines(known_node)
+        old_reports = known_node.workers if known_node else {}
         node = self._heartbeat_handler.on_heartbeat(now, heartbeat)
         if node is None:
             if not self.node_table.is_current_connection(heartbeat):
@@ -372,7 +370,8 @@ class Core:
         self._trace.add(now, "result", job=job, text=reason)
         finished_job = entry.job
         self._heartbeat_handler.record_rounds(now, entry, history)
-        if missing_rounds := 0 if finished_job.adopted else entry.history.newest_round - len(entry.history.rounds):
+        missing_rounds = 0 if finished_job.adopted else entry.history.newest_round - len(entry.history.rounds)
+        if missing_rounds:
             self._fleet_state.log(
                 now, finished_job, f"its history lacks {missing_rounds} rounds: {finished_job.root} could not read them"
             )
@@ -468,7 +467,10 @@ class Core:
     def add_job(self, now: float, job: Job) -> None:
         """Add a submitted job to the queue, and place it at once if possible."""
         self._trace.add(now, "submit", job=job.id, text=job.user)
-        job.state, job.since, job.reason, job.sealed = WAITING, now, "submitted", self.credentials.seals_jobs
+        job.state = WAITING
+        job.since = now
+        job.reason = "submitted"
+        job.sealed = self.credentials.seals_jobs
         self.job_table.add(job)
         self._fleet_state.reindex_job(now, job)
         self._fleet_state.log(

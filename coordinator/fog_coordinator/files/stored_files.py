@@ -207,10 +207,8 @@ class StoredFiles:
 
     def on_frame(self, now: float, peer: FilePeer, payload: bytes, payload_bytes: int) -> list[bytes]:
         """Handle a frame from a peer that is downloading, and return the frames to send. See `ChunkSender.on_frame`."""
-        grant, keys = (
-            self._readers.get(peer, FileGrant()) if peer.session else self._grant_of(peer.user),
-            self._credentials.keys,
-        )
+        grant = self._readers.get(peer, FileGrant()) if peer.session else self._grant_of(peer.user)
+        keys = self._credentials.keys
         seal = (
             ChunkSealer(keys, grant.certificate_holder)
             if keys is not None and grant.certificate_holder is not None
@@ -236,7 +234,8 @@ class StoredFiles:
         """Emit `EraseFiles` for the expired files. A file that has lost its claim since the last sweep expires now."""
         lifetime_s = ORPHAN_TTL_S if self._sweep_at is None else UNCLAIMED_TTL_S
         names = self.store.names()
-        digests, claimed = {*map(digest_from_name, names)}, self._claimed_digests() if names else set[str]()
+        digests = {*map(digest_from_name, names)}
+        claimed = self._claimed_digests() if names else set[str]()
         self._expires_at = {
             digest: now if digest in claimed else self._expires_at.get(digest, now + lifetime_s) for digest in digests
         }
@@ -257,11 +256,8 @@ class StoredFiles:
         return {digest for claim in self.claims for digest in claim()}
 
     def _expired_names(self, now: float, names: Iterable[str], claimed: set[str]) -> tuple[str, ...]:
-        due = (
-            {digest for digest, expires_at in self._expires_at.items() if now >= expires_at}
-            - claimed
-            - self.uploads.active_digests()
-        )
+        expired = {digest for digest, expires_at in self._expires_at.items() if now >= expires_at}
+        due = expired - claimed - self.uploads.active_digests()
         return tuple(name for name in names if digest_from_name(name) in due)
 
     def _read(

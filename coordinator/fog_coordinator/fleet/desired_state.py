@@ -239,18 +239,16 @@ class DesiredStateTracker:
 
         These are unknown jobs, and jobs for which the node has a newer view.
         """
-        return tuple(report.job for report in self.reported_jobs(node).values() if self._needs_adoption(node, report))[
-            :MAX_ITEMS
-        ]
+        jobs = tuple(report.job for report in self.reported_jobs(node).values() if self._needs_adoption(node, report))
+        return jobs[:MAX_ITEMS]
 
     def _needs_adoption(self, node: Node, report: WorkerState | RetainedJob) -> bool:
         if self._has_ended(node, report):
             return False
         if (entry := self._job_table.get(report.job)) is None or entry.job.state in ENDED_STATES:
             return True
-        return (
-            report.view > entry.job.view or self.lacks_assignment(entry.job, node.node)
-        ) and node.node not in entry.distrusted_nodes
+        knows_more = report.view > entry.job.view or self.lacks_assignment(entry.job, node.node)
+        return knows_more and node.node not in entry.distrusted_nodes
 
     def _has_ended(self, node: Node, report: WorkerState | RetainedJob) -> bool:
         if (report.job, report.submitted_at) in self.ended_jobs or self.is_obsolete(node, report):
@@ -266,10 +264,9 @@ class DesiredStateTracker:
             for report in self.reported_jobs(node).values()
             if self._has_ended(node, report)
         )
+        newest_ends = list(dict.fromkeys((*node.removed_jobs.items(), *reported_ends)))[-MAX_JOB_ENDS:]
         return tuple(
-            self.table_mac.make_job_end(job, submitted_at)
-            for job, submitted_at in list(dict.fromkeys((*node.removed_jobs.items(), *reported_ends)))[-MAX_JOB_ENDS:]
-            if submitted_at
+            self.table_mac.make_job_end(job, submitted_at) for job, submitted_at in newest_ends if submitted_at
         )
 
     def _retained_jobs(self, node: Node) -> tuple[str, ...]:
@@ -291,10 +288,8 @@ class DesiredStateTracker:
             if entry.job.state in PLACED_STATES or node not in self._paused_job_nodes.get(name, ()):
                 continue
             if name not in self._paused_tables:
-                excerpts, inputs = (
-                    self._build_excerpts(entry.job, None, None),
-                    self.job_keys.inputs_for_table(entry.job),
-                )
+                excerpts = self._build_excerpts(entry.job, None, None)
+                inputs = self.job_keys.inputs_for_table(entry.job)
                 self._paused_tables[name] = PausedTables(
                     entry, excerpts, self.table_mac, self._rules.inline_rows, inputs
                 )
@@ -333,11 +328,10 @@ class DesiredStateTracker:
     def files_of(self, node: str) -> FileGrant:
         """Return the stored files that the node may read: those that its last Desired names, while it is online."""
         known_node = self._node_table.get(node)
-        return (
-            self._file_grants.get(node, FileGrant())._replace(certificate_holder=known_node.certificate_holder)
-            if known_node is not None and known_node.online
-            else FileGrant()
-        )
+        if known_node is None or not known_node.online:
+            return FileGrant()
+        grant = self._file_grants.get(node, FileGrant())
+        return grant._replace(certificate_holder=known_node.certificate_holder)
 
     def may_have_newer_table(self, job: Job) -> bool:
         """Whether some node may know a newer table of the job than the coordinator does."""
@@ -401,13 +395,8 @@ class DesiredStateTracker:
         tables = self._tables.get(job.id)
         if tables is None or job.id in self._outdated_jobs:
             self._outdated_jobs.discard(job.id)
-            common_fields = (
-                job.worker_spec,
-                job.submitted_at,
-                job.inputs,
-                job.user,
-                epoch.number if (epoch := self.job_keys.epoch_of(job)) else 0,
-            )
+            epoch = self.job_keys.epoch_of(job)
+            common_fields = (job.worker_spec, job.submitted_at, job.inputs, job.user, epoch.number if epoch else 0)
             if (
                 tables is None
                 or not job.view
@@ -452,11 +441,9 @@ class DesiredStateTracker:
         messages = []
         for name in dirty_nodes:
             node = self._node_table.get(name)
-            if (
-                node is not None
-                and not node.awaits_heartbeat
-                and (message := self.message_if_due(now, node)) is not None
-            ):
+            if node is None or node.awaits_heartbeat:
+                continue
+            if (message := self.message_if_due(now, node)) is not None:
                 messages.append(message)
         return messages
 
@@ -494,14 +481,12 @@ class DesiredStateTracker:
         ):
             return None
         sent = self._sent_tables.pop(node.node, {})
-        confirmed = (
-            sent
-            if node.last_desired_content is not None and node.confirmed_desired_number == node.desired_number
-            else {}
-        )
+        is_confirmed = node.last_desired_content is not None and node.confirmed_desired_number == node.desired_number
+        confirmed = sent if is_confirmed else {}
         known_devices = self._sent_devices.pop(node.node, None)
         if devices is not None:
-            self._sent_devices[node.node], devices = devices, devices.delta_since(known_devices if confirmed else None)
+            self._sent_devices[node.node] = devices
+            devices = devices.delta_since(known_devices if confirmed else None)
         if excerpts:
             self._sent_tables[node.node] = excerpts
         if content != node.last_desired_content or node.node in self._forced_nodes:
@@ -529,7 +514,9 @@ class DesiredStateTracker:
     def _desired_job(self, now: float, job: Job, node: str, base: TableExcerpt | None) -> DesiredJob:
         """Build one job's part of a node's Desired. `base` is the excerpt that the node is known to have."""
         tables = self._excerpts(job)
-        excerpt, history, root = tables.excerpt_for(node), self._job_table[job.id].history, job.assignment_of(job.root)
+        excerpt = tables.excerpt_for(node)
+        history = self._job_table[job.id].history
+        root = job.assignment_of(job.root)
         desired_job = DesiredJob(
             job=job.id,
             spec=job.worker_spec,

@@ -82,7 +82,10 @@ class Enrolments:
         wall_clock: WallClock,
     ) -> None:
         """Load the tokens from the journal's `tables`. `admit_node` is `Core.admit_node`."""
-        self._fleet_state, self._audit, self._operators, self._admit_node = fleet_state, audit, operators, admit_node
+        self._fleet_state = fleet_state
+        self._audit = audit
+        self._operators = operators
+        self._admit_node = admit_node
         self._wall_clock = wall_clock
         self._tokens = {
             token.node: self._adjust_for_downtime(token)
@@ -269,11 +272,9 @@ class Enrolments:
 
     def renew_certificate(self, now: float, node: Node) -> None:
         """Send a new certificate for the same key if the announced one has less than half of its lifetime left."""
-        fleet_state, certificate_holder, lifetime_s = (
-            self._fleet_state,
-            node.certificate_holder,
-            self._fleet_state.rules.certificate_s,
-        )
+        fleet_state = self._fleet_state
+        certificate_holder = node.certificate_holder
+        lifetime_s = self._fleet_state.rules.certificate_s
         if (
             certificate_holder is None
             or not 0 < certificate_holder.expires_at - self._wall_clock.unix_time(now) < lifetime_s / 2
@@ -300,7 +301,10 @@ class Enrolments:
             node.profile.insecure and node.certificate_holder is not None and self._fleet_state.credentials.seals_jobs
         )
         downgrade = "would accept jobs that are not sealed; remove `insecure: true` from its agent.yaml once its older jobs have ended, and restart it"
-        return [*self._certificate_problems(now, node), *([downgrade] if accepts_unsealed else [])]
+        problems = self._certificate_problems(now, node)
+        if accepts_unsealed:
+            problems.append(downgrade)
+        return problems
 
     def _certificate_problems(self, now: float, node: Node) -> list[str]:
         remedy = f"`fogctl enroll {node.node} --replace` makes a line for a new one"
@@ -358,10 +362,8 @@ class Enrolments:
 
     def _create_broker_user(self, token: EnrolmentToken) -> None:
         key, fleet = self._one_time_key(token), self._fleet_state.credentials.fleet
-        publish_topic, subscribe_topic = (
-            topics.to_coordinator(fleet, key.user, topics.ENROL),
-            topics.from_coordinator(fleet, CLOUD_SITE, key.user, topics.ENROL),
-        )
+        publish_topic = topics.to_coordinator(fleet, key.user, topics.ENROL)
+        subscribe_topic = topics.from_coordinator(fleet, CLOUD_SITE, key.user, topics.ENROL)
         self._fleet_state.broker_users.add_member(token.node, "node")  # its certificate then works at once
         self._fleet_state.broker_users.add_temporary_user(
             key.login, TemporaryUser(key.password, publish_topics=(publish_topic,), subscribe_topics=(subscribe_topic,))

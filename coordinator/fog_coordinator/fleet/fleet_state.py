@@ -159,8 +159,12 @@ class FleetState:
 
     def _update_device_access(self, name: str, record: NodeRecord) -> None:
         """Have the broker block a device for as long as it lacks the right to send inference requests."""
-        if record.device:
-            (self.broker_users.remove if "infer" in record.effective_rights else self.broker_users.block)(name)
+        if not record.device:
+            return
+        if "infer" in record.effective_rights:
+            self.broker_users.remove(name)
+        else:
+            self.broker_users.block(name)
 
     def write_job(self, job: Job) -> None:
         """Write the job's row to the journal. For an ended or paused job, write its counter totals too."""
@@ -207,12 +211,8 @@ class FleetState:
         """Mark some of the nodes that have not confirmed their Desired for a resend, in round-robin order."""
         for name in list(islice(self._unconfirmed, MAX_RESENDS_PER_SWEEP)):
             del self._unconfirmed[name]
-            if (
-                (node := self.node_table.get(name)) is not None
-                and node.online
-                and node.desired_number
-                and self.desired_state.is_unconfirmed(node)
-            ):
+            node = self.node_table.get(name)
+            if node is not None and node.online and node.desired_number and self.desired_state.is_unconfirmed(node):
                 self.desired_state.mark_changed(name)
                 self._unconfirmed[name] = None
 
@@ -249,7 +249,8 @@ class FleetState:
         """
         self.job_table[job.id].invalidate_index()
         old_key = self.desired_state.job_keys.epoch_of(job)
-        if (lost_members := self.desired_state.reindex_job(job)) and old_key is not None and old_key.wrapped_keys:
+        lost_members = self.desired_state.reindex_job(job)
+        if lost_members and old_key is not None and old_key.wrapped_keys:
             job.view = max(job.view, old_key.last_granted_view + 1)
             self.log(
                 now, job, f"the job has a new key, because {format_list(lost_members, 20)} must not keep the old one"
@@ -360,11 +361,5 @@ class FleetState:
 
     def next_timer(self) -> float | None:
         """Return when the next reconciliation, deferred write or admission is due, or None if there is none."""
-        return min(
-            (
-                time
-                for time in (*self._reconcile_at.values(), *self._deferred_writes.values(), self.next_admission_at)
-                if time is not None
-            ),
-            default=None,
-        )
+        times = (*self._reconcile_at.values(), *self._deferred_writes.values(), self.next_admission_at)
+        return min((time for time in times if time is not None), default=None)

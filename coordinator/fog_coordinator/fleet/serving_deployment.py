@@ -23,14 +23,13 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
         return None
     assignment = next(iter(job.assignment_index.on_node(node)), None)
     if serving.split_state is None or assignment is None:
-        unsplit, memory = (
-            _entry_deployment(serving, node, "" if assignment is None else assignment.task),
-            serving.memory.get(node),
-        )
+        unsplit = _entry_deployment(serving, node, "" if assignment is None else assignment.task)
+        memory = serving.memory.get(node)
         return replace(unsplit, max_batch=memory.max_batch) if memory and memory.max_batch else unsplit
     if assignment.slot < 0:
         return _segment_deployment(serving, serving.split_state, assignment.task)
-    split_state, unsplit = serving.split_state, _entry_deployment(serving, node, assignment.task)
+    split_state = serving.split_state
+    unsplit = _entry_deployment(serving, node, assignment.task)
 
     def with_split(release: Release) -> Release:
         return replace(release, split=split_state.entry_split(assignment.task, release.version, release.export))
@@ -57,11 +56,9 @@ def _entry_deployment(serving: ServingJobState, node: str, task: str) -> Deploym
     deployment = Deployment(
         serving.model, active, standby, versions.falls_back, versions.shadow, serving.rollout.attempt, stable, task
     )
-    return (
-        replace(deployment, shadow=False, compare_on_labels=True)
-        if versions.shadow and serving.rollout.policy.labels
-        else deployment
-    )
+    if versions.shadow and serving.rollout.policy.labels:
+        return replace(deployment, shadow=False, compare_on_labels=True)
+    return deployment
 
 
 def _segment_deployment(serving: ServingJobState, split_state: SplitState, task: str) -> Deployment:
@@ -75,7 +72,8 @@ def _segment_deployment(serving: ServingJobState, split_state: SplitState, task:
         for version, served in serving.other_versions.items()
         if version in split_state.index.chains.get(task, ())
     )
-    attempt, links = serving.attempt, tuple(sorted(split_state.index.downstream.get(task, ())))
+    attempt = serving.attempt
+    links = tuple(sorted(split_state.index.downstream.get(task, ())))
     return Deployment(
         serving.model,
         with_split(serving.active),

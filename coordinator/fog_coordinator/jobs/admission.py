@@ -123,7 +123,8 @@ def choose_slots(job: Job, file: JobFile, method: Method, node_table: NodeTable,
     if not any(role.bound == "slot" for role in method.roles):
         job.reason = ""
         return True
-    matching, task = node_selection.matching_nodes(file.nodes, node_table), slot_task_needs(file, method)
+    matching = node_selection.matching_nodes(file.nodes, node_table)
+    task = slot_task_needs(file, method)
     refusals_by_node = {node.node: refusals(node, task, job, {}) for node in matching}
     job.roster, problem = node_selection.choose_roster(
         file.nodes,
@@ -202,7 +203,8 @@ def place_tasks(
         return WAITING, problem
     if file.contributions and (reason := too_many_nodes_reason(file, len(job.roster))):
         return WAITING, f"contributions: {reason}"
-    tasks, memory_needs = free_tasks(file, method), memory_needs_by_role(file, method)
+    tasks = free_tasks(file, method)
+    memory_needs = memory_needs_by_role(file, method)
     named_root = tree.named_root(file.given_topology, nodes_by_name)
     head_roles = [role for role in method.roles if role.bound == "tree"]
     if problem := _root_refusal(job, file, method, nodes_by_name, busy_nodes, named_root):
@@ -349,10 +351,8 @@ def _candidates_by_task(
         )
         candidates[task.task] = [node for node in fitting_nodes if node.node not in busy_nodes]
         if file.placement is None:
-            best, best_available = (
-                node_selection.best_node(fitting_nodes, job.roster),
-                node_selection.best_node(candidates[task.task], job.roster),
-            )
+            best = node_selection.best_node(fitting_nodes, job.roster)
+            best_available = node_selection.best_node(candidates[task.task], job.roster)
             if (
                 best is not None
                 and best.profile.tier == "cloud"
@@ -403,11 +403,9 @@ def _plan_tree(
             for head in tree_plan.heads
         }
         problems = merge_problems((name, reason.text) for name, reasons in refused.items() for reason in reasons)
-        return (
-            (WAITING, f"topology.parents: {'; '.join(problems)}", tree_plan)
-            if problems
-            else (PREPARING, None, tree_plan)
-        )
+        if problems:
+            return WAITING, f"topology.parents: {'; '.join(problems)}", tree_plan
+        return PREPARING, None, tree_plan
     if not tree_plan.shortage:
         return PREPARING, None, tree_plan
     tier, owners = tree_plan.shortage.head_tier, set(job.roster)

@@ -77,10 +77,8 @@ def _forget_checkpoints(now: float, job: Job, name: str, fleet_state: FleetState
                 {node: labels[-1] for node, labels in job.checkpoints.get(assignment.task, {}).items() if labels}
             )
             # Clearing the last instance's node makes the task start as a new instance, which fetches again.
-            assignment.checkpoint_source, assignment.last_instance = (
-                source if source != assignment.node else "",
-                ("", assignment.last_instance[1]),
-            )
+            assignment.checkpoint_source = source if source != assignment.node else ""
+            assignment.last_instance = ("", assignment.last_instance[1])
             fleet_state.log(
                 now,
                 job,

@@ -106,7 +106,8 @@ class Reconciler:
             or assignment.successor
             or assignment.checkpoint_source
         ]
-        if (indexed_state := (job.state, job.view, moves)) != entry.indexed_state:
+        indexed_state = (job.state, job.view, moves)
+        if indexed_state != entry.indexed_state:
             fleet_state.reindex_job(now, job)
         entry.unsettled_assignments, entry.indexed_state = unsettled, indexed_state
 
@@ -126,7 +127,10 @@ class Reconciler:
         if not job.view:
             return True
         if job.serves or job.under_way:
-            (start_serving_if_ready if job.serves else continue_if_ready)(now, job, fleet_state)
+            if job.serves:
+                start_serving_if_ready(now, job, fleet_state)
+            else:
+                continue_if_ready(now, job, fleet_state)
             return True
         if entry.file.privacy.is_enabled and (problems := privacy_problems(job, entry.file, fleet_state.node_table)):
             return self._refuse_job(now, entry, problems)

@@ -57,7 +57,8 @@ class Watchdog:
             self._split_controller.sweep(now)
         self._sweeps += 1
         sweep_stride = max(1, len(fleet_state.node_table) // NODES_PER_SWEEP)
-        if is_full_check := self._sweeps >= max(SWEEPS_PER_FULL_CHECK, sweep_stride):
+        is_full_check = self._sweeps >= max(SWEEPS_PER_FULL_CHECK, sweep_stride)
+        if is_full_check:
             self._sweeps = 0
         for entry in fleet_state.job_table.placed:  # this version may be unable to read the file of an ended job
             job = entry.job
@@ -113,11 +114,10 @@ class Watchdog:
         job, fleet_state = entry.job, self._fleet_state
         nodes = [node for name in sorted(entry.newcomers) if (node := fleet_state.node_table.get(name)) is not None]
         entry.newcomers.clear()
-        if (
-            nodes
-            and (without_slot := self._assign_slots(now, entry, nodes))
-            and (standby_nodes := sorted(without_slot.difference(job.standby_nodes)))
-        ):
+        if not nodes:
+            return
+        without_slot = self._assign_slots(now, entry, nodes)
+        if without_slot and (standby_nodes := sorted(without_slot.difference(job.standby_nodes))):
             job.standby_nodes = [
                 *(name for name in job.standby_nodes if fleet_state.node_table.get(name)),
                 *standby_nodes,

@@ -61,9 +61,8 @@ def move_tasks(
         if node is not None and node.revoked:
             assignment.away_since = node.lost_since
         elif node is None or node.state == OFFLINE:
-            assignment.away_since = (
-                assignment.away_since if assignment.away_since is not None else (node.since if node else now)
-            )
+            if assignment.away_since is None:
+                assignment.away_since = node.since if node else now
         else:
             assignment.away_since = None
             if (assignment.site, assignment.tier) != (node.profile.site, node.profile.tier):
@@ -143,11 +142,9 @@ def _reassign_parent(job: Job, assignment: Assignment) -> list[str]:
         return []
     old_parent, assignment.parent = assignment.parent, ""
     assignment.parent = tree.parent_for_new_node(job, assignment.site, assignment.tier, job.root)
-    return (
-        [f"{assignment.node} is at {assignment.site} now: {assignment.task} belongs to {assignment.parent}"]
-        if assignment.parent != old_parent
-        else []
-    )
+    if assignment.parent == old_parent:
+        return []
+    return [f"{assignment.node} is at {assignment.site} now: {assignment.task} belongs to {assignment.parent}"]
 
 
 def _hand_over_slot(now: float, job: Job, assignment: Assignment, node_table: NodeTable, rules: Rules) -> list[str]:
@@ -177,11 +174,10 @@ def _hand_over_slot(now: float, job: Job, assignment: Assignment, node_table: No
     if not peers:
         return []
     target = min(peers, key=lambda peer: (load[peer.node], tree.connectivity_sort_key(peer)))
-    source = (
-        assignment.node
-        if is_leaving
-        else newest_holder(available_replicas(job, assignment.task, node_table, exclude=assignment.node))
-    )
+    if is_leaving:
+        source = assignment.node
+    else:
+        source = newest_holder(available_replicas(job, assignment.task, node_table, exclude=assignment.node))
     text = f"{assignment.task} moves from {assignment.node}, which {'leaves' if is_leaving else 'is gone'}, to its neighbour {target.node}, with its samples"
     _assign_to_node(job, assignment, target, source)
     return [text]
@@ -209,11 +205,9 @@ def _choose_target(
         return preferred[0]
     if assignment.dataless_slot:
         return min(candidates, key=lambda node: _load_sort_key(job, assignment, node), default=None)
-    return (
-        tree.choose_successor(job, assignment, candidates, replica_holder)
-        if assignment.home[0]
-        else best_node(candidates, job.roster, replica_holder, assignment.site)
-    )
+    if assignment.home[0]:
+        return tree.choose_successor(job, assignment, candidates, replica_holder)
+    return best_node(candidates, job.roster, replica_holder, assignment.site)
 
 
 def _load_sort_key(job: Job, assignment: Assignment, node: Node) -> tuple[int, int, bool, str]:
@@ -242,16 +236,11 @@ def _recover(
         return []
     text = f"{assignment.task} moves from {assignment.node}, which {'is gone' if assignment.away_since is not None else 'refuses it'}, to {target.node}"
     _assign_to_node(job, assignment, target, recovery_plan.source)
-    return [
-        text
-        + (
-            f", from checkpoint {recovery_plan.label} on {recovery_plan.source}"
-            if recovery_plan.source
-            else ", from the beginning"
-            if assignment.has_run
-            else ""
-        )
-    ]
+    if recovery_plan.source:
+        text += f", from checkpoint {recovery_plan.label} on {recovery_plan.source}"
+    elif assignment.has_run:
+        text += ", from the beginning"
+    return [text]
 
 
 def _drain(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mapping[str, str]) -> list[str]:
@@ -262,13 +251,12 @@ def _drain(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mappin
         if node is not None and not node.leaving
         else None
     )
-    reason = (
-        f"{assignment.node} {refusal.text}"
-        if refusal is not None
-        else f"{assignment.preferred_node} is better placed"
-        if assignment.preferred_node
-        else f"{assignment.node} is draining"
-    )
+    if refusal is not None:
+        reason = f"{assignment.node} {refusal.text}"
+    elif assignment.preferred_node:
+        reason = f"{assignment.preferred_node} is better placed"
+    else:
+        reason = f"{assignment.node} is draining"
     successor = node_table.get(assignment.successor) if assignment.successor else None
     if successor is None or not is_available(successor) or worker_refusal(successor, job):
         assignment.successor = ""
@@ -319,14 +307,13 @@ def _switch_checkpoint_source(
 def _assign_to_node(job: Job, assignment: Assignment, node: Node, source: str) -> None:
     """Put a task on a node. `source` is the node with its newest checkpoint, or '' if there is none."""
     assignment.node, assignment.site, assignment.tier = node.node, node.profile.site, node.profile.tier
-    (
-        assignment.incarnation,
-        assignment.successor,
-        assignment.preferred_node,
-        assignment.away_since,
-        assignment.gone_since,
-    ) = 0, "", "", None, None
-    assignment.checkpoint_source, assignment.checkpoint_fetched = "" if source == node.node else source, False
+    assignment.incarnation = 0
+    assignment.successor = ""
+    assignment.preferred_node = ""
+    assignment.away_since = None
+    assignment.gone_since = None
+    assignment.checkpoint_source = "" if source == node.node else source
+    assignment.checkpoint_fetched = False
     if assignment.slot >= 0:
         job.roster[assignment.slot] = node.node
     job.assignment_index.reindex(assignment)

@@ -60,11 +60,12 @@ def update_table(
         assignment.drain_round = round_at_drain(job, assignment, node_table.get(assignment.node))
     log_lines = move_tasks(now, job, node_table, rules, busy, assignments)
     for assignment in assignments:
-        assignment.incarnation = (
-            0
-            if job.state == PREPARING
-            else incarnation_with_grace(now, job, assignment, node_table.get(assignment.node), rules)
-        )
+        if job.state == PREPARING:
+            assignment.incarnation = 0
+        else:
+            assignment.incarnation = incarnation_with_grace(
+                now, job, assignment, node_table.get(assignment.node), rules
+            )
         if assignment.incarnation and runs_last_instance(job, assignment, node_table.get(assignment.node)):
             assignment.last_instance = (assignment.node, assignment.incarnation)
     update_replica_holders(now, job, node_table, rules)
@@ -100,11 +101,9 @@ def update_table(
             if assignment.has_run:
                 restarted_nodes.add(assignment.node)
                 log_lines += _fetch_root_replica(job, assignment, node_table)
-            assignment.live_since_view, assignment.last_instance, assignment.live_at = (
-                job.view,
-                (assignment.node, assignment.incarnation),
-                now,
-            )
+            assignment.live_since_view = job.view
+            assignment.last_instance = (assignment.node, assignment.incarnation)
+            assignment.live_at = now
             node = node_table.get(assignment.node)
             assignment.live_link = NodeLink.of(node.profile) if node is not None else NodeLink()
             worker = node.workers.get(job.id) if node is not None else None
@@ -144,13 +143,11 @@ def _fetch_root_replica(job: Job, assignment: Assignment, node_table: NodeTable)
     """Make a root task that restarts on a node without its checkpoints fetch the newest replica."""
     if assignment.task != job.root or assignment.checkpoint_source or newest_label(job, assignment) != NO_CHECKPOINT:
         return []
-    assignment.checkpoint_source, assignment.checkpoint_fetched = (
-        newest_holder(available_replicas(job, assignment.task, node_table, exclude=assignment.node)),
-        False,
+    assignment.checkpoint_source = newest_holder(
+        available_replicas(job, assignment.task, node_table, exclude=assignment.node)
     )
+    assignment.checkpoint_fetched = False
     job.assignment_index.reindex(assignment)
-    return (
-        [f"{assignment.task} asks {assignment.checkpoint_source} for its checkpoint: {assignment.node} has none"]
-        if assignment.checkpoint_source
-        else []
-    )
+    if not assignment.checkpoint_source:
+        return []
+    return [f"{assignment.task} asks {assignment.checkpoint_source} for its checkpoint: {assignment.node} has none"]

@@ -47,7 +47,8 @@ def available_replicas(job: Job, task: str, node_table: NodeTable, exclude: str 
     if newest_labels and convert(job.spec.get("privacy") or {}, Privacy).forbids_repeated_rounds:
         best = max(labels[-1] for name, labels in job.checkpoints[task].items() if labels and name != exclude)
         # A label is checkpointed twice, and an earlier holder may have only the first of the two.
-        if newest_labels.get(holder := job.replica_holders.get(task, "")) == best:
+        holder = job.replica_holders.get(task, "")
+        if newest_labels.get(holder) == best:
             return {holder: best}
         return {name: label for name, label in newest_labels.items() if label == best or task != job.root}
     return newest_labels
@@ -88,14 +89,8 @@ def plan_recovery(
             source,
             replicas.get(source, 0),
         )
-    return RecoveryPlan(
-        gone_since
-        + (
-            rules.orphan_after_s
-            if assignment.has_run and assignment.stateful and not can_restart_fresh
-            else rules.move_after_s
-        )
-    )
+    would_lose_state = assignment.has_run and assignment.stateful and not can_restart_fresh
+    return RecoveryPlan(gone_since + (rules.orphan_after_s if would_lose_state else rules.move_after_s))
 
 
 def takeover_time(assignment: Assignment, gone_since: float, rules: Rules) -> float | None:

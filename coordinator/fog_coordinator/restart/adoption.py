@@ -146,11 +146,10 @@ class Adoption:
         for end in ends:
             entry = fleet_state.job_table.get(end.job)
             job = entry.job if entry is not None and entry.job.submitted_at == end.submitted_at else None
-            is_relevant = (
-                (end.job, end.submitted_at) not in fleet_state.desired_state.ended_jobs
-                if job is None
-                else job.adopted and job.state not in ENDED_STATES
-            )
+            if job is None:
+                is_relevant = (end.job, end.submitted_at) not in fleet_state.desired_state.ended_jobs
+            else:
+                is_relevant = job.adopted and job.state not in ENDED_STATES
             if not is_relevant or not fleet_state.desired_state.table_mac.verify_job_end(end):
                 continue
             if job is None:
@@ -321,9 +320,10 @@ class Adoption:
             self._may_send_table(name, table.job) for name in pending.awaited_nodes
         ):
             # Ask the other nodes now, since their next heartbeats may come after TABLE_TIMEOUT_S.
-            for other in self.nodes_with_job(table.job) if is_first else ():
-                if other.online and other is not node:
-                    self.request_tables(now, other)
+            if is_first:
+                for other in self.nodes_with_job(table.job):
+                    if other.online and other is not node:
+                        self.request_tables(now, other)
             return {}
         return self._pending_tables.pop(table.job).tables
 
@@ -356,15 +356,10 @@ class Adoption:
 
     def describe_unknown_jobs(self, node: Node) -> list[str]:
         """Return a line for an operator about each job that the node runs or stores and the coordinator does not know."""
-        jobs = (
-            [
-                job
-                for job in self._fleet_state.desired_state.jobs_to_adopt(node)
-                if job not in self._fleet_state.job_table
-            ]
-            if node.online
-            else []
-        )
+        if not node.online:
+            return []
+        fleet_state = self._fleet_state
+        jobs = [job for job in fleet_state.desired_state.jobs_to_adopt(node) if job not in fleet_state.job_table]
         lines = {
             job: f"{'runs' if job in node.workers else 'holds'} {job}, which this coordinator does not know"
             for job in jobs
@@ -520,7 +515,9 @@ def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, me
         job.started_at = now - table.age_s if begun else None
         job.paused_at, job.paused_s = (now if begun and not live else None), 0.0
     index = {task.task: task.index for task in free_tasks(file, method)}
-    job.spec, job.planned_settings, job.memory_needs = table.spec, {}, dict(memory_needs_by_role(file, method))
+    job.spec = table.spec
+    job.planned_settings = {}
+    job.memory_needs = dict(memory_needs_by_role(file, method))
     job.adopted, job.files = True, table.files
     job.apply_job_file(file, method)
     if job.serves:
@@ -533,16 +530,17 @@ def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, me
     mark_inheritable_tasks(job.assignments, file, method)
     nodes = {peer.slot: peer.node for peer in placement.tasks if peer.slot >= 0}
     job.roster = [nodes[slot] for slot in sorted(nodes)]
-    job.view, job.replica_holders, job.row_terms, job.stop_reason = (
-        placement.view,
-        dict(placement.buddies),
-        dict(placement.terms),
-        placement.stop,
-    )
+    job.view = placement.view
+    job.replica_holders = dict(placement.buddies)
+    job.row_terms = dict(placement.terms)
+    job.stop_reason = placement.stop
     job.tree_view = placement.tree
-    for assignment in job.assignments if placement.tree is not UNSET else ():
-        assignment.stateful &= assignment.binding != "tree"  # as in auto_tree.assign_tree
-    job.ingress, job.published_ingress, job.inputs = dict(placement.ingress), dict(placement.ingress), table.inputs
+    if placement.tree is not UNSET:
+        for assignment in job.assignments:
+            assignment.stateful &= assignment.binding != "tree"  # as in auto_tree.assign_tree
+    job.ingress = dict(placement.ingress)
+    job.published_ingress = dict(placement.ingress)
+    job.inputs = table.inputs
     job.record_incarnations()
 
 
@@ -558,17 +556,16 @@ def _adopt_serving_row(now: float, job: Job, table: DesiredJob, file: JobFile, m
     (peer,), deployment = _receiver_rows(table), table.deployment
     split_state = (job.serving.split_state if job.serving is not None else None) or new_split_state(file)
     job.serving = adopt_serving_state(now, job, peer.node, deployment, table.placement.view)
-    job.serving.split_state, assignment = split_state, _assignment_from_peer(now, peer, method, {}, {})
+    job.serving.split_state = split_state
+    assignment = _assignment_from_peer(now, peer, method, {}, {})
     if (existing := job.assignment_of(peer.task)) is None:
         if job.assignment_index.on_node(peer.node):  # in another role, by an older table
             drop_assignments(job, [peer.node])
         add_assignment(job, assignment)
     else:
-        existing.incarnation, existing.live_since_view, existing.last_instance = (
-            assignment.incarnation,
-            assignment.live_since_view,
-            assignment.last_instance,
-        )
+        existing.incarnation = assignment.incarnation
+        existing.live_since_view = assignment.live_since_view
+        existing.last_instance = assignment.last_instance
     job.adopted, job.view = True, max(job.view, table.placement.view)
     job.max_incarnations[peer.node] = max(job.max_incarnations.get(peer.node, 0), peer.incarnation)
     if split_state is not None and split_state.plan.is_cut and not deployment.is_helper:

@@ -25,9 +25,8 @@ class DiskStatus:
 
         `OpenInference` counts as a write, because admitting a user to inference changes a job's placement table.
         """
-        if (
-            not self.writable
-            and request_type is not Ping
-            and (request_type.required_role != "read" or request_type is OpenInference or not self.readable)
-        ):
+        if self.writable or request_type is Ping:
+            return
+        needs_write = request_type.required_role != "read" or request_type is OpenInference
+        if needs_write or not self.readable:
             raise Refused(f"{request_type.command} was not done: {self.problem}")

@@ -66,15 +66,12 @@ def _job_violations(entry: JobEntry) -> Iterator[str]:
 
 
 def _split_violations(job: Job, split_state: SplitState) -> Iterator[str]:
-    entries, segments = (
-        {assignment.task for assignment in job.assignments if assignment.slot >= 0},
-        {assignment.task for assignment in job.assignment_index.without_slot},
-    )
+    entries = {assignment.task for assignment in job.assignments if assignment.slot >= 0}
+    segments = {assignment.task for assignment in job.assignment_index.without_slot}
     if len({assignment.node for assignment in job.assignments}) != len(job.assignments):
         yield "a node has two tasks"
-    if unassigned_tasks := (split_state.entries.keys() - entries) | (
-        split_state.capacities.keys() - entries - segments
-    ):
+    unassigned_tasks = (split_state.entries.keys() - entries) | (split_state.capacities.keys() - entries - segments)
+    if unassigned_tasks:
         yield f"the cuts name {sorted(unassigned_tasks)}, which have no such seat"
     rebuilt_index = HelperIndex(split_state.entries)
     if (split_state.index.partners, split_state.index.chains) != (rebuilt_index.partners, rebuilt_index.chains):
@@ -86,7 +83,8 @@ def _split_violations(job: Job, split_state: SplitState) -> Iterator[str]:
             if len(choice.older_chains) > MAX_OLDER_CHAINS or len(set(choice.chains)) != len(choice.chains):
                 yield f"{entry} has too many chains of version {version}, or one twice"
             for chain in choice.chains:
-                first_blocks, tasks = [hop.first_block for hop in chain.hops], set(chain.tasks[1:])
+                first_blocks = [hop.first_block for hop in chain.hops]
+                tasks = set(chain.tasks[1:])
                 if (
                     (chain.entry, chain.version) != (entry, version)
                     or first_blocks != sorted(set(first_blocks))

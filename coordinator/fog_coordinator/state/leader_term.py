@@ -38,6 +38,7 @@ class LeaderTerm:
         A higher term means that the journal was lost or restored, or that another coordinator has taken over.
         """
         if claimed_term > self.term_for(node) and now >= self._claims.get(node, (0, now))[1]:
-            self._claims[node], self.needs_commit = (claimed_term, now + MIN_CLAIM_INTERVAL_S), True
+            self._claims[node] = (claimed_term, now + MIN_CLAIM_INTERVAL_S)
+            self.needs_commit = True
             if claimed_term <= min(self.number + MAX_TERM_JUMP, MAX_SAFE_INTEGER // 2):
                 self.number = claimed_term + 1

@@ -57,11 +57,9 @@ class SimilarProblems:
 
     @property
     def text(self) -> str:
-        return (
-            f"{self._first_text} (on {next(iter(self.nodes))}; similar on the others)"
-            if self._texts_differ and len(self.nodes) > 1
-            else self._first_text
-        )
+        if self._texts_differ and len(self.nodes) > 1:
+            return f"{self._first_text} (on {next(iter(self.nodes))}; similar on the others)"
+        return self._first_text
 
 
 def group_similar(problems: Iterable[tuple[str, str]]) -> list[SimilarProblems]:

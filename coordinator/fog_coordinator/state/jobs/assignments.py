@@ -159,7 +159,9 @@ class Assignment(Struct):
     @property
     def binding(self) -> Literal["slot", "free", "tree"]:
         """What the task is bound to: a slot, the aggregation tree, or nothing. See `fog_learning.core.method.Role`."""
-        return "slot" if self.slot >= 0 else "tree" if self.home[0] else "free"
+        if self.slot >= 0:
+            return "slot"
+        return "tree" if self.home[0] else "free"
 
     @property
     def has_run(self) -> bool:

@@ -334,12 +334,11 @@ class Job(Struct, dict=True):
     def memory_on(self, node: str) -> int:
         """Return the bytes that the job's worker on a node should need, or 0 if unknown or the node has no task."""
         assignments = self.assignment_index.on_node(node)
-        return min(
-            MAX_SAFE_INTEGER,
-            self.serving_bytes(node)
-            if self.serves and assignments
-            else worker_bytes(self.memory_needs.get(assignment.memory_key, 0) for assignment in assignments),
-        )
+        if self.serves and assignments:
+            needed_bytes = self.serving_bytes(node)
+        else:
+            needed_bytes = worker_bytes(self.memory_needs.get(assignment.memory_key, 0) for assignment in assignments)
+        return min(MAX_SAFE_INTEGER, needed_bytes)
 
     @property
     def module(self) -> ShippedModule | None:
@@ -378,11 +377,9 @@ class Job(Struct, dict=True):
     @property
     def worker_spec(self) -> dict[str, Any]:
         """The job file as workers receive it, with the keys that placement has chosen."""
-        return (
-            {**self.spec, "method": {**self.spec["method"], **self.planned_settings}}
-            if self.planned_settings
-            else self.spec
-        )
+        if not self.planned_settings:
+            return self.spec
+        return {**self.spec, "method": {**self.spec["method"], **self.planned_settings}}
 
     @property
     def assignment_index(self) -> AssignmentIndex:
@@ -504,15 +501,16 @@ class Job(Struct, dict=True):
 
     def final_state(self, reason: str) -> str:
         """Return the job's state once its root has finished. `reason` says why it failed, and is '' if it did not."""
-        return CANCELLED if self.cancel_by is not None else FAILED if reason else FINISHED
+        if self.cancel_by is not None:
+            return CANCELLED
+        return FAILED if reason else FINISHED
 
     def age_s(self, now: float) -> float:
         """Return the job's clock at `now`: the seconds since training could begin, without pauses."""
-        return (
-            0.0
-            if self.started_at is None
-            else max(0.0, (now if self.paused_at is None else self.paused_at) - self.started_at - self.paused_s)
-        )
+        if self.started_at is None:
+            return 0.0
+        until = now if self.paused_at is None else self.paused_at
+        return max(0.0, until - self.started_at - self.paused_s)
 
     def wall_s(self, now: float) -> float:
         """Return the job's clock at `now`, or at its end if it has ended."""

@@ -60,13 +60,12 @@ class NodeMessageLog:
             line.similar.add(node, text)
             line.report_counts[node] += 1
             max_count = max(line.report_counts.values())
-            count_suffix = (
-                ""
-                if max_count == 1
-                else f" ({max_count} times)"
-                if len(line.report_counts) == 1
-                else f" (up to {max_count} times each)"
-            )
+            if max_count == 1:
+                count_suffix = ""
+            elif len(line.report_counts) == 1:
+                count_suffix = f" ({max_count} times)"
+            else:
+                count_suffix = f" (up to {max_count} times each)"
             if row := self._log.amend(
                 line.line_number,
                 f"{prefix.format(format_list(list(line.report_counts)))}{count_suffix}: {line.similar.text}",

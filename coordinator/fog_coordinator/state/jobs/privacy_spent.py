@@ -34,10 +34,8 @@ def job_privacy(entry: JobEntry, closed_rounds: int = 0) -> JobPrivacy | UnsetTy
     file, secure = entry.file, bool(entry.file.privacy.secure)
     if not (dp := file.privacy.dp):
         return JobPrivacy(secure, simulated=bool(job.simulated)) if secure else UNSET
-    spent, in_every_round = (
-        min(dp.epsilon, job.epsilon_spent or 0.0),
-        file.participation is None and file.rounds is None,
-    )
+    spent = min(dp.epsilon, job.epsilon_spent or 0.0)
+    in_every_round = file.participation is None and file.rounds is None
     # The result may overtake the nodes' last reports, so a job that has run all rounds may have spent its full limit.
     if max(closed_rounds, entry.history.newest_round) >= job.rounds and (in_every_round or not spent):
         spent = dp.epsilon

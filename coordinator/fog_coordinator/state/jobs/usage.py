@@ -68,10 +68,8 @@ class TrafficMeters:
         names = [name for name in self._meter_names.get(node, ()) if not name.endswith("/0")]
         while len(names) >= MAX_METERS_PER_NODE:
             oldest, merged = self._meters.pop(names.pop(0)), self._meters.setdefault(f"{node}/0", SentMeter())
-            merged.sent, merged.ideal_bytes = (
-                merged.sent + oldest.sent,
-                min(MAX_SAFE_INTEGER, merged.ideal_bytes + oldest.ideal_bytes),
-            )
+            merged.sent = merged.sent + oldest.sent
+            merged.ideal_bytes = min(MAX_SAFE_INTEGER, merged.ideal_bytes + oldest.ideal_bytes)
         return names
 
 
@@ -157,16 +155,16 @@ class RoundUsage:
             since_round = (
                 previous.round if snapshot_number == usage.first_index > cursor.snapshot_number else snapshot.round
             )
-            if (
-                span := self._span_to_update(
-                    max(1, min(since_round, snapshot.round)), max(1, since_round, snapshot.round), closed_rounds
-                )
-            ) is not None:
+            span = self._span_to_update(
+                max(1, min(since_round, snapshot.round)), max(1, since_round, snapshot.round), closed_rounds
+            )
+            if span is not None:
                 span.sent_bytes = min(MAX_SAFE_INTEGER, span.sent_bytes + snapshot.sent_bytes - previous.sent_bytes)
                 span.joules = min(MAX_SAFE_INTEGER, span.joules + snapshot.joules - previous.joules)
             cursor.snapshot_number, cursor.snapshot = snapshot_number, snapshot
         training_j = max(cursor.training_j, usage.training_j, cursor.snapshot.joules)
-        self.joules, cursor.training_j = min(MAX_SAFE_INTEGER, self.joules + training_j - cursor.training_j), training_j
+        self.joules = min(MAX_SAFE_INTEGER, self.joules + training_j - cursor.training_j)
+        cursor.training_j = training_j
         self._dirty_pages.add(0)
 
     def _span_to_update(self, first: int, last: int, closed_rounds: int) -> UsageSpan | None:
@@ -175,7 +173,8 @@ class RoundUsage:
             if len(self._spans) >= 2 * closed_rounds + MAX_EXTRA_SPANS:
                 return None
             page = next(reversed(self._pages), 1)
-            page += len(self._pages.get(page, ())) >= SPANS_PER_PAGE
+            if len(self._pages.get(page, ())) >= SPANS_PER_PAGE:
+                page += 1
             self._pages.setdefault(page, []).append(UsageSpan(first, last))
             self._spans[first, last] = page, self._pages[page][-1]
         page, span = self._spans[first, last]

@@ -179,12 +179,9 @@ class Node(Struct):
         if not free:
             return None
         free -= sum(self.unused_reserved_bytes(job, needed_bytes) for job, needed_bytes in self.reserved_bytes.items())
-        return max(
-            1,
-            min(free, self.profile.memory_bytes - sum(self.reserved_bytes.values()))
-            if self.profile.memory_bytes
-            else free,
-        )
+        if self.profile.memory_bytes:
+            free = min(free, self.profile.memory_bytes - sum(self.reserved_bytes.values()))
+        return max(1, free)
 
     def unused_reserved_bytes(self, job: str, needed_bytes: int) -> int:
         """Return how many of the bytes that a job needs here its worker has not allocated yet."""

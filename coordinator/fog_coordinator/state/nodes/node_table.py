@@ -66,7 +66,8 @@ class NodeTable:
                 persisted_message_at=row.last_message_at,
                 removed_jobs=row.removed_jobs,
             )
-            self._nodes[row.node], node.persisted_totals = node, dict(row.totals.sums())
+            self._nodes[row.node] = node
+            node.persisted_totals = dict(row.totals.sums())
             node.metered = row.metered
             self._apply_profile(node, row.profile)
         self._by_last_seen: dict[bool, OrderedDict[str, Node]] = {False: OrderedDict(self._nodes), True: OrderedDict()}
@@ -178,9 +179,9 @@ class NodeTable:
         """Set the node's profile, overridden by its record, and check its version, site and certificate."""
         record = node.record = self.records.get(node.node)
         node.operator_labels = self.records.labels(node.node)
-        site, node.exclusion_reason = (
-            node.announced_location[1],
-            self.records.exclusion_reason(node.node) or version_mismatch(profile.version, profile.oldest_peer),
+        site = node.announced_location[1]
+        node.exclusion_reason = self.records.exclusion_reason(node.node) or version_mismatch(
+            profile.version, profile.oldest_peer
         )
         if record is not None:
             profile = replace(profile, tier=record.tier, site=record.site)

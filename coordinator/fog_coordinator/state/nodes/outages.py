@@ -26,10 +26,8 @@ class OutageTracker(Struct):
     def on_report(self, now: float, link: LinkReport, listening_since: float) -> None:
         """Handle a heartbeat's link report. `listening_since` is when the coordinator last connected to the broker."""
         if link.reconnections != self._reconnections:
-            self._reconnections, self.node_at_fault = (
-                link.reconnections,
-                now - (link.recent_outage_s or 0.0) > listening_since,
-            )
+            self._reconnections = link.reconnections
+            self.node_at_fault = now - (link.recent_outage_s or 0.0) > listening_since
 
     def on_offline(self, link: LinkReport, workers: Iterable[WorkerState]) -> None:
         """Count the connection as stalled if the node's last report equals that before its previous outage.

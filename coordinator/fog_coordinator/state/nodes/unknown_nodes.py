@@ -33,11 +33,9 @@ class UnknownNodes:
         if is_id(site):
             return [site]
         known_node = node_table.get(name)
-        return (
-            [known_node.profile.site]
-            if known_node
-            else sorted({*DEFAULT_SITES, *(node.profile.site for node in node_table)})
-        )
+        if known_node:
+            return [known_node.profile.site]
+        return sorted({*DEFAULT_SITES, *(node.profile.site for node in node_table)})
 
     def forget(self, name: str) -> None:
         self._asked_at.pop(name, None)

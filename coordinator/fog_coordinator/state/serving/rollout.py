@@ -196,11 +196,9 @@ class Rollout(Struct):
                 return VersionAssignment(self.new_version, transition.fallback, falls_back=True)
             return VersionAssignment(transition.fallback, self.new_version, shadow=self.phase == "canary")
         if (lagging := self.lagging.get(node)) is not None:
-            return (
-                VersionAssignment(lagging.fallback)
-                if lagging.reason
-                else VersionAssignment(self.stable_version, lagging.fallback, falls_back=True)
-            )
+            if lagging.reason:
+                return VersionAssignment(lagging.fallback)
+            return VersionAssignment(self.stable_version, lagging.fallback, falls_back=True)
         return VersionAssignment(self.stable_version)
 
     def awaited_nodes(self, reports: Mapping[str, NodeReport]) -> list[str]:
@@ -285,9 +283,8 @@ class Rollout(Struct):
         if self.phase == "rolling_back":
             if all(node in self.transitions and self.transitions[node].reason for node in self.awaited_nodes(reports)):
                 for node in self.awaited_nodes(reports):
-                    if (
-                        state := self._current_state(reports[node])
-                    ) is not None and state.active_version == self.new_version:
+                    state = self._current_state(reports[node])
+                    if state is not None and state.active_version == self.new_version:
                         self.lagging[node] = NodeTransition(self.new_version, reason=self.transitions[node].reason)
                 self._enter_phase("rolled_back")
         elif failed := next((node for node, transition in self.transitions.items() if transition.reason), None):
@@ -311,10 +308,8 @@ class Rollout(Struct):
                 for node, report in reports.items()
                 if node not in self.transitions or not self._has_reached_target(node, report)
             ]
-            self.lagging, self.previous_version = (
-                {node: self.lagging[node] for node in missed if node in self.lagging},
-                0,
-            )
+            self.lagging = {node: self.lagging[node] for node in missed if node in self.lagging}
+            self.previous_version = 0
             self._enter_phase("done")
             self._mark_lagging((node for node in missed if not reports[node].crashing), self.old_version)
         elif self.phase == "switching" and not any(reports[node].available for node in self.transitions):
@@ -369,15 +364,11 @@ class Rollout(Struct):
         if state.is_shadowing and self.phase != "canary":
             return False
         if self.phase == "rolling_back":
-            return state.active_version == transition.fallback and self.new_version not in {
-                *state.loaded_versions,
-                state.loading_version,
-            } - {transition.fallback}
-        return (
-            state.active_version == self.new_version
-            if self.phase == "switching"
-            else self.new_version in state.loaded_versions
-        )
+            in_memory = {*state.loaded_versions, state.loading_version} - {transition.fallback}
+            return state.active_version == transition.fallback and self.new_version not in in_memory
+        if self.phase == "switching":
+            return state.active_version == self.new_version
+        return self.new_version in state.loaded_versions
 
     def _all_reached_target(self, reports: Mapping[str, NodeReport]) -> bool:
         return any(reports[node].available for node in self.transitions) and not self.awaited_nodes(reports)
@@ -389,20 +380,17 @@ class Rollout(Struct):
             transition.reason = transition.reason or transition.last_crash_reason
         if transition.reason or not report.available:
             return False
-        target_version, state = (
-            self.stable_version
-            if node not in self.transitions
-            else self.new_version
-            if self.phase in FORWARD_PHASES
-            else transition.fallback,
-            self._current_state(report),
-        )
+        if node not in self.transitions:
+            target_version = self.stable_version
+        elif self.phase in FORWARD_PHASES:
+            target_version = self.new_version
+        else:
+            target_version = transition.fallback
+        state = self._current_state(report)
         # The worker of a lagging node may still be waiting for memory.
         not_started = node not in self.transitions and report.state is None and not report.silent
-        previous_shadowed, transition.shadowed_requests = (
-            transition.shadowed_requests,
-            state.shadow.requests if state is not None else 0,
-        )
+        previous_shadowed = transition.shadowed_requests
+        transition.shadowed_requests = state.shadow.requests if state is not None else 0
         is_shadow_stalled = self._is_comparing(report) and transition.shadowed_requests == previous_shadowed
         transition.waited_s = (
             0.0
@@ -413,23 +401,20 @@ class Rollout(Struct):
             transition.reason = printable(state.failed_versions[target_version], MAX_REASON_CHARS) or "no reason given"
         elif is_shadow_stalled:
             # The limit has a floor, because a report is some seconds old.
-            if transition.waited_s >= (limit_s := max(self.policy.load_timeout_s, CANARY_IDLE_AFTER_S)):
+            limit_s = max(self.policy.load_timeout_s, CANARY_IDLE_AFTER_S)
+            if transition.waited_s >= limit_s:
                 transition.reason = f"a shadowed request has not ended after {limit_s:g} s (--load-timeout)"
                 return True
         elif transition.waited_s >= self.policy.load_timeout_s:
             hangs = state is None or state.loading_version > 0
-            cause = (
-                "its worker does not report"
-                if state is None
-                else "loading does not finish"
-                if hangs
-                else "the file has not arrived"
-            )
-            cause = (
-                "its files have not arrived, or its segments are not ready"
-                if state is not None and state.split and not hangs
-                else cause
-            )
+            if state is None:
+                cause = "its worker does not report"
+            elif hangs:
+                cause = "loading does not finish"
+            elif state.split:
+                cause = "its files have not arrived, or its segments are not ready"
+            else:
+                cause = "the file has not arrived"
             transition.reason = f"version {target_version} is not ready after {self.policy.load_timeout_s:g} s (--load-timeout): {cause}"
             return hangs
         return False
@@ -500,10 +485,8 @@ class Rollout(Struct):
 
     def _choose_canaries(self, elapsed_s: float, age_s: float, reports: Mapping[str, NodeReport]) -> None:
         """Replace the canaries that are lost or get no requests, and add more until there are enough."""
-        candidates, lost = (
-            [node for node in self._candidates(reports) if not self._is_stuck_with_new(node)],
-            set(self._find_lost_canaries(reports)),
-        )
+        candidates = [node for node in self._candidates(reports) if not self._is_stuck_with_new(node)]
+        lost = set(self._find_lost_canaries(reports))
         busy_candidates = sum(reports[node].recent_requests > 0 for node in candidates)
         for node, transition in list(self.transitions.items()):
             idle = (
@@ -517,7 +500,8 @@ class Rollout(Struct):
             ):
                 del self.transitions[node]
                 busy_candidates -= 1
-                if replaced_canary := node if node in lost else transition.replaces:
+                replaced_canary = node if node in lost else transition.replaces
+                if replaced_canary:
                     self.lost_canaries.append(replaced_canary)
         for node in candidates[: max(0, self._canary_count(reports) - len(self.transitions))]:
             self.transitions[node] = self._new_transition(

@@ -56,11 +56,9 @@ def gate_results(policy: RolloutPolicy, counts: ShadowCounts) -> tuple[GateResul
     total, old_s, new_s = counts.requests, counts.active_p95_s, counts.standby_p95_s
     if not total:
         return ()
-    agreement, old_errors, new_errors = (
-        counts.agreed / total,
-        counts.active_errors / total,
-        counts.standby_errors / total,
-    )
+    agreement = counts.agreed / total
+    old_errors = counts.active_errors / total
+    new_errors = counts.standby_errors / total
     return (
         GateResult("requests", total >= policy.min_requests, str(total), f"at least {policy.min_requests}"),
         GateResult(
