@@ -295,7 +295,7 @@ class FleetState:
             self.next_admission_at = now + self.rules.coalesce_delay_s(len(self.node_table))
 
     def on_export_changed(self, now: float) -> None:
-        """Wake the serving jobs and rollouts that may be waiting for a model export that has now succeeded or failed."""
+        """Wake the serving jobs and rollouts after a model export has succeeded or failed."""
         self.schedule_admission(now)
         for entry in self.job_table.placed:
             if entry.job.serves:

@@ -156,5 +156,8 @@ class TableExcerpts:
 
 
 def _has_slow_link(peer: Peer) -> bool:
-    """Whether the task's link is slow. Every excerpt includes a slow link, because other tasks give its node more time."""
+    """Whether the task's link is slow.
+
+    Every excerpt includes a slow link, because other tasks give its node more time.
+    """
     return (peer.link.bandwidth_bytes_s or SLOW_LINK_BYTES_S) < SLOW_LINK_BYTES_S

@@ -39,7 +39,10 @@ class Reconciler:
         self._fleet_state = fleet_state
 
     def admit_waiting_jobs(self, now: float) -> None:
-        """Start waiting jobs in order of submission. A job that must wait keeps its claim on the nodes that it needs."""
+        """Start waiting jobs in order of submission.
+
+        A job that must wait keeps its claim on the nodes that it needs.
+        """
         fleet_state = self._fleet_state
         fleet_state.next_admission_at = None
         for job, log_line in chain(
@@ -122,7 +125,10 @@ class Reconciler:
         return False
 
     def _preflight(self, now: float, entry: JobEntry) -> bool:
-        """Evaluate the workers' preflight reports, and start the job if they allow it. Return False if it has failed."""
+        """Evaluate the workers' preflight reports, and start the job if they allow it.
+
+        Return False if it has failed.
+        """
         job, fleet_state = entry.job, self._fleet_state
         if not job.view:
             return True

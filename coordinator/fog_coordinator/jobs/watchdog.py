@@ -110,7 +110,10 @@ class Watchdog:
                 entry.newcomers.add(node.node)
 
     def admit_newcomers(self, now: float, entry: JobEntry) -> None:
-        """Give slots to the nodes that have newly appeared. Those for which none is free are logged and put on standby."""
+        """Give slots to the nodes that have newly appeared.
+
+        Those for which none is free are logged and put on standby.
+        """
         job, fleet_state = entry.job, self._fleet_state
         nodes = [node for name in sorted(entry.newcomers) if (node := fleet_state.node_table.get(name)) is not None]
         entry.newcomers.clear()

@@ -355,7 +355,7 @@ class Adoption:
             self._fleet_state.write_job(entry.job)
 
     def describe_unknown_jobs(self, node: Node) -> list[str]:
-        """Return a line for an operator about each job that the node runs or stores and the coordinator does not know."""
+        """Return a line for an operator about each unknown job that the node runs or stores."""
         if not node.online:
             return []
         fleet_state = self._fleet_state
@@ -450,7 +450,10 @@ def _remember(cache: dict[K, V], key: K, value: V) -> None:
 
 
 def _pause(now: float, job: Job, pause: PauseRecord, fleet_state: FleetState) -> None:
-    """Pause a job that has just been adopted. Its view is not raised, so that any later table of a node still counts."""
+    """Pause a job that has just been adopted.
+
+    Its view is not raised, so that any later table of a node still counts.
+    """
     if job.under_way:
         job.started_at, job.paused_s = now - pause.age_s, 0.0
     job.max_incarnations |= {

@@ -82,7 +82,10 @@ class AssignmentIndex:
 
 
 def memory_key_of(role: str, group: str) -> str:
-    """Return the key in `Job.memory_needs` for a role's tasks with a group's model. An empty group is the job's model."""
+    """Return the key in `Job.memory_needs` for a role's tasks with a group's model.
+
+    An empty group is the job's model.
+    """
     return f"{role}/{group}" if group else role
 
 

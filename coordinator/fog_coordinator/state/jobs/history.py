@@ -88,7 +88,7 @@ class RoundHistory:
         self.last_evaluated_round: dict[int, int] = {}
         """For each slot, the newest round whose model it has evaluated on its local rows."""
         self.gains: dict[int, tuple[float, int, int]] = {}
-        """For each slot, its total contribution, the rounds measured, and those in which it shared a cluster's value."""
+        """For each slot: its total contribution, the rounds measured, and those with a value shared by a cluster."""
         self.last_pairwise_round = 0
         """The newest round that reports a value for each pair of slots, or 0 if none does."""
         self.metric_names: set[str] = set()

@@ -207,7 +207,10 @@ class JobTable:
     """Entries by job id, in the order of submission."""
 
     def __init__(self, check_job: JobChecker, tables: JournalTables) -> None:
-        """Load the jobs from the journal's `tables`. Those that this version cannot run fail, and go into `unreadable`."""
+        """Load the jobs from the journal's `tables`.
+
+        Those that this version cannot run fail, and go into `unreadable`.
+        """
         self._check_job = check_job
         self._entries: dict[str, JobEntry] = {}
         self.forgotten: set[str] = set()

@@ -153,7 +153,7 @@ class EndingJobs:
             self._jobs[job] = (now + self._max_wait_s(len(nodes)), nodes)
 
     def on_heartbeat(self, node: Node) -> list[str]:
-        """Stop waiting for the node in jobs whose worker there is gone, and return the ending jobs that still have one."""
+        """Return the ending jobs with a worker on this node. The others stop waiting for the node."""
         ending = [job for job, (_, nodes) in self._jobs.items() if node.node in nodes]
         for job in ending:
             if job not in node.workers:

@@ -1,4 +1,7 @@
-"""A node as the coordinator knows it: its connection, its profile and the operators' record of it. Read `node.py` first."""
+"""A node as the coordinator knows it: its connection, its profile and the operators' record of it.
+
+Read `node.py` first.
+"""
 
 from fog_common.compat.deprecation import keep_old_names
 

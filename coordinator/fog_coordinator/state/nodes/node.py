@@ -173,7 +173,10 @@ class Node(Struct):
 
     @property
     def free_bytes(self) -> int | None:
-        """The memory that a new worker could have, or None if unknown. The heartbeat's value overrides the profile's."""
+        """The memory that a new worker could have, or None if unknown.
+
+        The heartbeat's value overrides the profile's.
+        """
         reported_bytes = self.gauges.get("memory_free_bytes", 0)
         free = int(reported_bytes) if 0 < reported_bytes < float("inf") else self.profile.memory_free_bytes
         if not free:

@@ -201,7 +201,10 @@ class NodeTable:
         node.profile = clamp_to_plausible(profile)
 
     def on_heartbeat(self, now: float, heartbeat: Heartbeat) -> Node | None:
-        """Apply a heartbeat and return the node, or None if it must announce itself first or the heartbeat is outdated."""
+        """Apply a heartbeat and return the node.
+
+        Return None if it is outdated or the node must announce itself first.
+        """
         if not self.is_current_connection(heartbeat):
             return None
         node = self._nodes[heartbeat.node]

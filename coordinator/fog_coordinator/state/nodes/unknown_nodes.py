@@ -13,7 +13,7 @@ DEFAULT_SITES: Final = (CLOUD_SITE, "home")
 
 
 class UnknownNodes:
-    """Nodes that must announce themselves before their messages count, each asked at most every `interval_s` seconds."""
+    """Nodes that must announce themselves before their messages count. Each is asked at most every `interval_s`."""
 
     def __init__(self, interval_s: float) -> None:
         self._interval_s = interval_s

@@ -83,7 +83,7 @@ def gate_results(policy: RolloutPolicy, counts: ShadowCounts) -> tuple[GateResul
 
 
 def failed_gates(policy: RolloutPolicy, counts: ShadowCounts) -> list[GateResult] | None:
-    """Return the gates that the version has failed, which are none if it passes, or None if more requests are needed."""
+    """Return the failed gates, or None if more requests are needed. An empty list means that the version has passed."""
     if counts.requests < policy.min_requests:
         return None
     failed = [each for each in gate_results(policy, counts) if not each.passed]
