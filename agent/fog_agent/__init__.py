@@ -1,5 +1,6 @@
-"""The agent of a node: two programs, `daemon/` and `worker/`, which import each other nowhere and have `shared/` in common.
+"""The agent that runs on each node.
 
+It consists of two programs, `daemon/` and `worker/`, which never import each other and have only `shared/` in common.
 Read `app.py` first: it is the command `fog-agent`.
 """
 

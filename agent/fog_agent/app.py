@@ -1,4 +1,7 @@
-"""`fog-agent run | check | join | install | ledger | capture`: the only place of the agent that builds objects. Uses argparse to keep the daemon small."""
+"""The command `fog-agent`, with the subcommands run, check, join, install, ledger and capture.
+
+This is where the daemon's objects are built and wired together. It uses argparse to keep the daemon small.
+"""
 
 from __future__ import annotations
 
@@ -40,9 +43,12 @@ log = logging.getLogger(__name__)
 
 
 def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Sequence[str] = ()) -> int:
-    """Run the daemon until SIGTERM; returns its exit code.
+    """Run the daemon until SIGTERM, and return its exit code.
 
-    doubts: warnings about the configuration's file, for the log. blank: its keys that open access because they have no value.
+    Args:
+        config: The agent's configuration.
+        config_warnings: Warnings about the configuration file, which are logged.
+        empty_keys: The keys that restrict nothing because they have no value. The node reports them as a warning.
     """
     log_to_stderr(config.log_level, f"agent {config.node}")
     for text in config_warnings:
@@ -117,7 +123,11 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Se
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Exit codes: 0 ok, 1 a fault of the agent, 2 bad configuration or command line, 3 broker not reachable, 4 the state folder is in use."""
+    """Run the command line, and return the exit code.
+
+    The code is 0 for success, 1 for a fault of the agent, 2 for a bad configuration or command line, 3 if the broker is
+    unreachable, and 4 for a refusal, such as a state folder that is in use.
+    """
     standard_streams.ensure_usable()
     raw_arguments = sys.argv[1:] if argv is None else list(argv)
     try:
@@ -147,6 +157,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _read_service_config(arguments: argparse.Namespace) -> AgentConfig:
+    """Read the configuration. If it is the installed service's, use that service's state folder."""
     from fog_common.system.systemd_units import CONFIG_DIR
 
     config = read_config(arguments.config)[0]

@@ -1,4 +1,7 @@
-"""`fog-agent capture`: list, label and erase a node's captured rows. It works on the files, with or without a running agent."""
+"""`fog-agent capture` lists, labels and erases the inference requests that a node has captured.
+
+It works directly on the files, whether or not the agent is running.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +25,13 @@ from fog_learning.data.tables.reader import open_table
 from fog_learning.job.table_format import TableFormat
 
 MAX_LABEL_FILE_ROWS: Final = 1_000_000
-"""Of a file with labels."""
 MAX_SHOWN_ERRORS: Final = 10
 CommandOutput = tuple[dict[str, Any], list[str]]
-"""For --json, and for a person."""
+"""A command's result, as the data for `--json` and as lines of text."""
 
 
 def run_capture(folder: Path, arguments: argparse.Namespace) -> CommandOutput:
-    """ConfigError for a wrong command or file, and errors of the store."""
+    """Run the command on a state folder. Raises ConfigError for bad arguments or files, and passes on store errors."""
     if not os.access(folder, os.R_OK | os.X_OK) or (
         (folder / "captured").exists() and not os.access(folder / "captured", os.R_OK)
     ):
@@ -89,7 +91,11 @@ def _format_cells(row: CapturedRow) -> tuple[str, ...]:
 
 
 def import_labels(store: CaptureStore, file: Path, overwrite: bool = False) -> CommandOutput:
-    """Store the labels of a table. ConfigError if a class is unknown or differs from an earlier label, or if no row fits; the others are kept."""
+    """Store the labels from a table file.
+
+    Raises ConfigError if a class is unknown, if a label conflicts with an earlier one, or if no row is accepted. The
+    valid labels are stored even then.
+    """
     signature = store.signature()
     located_labels = _read_label_file(file, signature.classes if signature else (), overwrite)
     feedback = [each for _, each in located_labels]
@@ -118,7 +124,7 @@ def import_labels(store: CaptureStore, file: Path, overwrite: bool = False) -> C
 
 
 def _read_label_file(file: Path, classes: Sequence[str], overwrite: bool) -> list[tuple[str, Feedback]]:
-    """Each label with its place in the file. Rows without one are left out."""
+    """Return each label with its location in the file. Rows without a label are skipped."""
     source = open_table([file], TableFormat(not_missing=tuple(classes)), ("id", "key", "label"))
     names = [name.strip().lower() for name in source.names]
     column_names = {"id": "key" if "key" in names else "id", "label": "label", "row": "row", "device": "device"}

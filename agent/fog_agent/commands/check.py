@@ -1,4 +1,7 @@
-"""`fog-agent check`: all checks that are possible before the daemon runs, in one go."""
+"""`fog-agent check` runs every check that is possible without the daemon, and reports all problems together.
+
+Each check returns what to print, or raises a FogError.
+"""
 
 from __future__ import annotations
 
@@ -42,14 +45,20 @@ from fog_common.wire.text import printable
 
 CONNECT_TIMEOUT_S: Final = 10.0
 SERVICE_STATE_DIR: Final = Path("/var/lib/foglearn-agent")
-"""State folder of the unit, whose certificate may be newer than the configured one."""
+"""The state folder of the systemd service, whose certificate may be newer than the configured one."""
 INBOX_REFUSED_HINT: Final = "correct its access list, unless the node is revoked (`fogctl node list`)"
 
 
 def check(config: AgentConfig, as_json: bool = False, config_problems: Sequence[str] = ()) -> int:
-    """Print the results; returns 0, or the exit code of the first problem (2 configuration, 3 broker, 4 refused).
+    """Run all checks and print the results.
 
-    questions: what the configuration's file leaves open, each of which is a problem.
+    Args:
+        config: The agent's configuration.
+        as_json: Whether to print JSON instead of text.
+        config_problems: Problems that were already found while reading the configuration file.
+
+    Returns:
+        0, or the exit code of the first problem: 2 for the configuration, 3 for an unreachable broker, 4 for a refusal.
     """
     results: dict[str, Any] = {"node": config.node, "tier": config.tier, "site": config.site}
     problems: list[FogError] = [ConfigError(text) for text in config_problems]
@@ -104,7 +113,10 @@ def _check_state_dir(config: AgentConfig) -> str:
 
 
 def _check_datasets(config: AgentConfig, problems: list[FogError]) -> list[DatasetContents]:
-    """What the node's data sets hold. A configured one that cannot be read is a problem; $FOGLEARN_DATA may hold other folders, too."""
+    """Return what the node's data sets contain, and add the configured ones that are unreadable to `problems`.
+
+    An unreadable folder in $FOGLEARN_DATA is not a problem, because it need not be a data set.
+    """
     missing = [f"{name} ({path})" for name, path in datasets(config).items() if not Path(path).exists()]
     if missing:
         raise ConfigError(f"datasets: not found: {', '.join(missing)}; correct the paths")
@@ -169,7 +181,7 @@ def _check_policy(config: AgentConfig, sampler: NodeSampler) -> str:
 
 
 def _check_http(config: AgentConfig) -> str:
-    """A port in use is only named: this node's own worker may have it, or the node may never serve."""
+    """Check the HTTP settings. A port in use is no error: this node's worker may hold it, or the node may never serve."""
     http = config.http
     if reason := disabled_reason(http):
         return f"models answer over the broker only: {reason}"
@@ -191,7 +203,10 @@ def _check_http(config: AgentConfig) -> str:
 
 
 def take_first_sample(config: AgentConfig, root: Path = Path("/")) -> tuple[NodeSampler, dict[str, float]]:
-    """The daemon's gauges, and the figures of their first sample. Unlike the daemon, this waits until a sensor has answered or is stuck."""
+    """Return a sampler like the daemon's, and its first readings.
+
+    Unlike the daemon, this waits until each sensor has answered or is considered stuck.
+    """
     sampler = NodeSampler.from_config(config, state_dir(config), STUCK_TIMEOUT_S, root)
     if config.metrics:
         return sampler, sampler.sample(time.monotonic(), {}).gauges
@@ -199,7 +214,10 @@ def take_first_sample(config: AgentConfig, root: Path = Path("/")) -> tuple[Node
 
 
 def check_energy_source(config: AgentConfig, sampler: NodeSampler) -> str:
-    """Like `EnergyMeter.source`, 'unknown' without one, and why a sensor does not measure. ConfigError if that is the configured sensor."""
+    """Describe where the node's energy readings come from, and why a sensor is not measuring.
+
+    Raises ConfigError if the sensor that `energy.reader` names cannot be read.
+    """
     meter, name = sampler.meter, config.energy.reader
     if (reason := meter.sensor_failures.get(name, ON_MAINS)) != ON_MAINS:
         raise ConfigError(
@@ -210,7 +228,7 @@ def check_energy_source(config: AgentConfig, sampler: NodeSampler) -> str:
 
 
 def _describe_sensors(config: AgentConfig, sampler: NodeSampler, readings: dict[str, float]) -> str:
-    """A sensor that fails is only named, because the agent runs without it."""
+    """Describe the sensors' readings and faults. A fault is no error, because the agent runs without the sensor."""
     templates = {"temperature_celsius": "temperature {:.0f} °C", "battery_ratio": "battery {:.0%}"}
     parts = [template.format(readings[name]) for name, template in templates.items() if name in readings]
     parts += [text for subject, text in sampler.warnings.items() if text and subject != "energy"]
@@ -218,7 +236,7 @@ def _describe_sensors(config: AgentConfig, sampler: NodeSampler, readings: dict[
 
 
 def _withheld_errors(config: AgentConfig) -> list[WithheldError]:
-    """The full texts of errors that jobs could not report. They are past, and so no problem of this check."""
+    """Return the full text of the errors that jobs could not report. They are past, so they do not fail the check."""
     folders = {state_dir(config)} if config.state_dir else {state_dir(config), SERVICE_STATE_DIR}
     errors = []
     for folder in sorted(folders):
@@ -230,7 +248,7 @@ def _withheld_errors(config: AgentConfig) -> list[WithheldError]:
 
 
 def _with_newest_certificate(config: AgentConfig) -> AgentConfig:
-    """With the newest certificate."""
+    """Return the configuration with a renewed certificate from its own or the service's state folder, if any."""
     return with_renewed_certificate(with_renewed_certificate(config, state_dir(config)), SERVICE_STATE_DIR)
 
 

@@ -1,4 +1,8 @@
-"""The conversation in which a one-time key is spent for a certificate."""
+"""The node's side of enrolment, in which it exchanges a one-time key for a certificate.
+
+The key is part of the enrolment token, which `fogctl enroll` prints as one line. Error messages therefore call the
+token "the line".
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,14 @@ REFUSAL_MESSAGES: Final[dict[EnrolRefusal, str]] = {
 
 @contextlib.contextmanager
 def one_time_broker(token: EnrolmentToken) -> Iterator[BrokerConfig]:
-    """Access as the one-time user, which trusts only a certificate that the line's CA has issued to a broker. Refused, Unreachable."""
+    """Yield the settings for connecting to the broker as the token's one-time user.
+
+    They trust only the broker's own certificate, after it has been verified against the token's CA.
+
+    Raises:
+        Refused: The server is not a broker of the token's fleet.
+        Unreachable: The broker does not answer.
+    """
     *others, last = token.host.split(",")
     token = replace(token, host=next((host for host in others if _is_reachable(host, token.password_port)), last))
     certificate = _fetch_certificate(token.host, token.password_port)
@@ -88,7 +99,10 @@ def _fetch_certificate(host: str, port: int) -> bytes:
 
 
 class EnrolmentClient:
-    """One connection, as a context manager. user, site: of the inbox at that broker."""
+    """A connection to the broker for one enrolment, used as a context manager.
+
+    `user` and `site` identify the inbox in which the coordinator's answer arrives.
+    """
 
     def __init__(self, token: EnrolmentToken, key: PrivateKey, broker: BrokerConfig, user: str, site: str) -> None:
         self._token, self._key, self._user, self._broker_address = token, key, user, broker.address_text
@@ -105,7 +119,12 @@ class EnrolmentClient:
         self._bus.close()
 
     def request_certificate(self) -> EnrolAnswer:
-        """The checked answer with a certificate. Refused; Unreachable, after which the same key may ask again."""
+        """Request a certificate until the coordinator answers, and return the verified answer.
+
+        Raises:
+            Refused: The broker or the coordinator has rejected the request.
+            Unreachable: No valid answer came in time. The request may be repeated with the same key.
+        """
         deadline, connected = time.monotonic() + ANSWER_TIMEOUT_S, False
         reason = f"the broker at {self._broker_address} does not answer"
         while (remaining_s := deadline - time.monotonic()) > 0:
@@ -141,7 +160,7 @@ class EnrolmentClient:
         raise Unreachable(f"{reason}; run the same line again on this machine")
 
     def confirm_stored(self) -> None:
-        """Say that the certificate is stored. If that is lost, the one-time user goes at its expiry."""
+        """Report that the certificate is stored. If this is lost, the one-time user is removed when it expires."""
         self._send(replace(self._request, certificate_stored=True))
 
     def _send(self, request: EnrolRequest) -> None:
@@ -156,7 +175,12 @@ class EnrolmentClient:
 
 
 def verify_answer(token: EnrolmentToken, key: PrivateKey, payload: bytes) -> EnrolAnswer:
-    """The answer with a certificate for this key. Refused for a refusal, WireError for bytes that the line's coordinator has not sent."""
+    """Decode and verify an answer with a certificate for `key`.
+
+    Raises:
+        Refused: The coordinator has refused, or has a different CA from the token's.
+        WireError: The payload is not an authentic answer to this request.
+    """
     answer = messages.decode(payload)
     if not isinstance(answer, EnrolAnswer) or answer.public_key != encode_public_key(key.public_key()):
         raise WireError("not the answer to this request")
@@ -174,7 +198,10 @@ def verify_answer(token: EnrolmentToken, key: PrivateKey, payload: bytes) -> Enr
 
 
 def check_not_expired(token: EnrolmentToken, answer: EnrolAnswer, now: float) -> None:
-    """Refused if the certificate of a checked answer has expired. now: Unix time; on a board whose clock is not set, the line's date counts."""
+    """Raise Refused if the certificate in a verified answer has expired.
+
+    `now` is Unix time. On a board whose clock is not set, the token's creation time is used instead.
+    """
     expires_at = x509.load_der_x509_certificate(answer.certificate).not_valid_after_utc.timestamp()
     if expires_at <= (now if now >= MIN_VALID_CLOCK else token.made_at):
         raise Refused(
@@ -189,7 +216,7 @@ def _refusal_error(token: EnrolmentToken, reason: str) -> Refused:
 
 
 def unknown_user_reason(token: EnrolmentToken, now: float) -> str:
-    """Why the broker does not know the one-time user, as far as this machine's clock tells. now: Unix time."""
+    """Explain why the broker does not know the one-time user, judging by this machine's Unix time `now`."""
     if now < token.made_at:
         return (
             "the line was used, withdrawn or altered, or has expired (this machine's clock is behind, and cannot tell)"

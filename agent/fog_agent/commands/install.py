@@ -1,4 +1,4 @@
-"""`fog-agent install` writes the systemd unit, its drop-ins and the configuration to their places, after all checks."""
+"""`fog-agent install` validates the configuration, and installs it with the systemd unit and its drop-ins."""
 
 from __future__ import annotations
 
@@ -23,14 +23,21 @@ CREDENTIAL_KEYS: Final = (
 
 
 def install(config_path: Path, prefix: Path = Path("/"), start: bool = True, print_only: bool = False) -> int:
-    """Install, or only print the files (`print_only`); returns 0. ConfigError for a configuration that cannot run as a service, Refused without
-    the right to write."""
+    """Install the service below `prefix`, or only print the files with `print_only`, and return 0.
+
+    Raises:
+        ConfigError: The configuration cannot run as a service.
+        Refused: This user may not write the files.
+    """
     print(UNIT.install(plan_files(load_config(config_path), config_path, prefix), prefix, start, print_only))  # noqa: T201
     return 0
 
 
 def plan_files(config: AgentConfig, config_path: Path, prefix: Path = Path("/")) -> dict[Path, str]:
-    """Path below the prefix -> content of each file. ConfigError for a configuration that cannot run as a service."""
+    """Return the content of each file by its path below `prefix`.
+
+    Raises ConfigError if the configuration cannot run as a service.
+    """
     if config.state_dir:
         raise ConfigError(
             f"{config_path}: state_dir: leave it out for a service, systemd gives it /var/lib/foglearn-agent"
@@ -59,7 +66,7 @@ def plan_files(config: AgentConfig, config_path: Path, prefix: Path = Path("/"))
 
 
 def _board_drop_ins(root: Path) -> list[str]:
-    """The drop-ins of `systemd/boards` that this machine needs."""
+    """Return the names of the drop-ins in `systemd/boards` that this machine needs."""
     if is_jetson(
         root
     ):  # The list of devices in nvidia.conf closes those of its GPU, so this name sorts after one that is left there.

@@ -1,4 +1,7 @@
-"""`fog-agent join`: a private key, its certificate and the configuration, from one line of `fogctl enroll`."""
+"""`fog-agent join` turns an enrolment token into a private key, a certificate and a configuration.
+
+`fogctl enroll` prints the token as one line, so error messages call it "the line".
+"""
 
 from __future__ import annotations
 
@@ -33,12 +36,24 @@ PASSWORD_KEYS: Final = ("username", "password", "password_file")
 
 
 def join(token: EnrolmentToken, path: Path, keep_broker: bool = False, prefix: Path | None = None) -> EnrolAnswer:
-    """Spend the line; write the configuration at `path`, and key and certificates beside it. ConfigError, Refused, Unreachable.
+    """Enrol this node, and write its configuration, key and certificates.
 
-    keep_broker: ask, and stay, at the broker that the file names. prefix: root of the file system in which the service is to be installed
-    afterwards, which is tried before the line is spent.
+    Args:
+        token: The enrolment token, which can be used for only one key.
+        path: The configuration file to create or complete. The key and certificates are written next to it.
+        keep_broker: Whether to enrol at the broker that the file already names, and keep those settings.
+        prefix: The root directory in which the service will be installed afterwards, if it will. The installation is
+            checked before the token is used.
+
+    Returns:
+        The coordinator's answer.
+
+    Raises:
+        ConfigError: The configuration is invalid or belongs to another node, or a file cannot be used.
+        Refused: The token was rejected, or this user may not write the files.
+        Unreachable: The broker or the coordinator does not answer.
     """
-    logging.getLogger().addHandler(logging.NullHandler())  # errors of the bus are told once, below
+    logging.getLogger().addHandler(logging.NullHandler())  # bus errors are raised, so do not log them too
     keep_broker = keep_broker or not token.password_port
     text = _read_existing_text(path)
     keys = parse_mapping(text, str(path))
@@ -58,10 +73,10 @@ def join(token: EnrolmentToken, path: Path, keep_broker: bool = False, prefix: P
         try:
             answer = client.request_certificate()
         except Refused:
-            if is_new:  # otherwise an earlier try may have spent the line for it
+            if is_new:  # an older key stays, as an earlier attempt may have used the token for it
                 pending_key_path.unlink()
             raise
-        check_not_expired(token, answer, time.time())  # the draft stays, because the line is spent for it
+        check_not_expired(token, answer, time.time())  # the pending key stays: the token was used for it
         _write_enrolment_files(
             path,
             key,
@@ -81,7 +96,7 @@ def _read_existing_text(path: Path) -> str:
 
 
 def _existing_config(token: EnrolmentToken, path: Path, document: config.Document, keep_broker: bool) -> AgentConfig:
-    """The configuration before the node joins. ConfigError if it is wrong, or that of another node."""
+    """Return the configuration as it is before joining. Raises ConfigError if it is invalid or another node's."""
     keys = document.root
     for key, expected in (("node", token.node), ("fleet", token.fleet)):
         if (found := document.number_literals.get((key,), keys.get(key, expected))) != expected:
@@ -96,7 +111,7 @@ def _existing_config(token: EnrolmentToken, path: Path, document: config.Documen
 
 
 def _check_installable(existing_config: AgentConfig, path: Path, prefix: Path) -> None:
-    """ConfigError or Refused if `fog-agent install` would fail."""
+    """Raise ConfigError or Refused if `fog-agent install` would fail."""
     if os.path.exists(path):
         install.plan_files(existing_config, path, prefix)
     else:
@@ -109,7 +124,7 @@ def _check_installable(existing_config: AgentConfig, path: Path, prefix: Path) -
 
 
 def _load_or_create_key(pending_key_path: Path) -> PrivateKey:
-    """The key for this line, which is on disk before the line is spent, so that a second try asks with the same one."""
+    """Return the private key for this token. It is stored before the token is used, so that a retry has the same key."""
     with _translate_file_errors(pending_key_path):
         if not pending_key_path.exists():
             pending_key_path.parent.mkdir(parents=True, exist_ok=True)
@@ -118,14 +133,14 @@ def _load_or_create_key(pending_key_path: Path) -> PrivateKey:
 
 
 def _identity_file_names(stem: str) -> dict[str, str]:
-    """The section `identity`."""
+    """Return the configuration section `identity`, with file names that begin with `stem`."""
     return {"ca": f"{stem}-ca.crt", "certificate": f"{stem}.crt", "key": f"{stem}.key"}
 
 
 def _enrolled_settings(
     token: EnrolmentToken, answer: EnrolAnswer, stem: str, broker: dict[str, Any], keep_broker: bool
 ) -> dict[str, Any]:
-    """The keys that enrolment decides. broker: the present section."""
+    """Return the configuration keys that enrolment sets. `broker` is the file's current `broker` section."""
     names = _identity_file_names(stem)
     if not keep_broker:
         broker = {key: value for key, value in broker.items() if key not in (*PASSWORD_KEYS, "host", "hosts")}
@@ -156,7 +171,7 @@ def _write_enrolment_files(path: Path, key: PrivateKey, answer: EnrolAnswer, tex
 
 @contextlib.contextmanager
 def _translate_file_errors(path: Path) -> Iterator[None]:
-    """Errors of the files in the folder of `path`, as sentences."""
+    """Turn file errors in the folder of `path` into Refused or ConfigError, with advice for the user."""
     try:
         yield
     except PermissionError:

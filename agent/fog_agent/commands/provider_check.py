@@ -1,4 +1,7 @@
-"""The execution providers that work on this node. A child process tries them, because the agent imports neither numpy nor onnxruntime."""
+"""Finds out which ONNX Runtime execution providers work on this node.
+
+A child process tries them, because the agent imports neither numpy nor onnxruntime.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,10 @@ DOCS_HINT = "see `fogctl docs serve`"
 
 
 def check_providers(configured: Sequence[str] | None) -> str:
-    """For `fog-agent check`. named: in the agent's file. ConfigError if one of these does not work."""
+    """Describe the working providers for `fog-agent check`.
+
+    `configured` is the key `providers` of the agent's configuration. Raises ConfigError if one of those does not work.
+    """
     if configured is not None and list(configured) == ["cpu"]:
         return "cpu, as configured"
     if importlib.util.find_spec("onnxruntime") is None:

@@ -1,6 +1,7 @@
-"""The daemon: it announces its node, sends heartbeats, and starts and watches workers. It imports neither numpy nor torch.
+"""The daemon, which announces its node, sends heartbeats, and starts and supervises workers.
 
-Read `core.py` first, which decides. `service.py` runs it live.
+It imports neither numpy nor torch. Read `core.py` first, which makes the decisions, and then `service.py`, which does
+the I/O.
 """
 
 from fog_common.compat.deprecation import keep_old_names

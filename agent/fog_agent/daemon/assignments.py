@@ -1,7 +1,9 @@
-"""What the coordinator last wanted of this node, as it is kept on the disk for a restart (ADR 54). Pure.
+"""Decides what is stored of the node's assignments, so that it can resume them after a restart (ADR 54).
 
-A table is written only when it says something new, because nodes run on SD cards. The table of a serving job replaces the stored one only
-once its model is on the disk, so that a power cut during a download leaves the node with a version that it can serve.
+An assignment is stored as a *table*: the `DesiredJob` that the coordinator last sent, with the job's spec and
+placement. A table is written only when it changes in substance, because many nodes run on SD cards. A serving job's new
+table replaces the stored one only when its model is on disk, so a power cut during a download leaves the node with a
+version that it can serve.
 """
 
 from __future__ import annotations
@@ -19,11 +21,11 @@ from fog_common.wire.serving.deployment import Release
 from fog_common.wire.serving.devices import DeviceTable
 
 WRITE_RETRY_S: Final = 30.0
-"""Time after which a write that has failed is tried again."""
+"""The delay before a failed write is retried."""
 
 
 class StoredAssignments(Struct, frozen=True):
-    """What an agent finds on its disk."""
+    """What a starting agent finds on disk: tables, records of ended jobs, and the highest coordinator term."""
 
     tables: tuple[DesiredJob, ...] = ()
     job_ends: tuple[JobEnd, ...] = ()
@@ -31,22 +33,24 @@ class StoredAssignments(Struct, frozen=True):
 
 
 def is_serving_entry(table: DesiredJob) -> bool:
-    """Whether the node answers for this job, which it can do without any other node."""
+    """Return whether this node takes requests for the job, which it can do without any other node."""
     return table.deployment is not None and not table.deployment.is_helper and table.pause is UNSET
 
 
 class AssignmentTracker:
+    """Mirrors the stored tables in memory, and emits the effects that update them on disk."""
+
     def __init__(self, effects: list[Effect], has_release_files: Callable[[Release], bool]) -> None:
-        """effects: list to which effects are appended. has: whether the node has the files of a version."""
+        """Create a tracker that appends to `effects`. `has_release_files` says whether a model version is on disk."""
         self.tables: dict[str, DesiredJob] = {}
-        """By job, without the agent's marks of the files."""
+        """The stored tables by job, without the flags that say which files are present on this node."""
         self.job_ends: tuple[JobEnd, ...] = ()
         self.retry_at: float | None = None
         self._effects, self._has_release_files = effects, has_release_files
         self._awaiting_model: dict[str, DesiredJob] = {}
-        """Tables whose model is still being fetched."""
+        """The new tables that are not stored yet, because their model is still being downloaded."""
         self._failed_writes: set[str] = set()
-        """Jobs whose last write has failed; '' stands for the ends."""
+        """The jobs whose last write failed. The empty name stands for the records of ended jobs."""
 
     def restore(self, stored: StoredAssignments) -> None:
         self.tables = {table.job: table for table in stored.tables}
@@ -54,7 +58,7 @@ class AssignmentTracker:
         self._drop_ended((end.job, end.submitted_at) for end in self.job_ends)
 
     def retained_jobs(self, running_jobs: Collection[str]) -> tuple[RetainedJob, ...]:
-        """The stored tables of all other jobs than these."""
+        """Return a summary of each stored table whose job is not in `running_jobs`."""
         other_tables = (table for name, table in self.tables.items() if name not in running_jobs)
         return tuple(
             RetainedJob(table.job, table.submitted_at, table.placement.view, table.placement.partial, table.mac)
@@ -62,13 +66,17 @@ class AssignmentTracker:
         )
 
     def fallback_table(self, job: str) -> DesiredJob | None:
-        """The stored table of a job whose newest one names a model that is not here yet; otherwise None."""
+        """Return the job's stored table if its newest one is still waiting for a model, and otherwise None."""
         return self.tables[job] if job in self._awaiting_model else None
 
     def on_desired(
         self, desired: Desired, tables: Collection[DesiredJob], devices: DeviceTable, draining: bool
     ) -> None:
-        """tables: those of the Desired, with all their rows. draining: the agent shuts down, so the coordinator takes all jobs from it."""
+        """Update the stored tables and records of ended jobs from a `Desired` message.
+
+        `tables` are the message's tables, with deltas expanded. While the agent is `draining`, the coordinator
+        withdraws all its jobs, so their tables are kept for the next start.
+        """
         live_jobs = {
             (table.job, table.submitted_at) for table in tables
         }  # also after their end, if the journal is an older one
@@ -102,7 +110,7 @@ class AssignmentTracker:
             self._effects.append(StoreTable(job, None))
 
     def on_written(self, job: str, written: bool, now: float) -> None:
-        """The outcome of a StoreTable, or with the job '' of a StoreJobEnds."""
+        """Record the outcome of a `StoreTable`, or of a `StoreJobEnds` if `job` is empty."""
         (self._failed_writes.discard if written else self._failed_writes.add)(job)
         self.retry_at = (self.retry_at or now + WRITE_RETRY_S) if self._failed_writes else None
 
@@ -128,7 +136,7 @@ class AssignmentTracker:
                 self._effects.append(StoreTable(table.job, table))
 
     def _drop_ended(self, jobs: Iterable[tuple[str, float]]) -> None:
-        """jobs: (name, time of submission)."""
+        """Drop the tables of these jobs, each given as its name and submission time."""
         self.drop(
             {
                 job: None
@@ -138,7 +146,7 @@ class AssignmentTracker:
         )
 
     def _would_stop_serving(self, table: DesiredJob, stored_table: DesiredJob) -> bool:
-        """Whether the table needs files that are not here, and that the stored one does without."""
+        """Return whether the new table needs model files that are missing here and that the stored one does not need."""
         if table.submitted_at != stored_table.submitted_at or not (
             is_serving_entry(table) and is_serving_entry(stored_table)
         ):
@@ -152,7 +160,10 @@ class AssignmentTracker:
 
 
 def _stable_fields(table: DesiredJob) -> tuple[object, ...]:
-    """A table without the fields that change while the job stays as it is. The wrapped key counts, because the node may have a new key."""
+    """Return the parts of a table whose change is worth a write.
+
+    Of the grant, only the wrapped job key counts, because it changes when the node gets a new key.
+    """
     return replace(
         table, min_incarnation=0, stale_incarnation=0, stored_rounds=0, age_s=0.0, memory_bytes=0, grant=None
     ), table.grant and table.grant.wrapped

@@ -1,8 +1,7 @@
-"""The agent as a pure state machine: events in, effects out. The daemon and the simulator run it.
+"""The agent's decisions, as a state machine that does no I/O.
 
-Level-triggered: the coordinator's `Desired` names the jobs of this node, the `Supervisor` converges; the `HeartbeatScheduler` times the messages.
-Only messages that the user `coordinator` published are obeyed. Workers go on while the broker is away, and after a restart
-the node serves by its stored `AssignmentTracker` until the coordinator speaks.
+The agent is the daemon on each node of a fleet. `AgentCore` receives events through its `on_…` methods and answers with
+effects, which describe the I/O to perform. A driver performs them: `service.Daemon` on a real node, or the simulator.
 """
 
 from __future__ import annotations
@@ -62,11 +61,15 @@ if TYPE_CHECKING:
     from fog_common.files.store import FileStore
 
 MAX_CACHED_ANSWERS: Final = 4
-"""Answers that are kept in case they are lost on their way."""
+"""How many answers to statistics queries are kept, so that a lost one can be sent again."""
 
 
 class StatsQueryHandler:
-    """Queries for statistics of the node's data sets: one is measured at a time, and the others wait by being repeated."""
+    """Answers queries for statistics of the node's data sets.
+
+    One data set is measured at a time. There is no queue: a query gets an empty answer until its result is ready, and
+    the client repeats it.
+    """
 
     def __init__(self, node: str, effects: list[Effect]) -> None:
         self._node, self._effects = node, effects
@@ -74,7 +77,7 @@ class StatsQueryHandler:
         self._cached_answers: dict[str, StatsAnswer] = {}
 
     def on_query(self, query: StatsQuery, refusal: str | None) -> None:
-        """refusal: why the node does not answer it; None if it does."""
+        """Answer a query, and start measuring if necessary. `refusal` is the reason to refuse it, or None to accept it."""
         request_id = query.request.ticket
         if not (refusal or self._measuring or request_id in self._cached_answers):
             self._measuring = True
@@ -96,18 +99,20 @@ class StatsQueryHandler:
 
 
 MAX_INCARNATION_FLOOR: Final = MAX_SAFE_INTEGER // 2
-"""Incarnation from which a job may be told to go on: there must be room for those that follow."""
+"""The highest `min_incarnation` that a job may ask for. It leaves room for the incarnations that follow."""
 IDLE_HEARTBEATS_PER_REPORT: Final = 4
 SERVING_HEARTBEATS_PER_REPORT: Final = 2
-"""While nothing changes but measurements and counts, only one heartbeat in so many carries them."""
+"""While only measurements and counters change, an idle or serving node sends one full heartbeat in this many. The
+others are empty.
+"""
 TRANSFER_STALL_S: Final = 30.0
-"""Time without progress, on one connection, after which a transfer makes the agent probe its broker."""
+"""How long a transfer may make no progress on one connection before the agent probes its broker."""
 MIN_RATE_ANNOUNCE_INTERVAL_S: Final = 600.0
-"""Shortest time between two announcements of a rate that transfers have measured."""
+"""The shortest time between two announcements of a bandwidth that was measured from transfers."""
 
 
 class NodeSample(Struct, frozen=True):
-    """The shell's last measurements, sent with every heartbeat. An unknown figure is absent."""
+    """The driver's latest measurements of the node, which heartbeats carry. Unknown values are left out."""
 
     gauges: dict[str, float] = {}
     counters: dict[str, float] = {}
@@ -115,7 +120,35 @@ class NodeSample(Struct, frozen=True):
 
 
 class AgentCore:
-    """See the module text. All times are `now` as given, in seconds of one monotonic clock."""
+    """Keeps a node's workers in line with what the coordinator wants, and reports the node's state.
+
+    The core is level-triggered. Each `Desired` message from the coordinator lists all jobs of this node, and the
+    `Supervisor` starts and stops workers until they match. A job's entry in that list is called its *table*: a
+    `DesiredJob`, with the job's spec and the placement of its tasks. The `AssignmentTracker` stores the tables, the
+    `HeartbeatScheduler` times the reports, and the `FileCache` downloads the files that jobs need.
+
+    Phases:
+
+    1. Starting. `on_start` restores the stored tables and resumes the serving jobs that need no other node. All other
+       jobs wait for the coordinator.
+    2. Connected. The node sends an announcement with its profile (hardware, data sets and warnings) and then
+       heartbeats. Each full heartbeat confirms the number of the last `Desired` that was applied.
+    3. Disconnected. Workers keep running, but nothing is reported. The next connection begins with a new announcement.
+    4. Draining. After `on_stop`, no worker is started, and a `Goodbye` asks the coordinator to move the tasks. This
+       ends when the coordinator releases the node, after `drain_s`, or at a second stop signal.
+    5. Shutting down. All workers are stopped. When the last has ended, the core emits `Exit`.
+
+    Invariants:
+
+    - Only messages that the broker user `coordinator` has published are obeyed.
+    - A `Desired` is ignored if it has a lower term (the coordinator's leadership number) than one seen before, comes
+      from a coordinator process that has been replaced, or is older than the last one from the same process.
+    - The driver performs effects in the order in which `take_effects` returns them.
+    - The core reads no clock. Every `now` is in seconds of one monotonic clock.
+
+    The tables, the term and the workers' incarnation numbers survive a crash on disk. The workers die with the daemon,
+    and the next daemon begins again at phase 1.
+    """
 
     def __init__(
         self,
@@ -129,16 +162,28 @@ class AgentCore:
         submitted: dict[str, float] | None = None,
         files: Callable[[], FileStore] | None = None,
     ) -> None:
-        """files: opens the node's store when a job first names a file; None: a store in memory."""
+        """Create the core of one agent process.
+
+        Args:
+            node: The node's name.
+            nonce: A random id that distinguishes this process from other runs of the agent.
+            profile: The facts about the node that it announces.
+            limits: The settings from the agent's configuration.
+            incarnations: For each job, the highest incarnation that was ever started here.
+            seed: The seed for the jitter of timers.
+            now: The time at which the agent started.
+            submitted: For each job name, the submission time of the job whose files are on this node.
+            files: Opens the node's file store when a job first needs a file. With None, files are kept in memory.
+        """
         self.node, self.nonce, self.profile = node, nonce, profile
         self.rejected_messages = 0
-        """Number of messages whose sender was not the coordinator."""
+        """The number of messages that did not come from the coordinator, plus the invalid jobs that were left out."""
         self.sample = NodeSample()
         self._effects: list[Effect] = []
         rng = Random(seed)
         self._heartbeats = HeartbeatScheduler(node, nonce, profile.site, limits.heartbeat_s, rng, self._effects)
         self.privacy_ledgers: tuple[PrivacyLedgerState, ...] = ()
-        """As the shell has last read them."""
+        """The state of the node's privacy ledgers, as the driver last read them."""
         self._withheld_statistics = limits.policy.withhold
         self._link_prober = LinkProber(limits.probe_bytes, limits.chunk_bytes, self._effects)
         self._supervisor = Supervisor(
@@ -159,23 +204,25 @@ class AgentCore:
         self._coordinator_nonce = ""
         self._superseded_nonces: tuple[str, ...] = ()
         self._requested_tables: set[str] = set()
-        """Jobs whose tables the next announcement carries."""
+        """The jobs whose tables the coordinator has asked for. The next announcement carries them."""
         self._warnings: dict[str, str] = {}
         self.link = LinkMonitor(limits.policy)
         self._coordinator_link_kind: LinkKind | UnsetType | None = None
-        """Of the last Desired; None before the first."""
+        """The `link` of the last `Desired`. It is None before the first, and UNSET if the coordinator is too old to
+        send it.
+        """
         self._connected_at = self._rate_announced_at = now
 
     # -- out ---------------------------------------------------------------------------------
 
     def take_effects(self) -> list[Effect]:
-        """Effects to perform now, in order; each is returned once."""
+        """Return the pending effects in the order in which they must be performed, and forget them."""
         effects = list(self._effects)
         self._effects.clear()
         return effects
 
     def next_timer(self) -> float | None:
-        """Time at which on_timer() is due; None without a timer."""
+        """Return the time at which `on_timer` is due, or None if no timer is set."""
         if self.exited:
             return None
         file_cache = self._active_file_cache
@@ -188,12 +235,12 @@ class AgentCore:
 
     @property
     def jobs(self) -> dict[str, SupervisedJob]:
-        """job -> its slot, in the order in which the jobs came."""
+        """The supervised jobs by name, in order of arrival."""
         return self._supervisor.jobs
 
     @property
     def incarnations(self) -> dict[str, int]:
-        """job -> highest incarnation ever started here."""
+        """For each job, the highest incarnation that was ever started here."""
         return self._supervisor.incarnations
 
     @property
@@ -210,17 +257,17 @@ class AgentCore:
 
     @property
     def rtt_s(self) -> float | None:
-        """Seconds of the last measured round trip to the broker; None before the first."""
+        """The last measured round-trip time to the broker, or None before the first measurement."""
         return self._link_prober.rtt_s
 
     @property
     def metered(self) -> bool:
-        """By the node's own configuration, or by an operator's word."""
+        """Whether the link is paid by the byte, according to the node's configuration or to the coordinator."""
         return self._supervisor.limits.metered or self._coordinator_link_kind == "metered"
 
     @property
     def slow_heartbeats(self) -> bool:
-        """Whether the last heartbeat has announced a long pause."""
+        """Whether the last heartbeat told the coordinator to expect the long interval of a metered link."""
         return self._heartbeats.slow_heartbeats
 
     @property
@@ -230,7 +277,7 @@ class AgentCore:
 
     @property
     def link_limits(self) -> LinkLimits:
-        """What the connections have to keep to. Training workers and the download share the cap equally."""
+        """The limits for the node's connections. Training workers and the download get equal shares of the rate limit."""
         max_bytes_per_s = self._supervisor.limits.policy.max_bytes_per_s
         return LinkLimits(
             self.metered,
@@ -241,7 +288,10 @@ class AgentCore:
     # -- in ----------------------------------------------------------------------------------
 
     def on_start(self, stored: StoredAssignments, now: float) -> None:
-        """Take what the last process has stored, before any message. Jobs that need other nodes wait for the coordinator."""
+        """Restore what the previous process has stored. Call this before any message is delivered.
+
+        Jobs that need other nodes are not resumed until the coordinator asks for them.
+        """
         self._assignments.restore(stored)
         self._term = stored.term
         serving_tables = {
@@ -256,7 +306,10 @@ class AgentCore:
         self._supervisor.set_desired_jobs(serving_tables, now)
 
     def on_stored(self, job: str, reason: str | None, now: float) -> None:
-        """The outcome of a StoreTable, or with the job '' of a StoreJobEnds. why: the reason of a failure, or None."""
+        """Handle the outcome of a `StoreTable`, or of a `StoreJobEnds` if `job` is empty.
+
+        `reason` says why the write failed, and is None if it succeeded.
+        """
         self._assignments.on_written(job, not reason, now)
         if reason:
             text = f"its assignments cannot be stored ({reason}), so a restart without the coordinator finds older ones or none; check its disk"
@@ -265,7 +318,10 @@ class AgentCore:
             self.on_warning("assignments", None, now)
 
     def on_revoked(self, reason: str, now: float) -> None:
-        """The fleet refuses this node, so nobody could tell it to stop. It serves nothing, also after a restart, until a coordinator says so."""
+        """Stop serving, because the fleet has revoked this node and could no longer tell it to stop.
+
+        The stored tables are dropped too, so the node serves nothing after a restart until a coordinator asks it to.
+        """
         serving_jobs = [name for name, table in self._assignments.tables.items() if table.deployment is not None]
         if serving_jobs:
             self._effects.append(Log(f"this node stops serving {', '.join(serving_jobs)}: {reason}", warning=True))
@@ -275,13 +331,13 @@ class AgentCore:
             )
 
     def on_connected(self, now: float, max_payload: int = 0) -> None:
-        """max_payload: largest payload that the broker announces, in bytes; 0 = unknown."""
+        """Handle a new connection. `max_payload` is the broker's announced payload limit in bytes, or 0 if unknown."""
         self._heartbeats.on_connected(now, urgent=self._has_bulk_traffic)
         self._link_prober.on_connected(max_payload)
         self._max_payload_bytes, self._connected_at = max_payload, now
 
     def on_disconnected(self) -> None:
-        """The connection is lost: workers go on, and a drain waits for the broker, up to its limit."""
+        """Handle a lost connection. Workers keep running, and a drain waits for the broker until its deadline."""
         self._heartbeats.on_disconnected()
         self._link_prober.on_disconnected()
         self._supervisor.on_disconnected()
@@ -289,7 +345,7 @@ class AgentCore:
             file_cache.on_disconnected()
 
     def on_link_stats(self, stats: LinkStats, today: Date, now: float) -> None:
-        """The agent's own connection has measured this."""
+        """Record the statistics of the agent's own connection to the broker."""
         downloads = []
         if (download := self._download) is not None and (
             supervised := self._supervisor.first_job_needing(download.file)
@@ -306,7 +362,7 @@ class AgentCore:
         self._on_link_changed(now)
 
     def on_message(self, message: ControlMessage, sender: str, now: float) -> None:
-        """sender: user in the topic, which the broker's access list guarantees."""
+        """Handle a control message. `sender` is the user named in the topic, which the broker's access list enforces."""
         if isinstance(message, Presence):
             if sender == self.node and message.node == self.node:
                 self._on_own_presence(message, now)
@@ -329,7 +385,7 @@ class AgentCore:
             self._effects.append(RenewCertificate(message.certificate))
 
     def on_file_frame(self, payload: bytes, now: float) -> None:
-        """A payload of the coordinator about a stored file. WireError for a malformed one."""
+        """Handle a frame of a file download from the coordinator. Raises WireError if it is malformed."""
         if (file_cache := self._active_file_cache) is not None:
             self._supervisor.enforcer.on_fetched(now, len(payload))
             if (
@@ -342,7 +398,7 @@ class AgentCore:
                 self._on_files_changed(now)
 
     def on_unsealed(self, digest: str, reason: str | None, now: float) -> None:
-        """why: as in FileFetch.on_unsealed."""
+        """Handle the outcome of an `UnsealChunks`. `reason` says why decryption failed, and is None if it succeeded."""
         if (file_cache := self._supervisor.file_cache) is not None and file_cache.on_unsealed(now, digest, reason):
             self._on_files_changed(now)
 
@@ -351,7 +407,7 @@ class AgentCore:
             self._update_profile(now, **speed_facts(state.gauges))
 
     def on_worker_exited(self, job: str, incarnation: int, exit_code: int, now: float, hint: str = "") -> None:
-        """code: exit status, or minus the signal. hint: more, for a person (last line of the log, out of memory)."""
+        """Handle the exit of a worker. See `Supervisor.on_exited` for the arguments."""
         was_serving = (
             job in self._desired_jobs
             and self.jobs[job].stop_deadline is None
@@ -365,7 +421,7 @@ class AgentCore:
             self._override_desired(self._desired_jobs | {job: fallback_table}, now)
 
     def on_memory(self, used_bytes: dict[str, int], now: float) -> None:
-        """Resident memory of the workers by job."""
+        """Check the resident memory of the workers, given by job, against the node's limit."""
         self._supervisor.on_memory(used_bytes, now)
 
     def on_sample(self, sample: NodeSample) -> None:
@@ -373,7 +429,7 @@ class AgentCore:
         self._supervisor.enforcer.on_energy(sum(sample.energy_j.values()))
 
     def on_profile(self, profile: Profile) -> None:
-        """Take a new profile, which goes out with the next announcement; figures that it lacks stay."""
+        """Replace the profile for the next announcement, keeping the measurements that the new one lacks."""
         old_profile = self.profile
         self.profile = replace(
             profile,
@@ -385,9 +441,10 @@ class AgentCore:
         )
 
     def on_warning(self, subject: str, text: str | None, now: float) -> None:
-        """Say what is wrong with this node in the log, in `fogctl node show` and in `fogctl doctor`.
+        """Report a problem of this node in the log, in `fogctl node show` and in `fogctl doctor`.
 
-        The text replaces the last one on this subject, and None withdraws it. Each change costs an announcement, so leave out figures that drift.
+        `text` replaces the previous warning about `subject`, and None withdraws it. Each change causes an announcement,
+        so leave out values that keep changing.
         """
         text = printable(text, MAX_WARNING_LENGTH) if text else None
         if text == self._warnings.get(subject):
@@ -406,7 +463,7 @@ class AgentCore:
         self._heartbeats.on_profile_changed(now)
 
     def on_dataset_contents(self, contents: tuple[DatasetContents, ...], now: float) -> None:
-        """The data sets of this node were opened."""
+        """Announce what the node's data sets contain, except for what its policy keeps private."""
         if "class_counts" in self._withheld_statistics:
             contents = tuple(replace(dataset, counts={}) for dataset in contents)
         private_placeholder = DatasetContents(
@@ -422,7 +479,7 @@ class AgentCore:
         self._heartbeats.on_profile_changed(now)
 
     def _update_profile(self, now: float, **measurements: float | None) -> None:
-        """Take figures into the profile, and announce those that are new or differ by a tenth."""
+        """Copy into the profile, and announce, the measurements that are new or have changed by more than 10 %."""
         changes = {}
         for name, value in measurements.items():
             current = getattr(self.profile, name)
@@ -433,6 +490,7 @@ class AgentCore:
             self._heartbeats.on_profile_changed(now)
 
     def _on_link_changed(self, now: float) -> None:
+        """Enforce the monthly limit, announce a changed bandwidth, and probe the broker if a transfer is stuck."""
         if (refusal := self.link.traffic_counter.refusal) != self._supervisor.monthly_limit_refusal:
             self._supervisor.on_monthly_limit(refusal, now)
             self.on_warning("month", refusal, now)
@@ -458,7 +516,7 @@ class AgentCore:
         return min(bytes_per_s, self._supervisor.limits.policy.max_bytes_per_s or bytes_per_s)
 
     def _update_payload_limit(self, now: float) -> None:
-        """Announce a change of the length up to which the broker passes messages on."""
+        """Announce the size of the largest message that the broker delivers, if the probes have found a new one."""
         if (max_payload_bytes := self._link_prober.max_payload_bytes) != self.profile.payload_bytes:
             self.profile = replace(self.profile, payload_bytes=max_payload_bytes)
             self._heartbeats.schedule_announcement(now + COALESCE_S)
@@ -472,9 +530,10 @@ class AgentCore:
             )
 
     def on_stop(self, now: float) -> None:
-        """On SIGTERM send a Goodbye, let the coordinator move the tasks, then end. A second SIGTERM ends at once.
+        """Handle SIGTERM: send a `Goodbye`, wait for the coordinator to move the tasks, and then shut down.
 
-        A broker that is away may come back within the limit; the Goodbye then goes out with the announcement.
+        A second SIGTERM skips the wait. If the broker is unreachable but returns before the deadline, the `Goodbye` is
+        sent with the next announcement.
         """
         supervisor = self._supervisor
         if supervisor.draining:
@@ -487,7 +546,7 @@ class AgentCore:
         supervisor.drain(now, self._heartbeats.has_connected)
 
     def on_timer(self, now: float) -> None:
-        """Call when next_timer() is reached, or at any other time."""
+        """Do the work that is due. Call this when `next_timer` is reached; further calls do no harm."""
         if self.exited:
             return
         if (file_cache := self._active_file_cache) is not None:
@@ -508,7 +567,7 @@ class AgentCore:
 
     @property
     def _active_file_cache(self) -> FileCache | None:
-        """None also while a limit of the day is reached: nothing is fetched then."""
+        """The file cache, or None if there is none yet or a daily limit forbids downloads."""
         file_cache = self._supervisor.file_cache
         return file_cache if file_cache is not None and not self._supervisor.enforcer.daily_limit_refusal() else None
 
@@ -518,7 +577,7 @@ class AgentCore:
 
     @property
     def _has_bulk_traffic(self) -> bool:
-        """Whether the node trains or downloads, beside which heartbeats cost little."""
+        """Whether the node is training or downloading, in which case heartbeats add little to its traffic."""
         return self._supervisor.training_worker_count > 0 or self._download is not None
 
     def _set_download_limits(self, file_cache: FileCache) -> None:
@@ -529,7 +588,7 @@ class AgentCore:
         )
 
     def _set_link_kind(self, link: LinkKind | UnsetType, now: float) -> None:
-        """Take the coordinator's word on the link."""
+        """Apply the coordinator's setting of whether this node's link is metered."""
         was_metered, self._coordinator_link_kind = self.metered, link
         if self.metered and not was_metered:
             self._link_prober.cancel()
@@ -551,15 +610,16 @@ class AgentCore:
 
     @property
     def _heartbeats_per_report(self) -> int:
-        """One heartbeat in so many has to report."""
+        """The number of heartbeats of which one must be a full report. With 1, none may be empty."""
         running = [supervised for supervised in self.jobs.values() if supervised.running]
         if self.draining or self._download is not None or not all(map(is_serving_steadily, running)):
             return 1
         return SERVING_HEARTBEATS_PER_REPORT if running else IDLE_HEARTBEATS_PER_REPORT
 
     def _apply_desired(self, desired: Desired, now: float) -> None:
+        """Apply the coordinator's desired state, unless the message is outdated."""
         if desired.term is not UNSET and desired.term != self._term:
-            self._heartbeats.on_state_changed(now)  # the heartbeat tells every coordinator which term counts
+            self._heartbeats.on_state_changed(now)  # the heartbeat tells every coordinator the current term
             if desired.term < self._term:
                 return
             self._term, self._superseded_nonces = (
@@ -587,7 +647,7 @@ class AgentCore:
             }
             retained_tables = [expand_table(job, None) for job in filter(self._validate_job, desired.retained_jobs)]
             self._devices = self._devices.apply_update(desired.devices)
-        except WireError as error:  # a Desired that is not confirmed comes again, with whole tables
+        except WireError as error:  # an unconfirmed Desired is sent again, with full tables
             self._effects.append(Log(f"requesting the table again why={printable(str(error), 200)!r}", warning=True))
             return
         desired_jobs = {
@@ -612,7 +672,7 @@ class AgentCore:
             self._heartbeats.on_state_changed(now)
 
     def _store_assignments(self, desired: Desired, tables: list[DesiredJob]) -> bool:
-        """tables: those of the Desired, with all their rows. Returns whether the heartbeat shows a change."""
+        """Store the expanded `tables` of a `Desired`, and return whether that changes the next heartbeat."""
         retained_before = self._assignments.retained_jobs(self.jobs)
         self._assignments.on_desired(desired, tables, self._devices, self.draining)
         return self._assignments.retained_jobs(self.jobs) != retained_before
@@ -623,12 +683,16 @@ class AgentCore:
         return {name: supervised.desired for name, supervised in self.jobs.items() if supervised.desired is not None}
 
     def _override_desired(self, desired_jobs: dict[str, DesiredJob], now: float) -> None:
-        """Run other jobs than the last Desired names. The heartbeat withdraws its confirmation, so a coordinator that lives repeats it."""
+        """Run different jobs from those in the last `Desired`.
+
+        The heartbeat stops confirming that message, so a coordinator that is alive sends it again.
+        """
         self._desired_number = 0
         self._supervisor.set_desired_jobs(desired_jobs, now)
         self._heartbeats.on_state_changed(now)
 
     def _with_devices(self, job: DesiredJob) -> DesiredJob:
+        """Attach the table of client devices to a job for which this node takes requests."""
         return replace(job, devices=self._devices) if is_serving_entry(job) else job
 
     def _ensure_file_cache(self, desired_jobs: dict[str, DesiredJob], now: float) -> None:
@@ -669,7 +733,7 @@ class AgentCore:
         )
 
     def _validate_job(self, job: DesiredJob) -> bool:
-        """Whether the agent can act on it; the other jobs of the message go on."""
+        """Return whether the job is valid. An invalid one is logged and counted, and does not affect the others."""
         if (
             is_id(job.job) and job.placement.job == job.job and 0 <= job.min_incarnation <= MAX_INCARNATION_FLOOR
         ):  # the id becomes a file name
@@ -684,6 +748,7 @@ class AgentCore:
         return False
 
     def _on_own_presence(self, presence: Presence, now: float) -> None:
+        """Measure the round trip from the echo of this node's presence message, and probe the link if necessary."""
         rtt_s = self._heartbeats.on_presence(presence, now, self._supervisor.shutting_down)
         if rtt_s is not None:
             self._link_prober.record_rtt(rtt_s)
@@ -694,6 +759,7 @@ class AgentCore:
             )
 
     def _announce(self, now: float) -> None:
+        """Send the announcement, followed by the presence message and a heartbeat."""
         if self.draining:
             self._effects.append(SendControl(Goodbye(self.node, self.nonce)))
         tables = tuple(
@@ -713,6 +779,7 @@ class AgentCore:
             file_cache.on_connected(now)
 
     def _send_heartbeat(self, now: float) -> None:
+        """Send a full heartbeat, or an empty one if the coordinator needs no report now."""
         if (
             self.sends_deltas
             and self._heartbeats.can_send_empty_heartbeat(self._heartbeats_per_report)

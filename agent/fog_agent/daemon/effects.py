@@ -1,4 +1,4 @@
-"""Effects of the agent's core, performed in order by the daemon or the simulator."""
+"""The effects that the agent's core emits. Each describes I/O that the daemon or the simulator performs, in order."""
 
 from __future__ import annotations
 
@@ -11,42 +11,42 @@ from fog_common.wire.data.data_stats import StatsQuery
 
 
 class SaveIncarnation(Struct, frozen=True, tag=True):
-    """Make a job's incarnation and its time of submission durable before the next effect."""
+    """Durably store a job's incarnation (its worker's start number) and submission time before the next effect."""
 
     job: str
     incarnation: int
     submitted_at: float = 0.0
     required: bool = field(default=True, name="needed")
-    """False: the worker starts even if the disk refuses."""
+    """Whether the write must succeed for the worker to start."""
 
 
 class StoreTable(Struct, frozen=True, tag=True):
-    """Replace the stored table of a job; the outcome comes as on_stored(job, …)."""
+    """Replace a job's stored table, which is its spec and placement. The outcome goes to `AgentCore.on_stored`."""
 
     job: str
     table: DesiredJob | None
-    """None: delete it."""
+    """The new table, or None to delete the stored one."""
 
 
 class StoreJobEnds(Struct, frozen=True, tag=True):
-    """Replace the stored ends of jobs; the outcome comes as on_stored('', …)."""
+    """Replace the stored records of ended jobs. The outcome goes to `AgentCore.on_stored` with an empty job name."""
 
     ends: tuple[JobEnd, ...]
 
 
 class StoreTerm(Struct, frozen=True, tag=True):
-    """Store the highest term of a coordinator, if the disk allows."""
+    """Store the highest coordinator term (leadership number) seen so far. A failed write is not retried."""
 
     term: int
 
 
 class StartWorker(Struct, frozen=True, tag=True):
-    """Start a worker; its end, or the failed start, comes as on_worker_exited(job, incarnation, …)."""
+    """Start a worker. Its exit, or a failure to start it, goes to `AgentCore.on_worker_exited`."""
 
     job: str
     incarnation: int
     torch_free: bool = field(default=False, name="light")
-    """It needs no torch."""
+    """Whether the worker can run without importing torch."""
 
 
 class AssignWorker(Struct, frozen=True, tag=True):
@@ -69,19 +69,19 @@ class KillWorker(Struct, frozen=True, tag=True):
 
 
 class DeleteJobFiles(Struct, frozen=True, tag=True):
-    """Remove the Saves, blobs and log of a job, and write down the core's incarnations."""
+    """Delete the checkpoints, blobs and log of a job, and store the core's current incarnations."""
 
     job: str
 
 
 class SendControl(Struct, frozen=True, tag=True):
-    """A control message to the coordinator."""
+    """Send a control message to the coordinator."""
 
     message: ControlMessage
 
 
 class PublishPresence(Struct, frozen=True, tag=True):
-    """Publish the presence, retained, on the node's topic."""
+    """Publish the retained message that says whether this node is online."""
 
     presence: Presence
 
@@ -93,26 +93,26 @@ class ProbeLink(Struct, frozen=True, tag=True):
 
 
 class SendFileFrame(Struct, frozen=True, tag=True):
-    """A payload of the transfer of a stored file, for the coordinator."""
+    """Send a frame of the file download protocol to the coordinator."""
 
     payload: bytes
 
 
 class UnsealChunks(Struct, frozen=True, tag=True):
-    """Have the spool of a stored file opened; the end comes as on_unsealed(digest, …)."""
+    """Decrypt the downloaded chunks of a file. The outcome goes to `AgentCore.on_unsealed`."""
 
     digest: str
 
 
 class SendLog(Struct, frozen=True, tag=True):
-    """Answer a query with a piece of the job's log. running: a worker of the job runs."""
+    """Answer a query with a chunk of a job's log. `running` says whether the job has a worker now."""
 
     query: LogQuery
     running: bool
 
 
 class MeasureDataset(Struct, frozen=True, tag=True):
-    """Have a data set measured; the answer comes as stats.on_measured(…)."""
+    """Compute statistics of a data set. The result goes to `StatsQueryHandler.on_measured`."""
 
     query: StatsQuery
 
@@ -124,14 +124,14 @@ class RenewCertificate(Struct, frozen=True, tag=True):
 
 
 class Log(Struct, frozen=True, tag=True):
-    """One fact for the log."""
+    """Write one line to the agent's log."""
 
     text: str
     warning: bool = False
 
 
 class Exit(Struct, frozen=True, tag=True):
-    """End the daemon in order; all workers are gone."""
+    """Shut the daemon down cleanly. All workers have already exited."""
 
 
 Effect = (

@@ -1,7 +1,6 @@
-"""The stored files of a node, for all its jobs: which is fetched next, when one is checked again, and which go. Pure, apart from the store.
+"""Decides which files a node downloads, verifies again and deletes, for all of its jobs.
 
-The agent imports this module when a job first names a file. A file counts as present once this process has checked it. Files are fetched one
-at a time, in the order in which the jobs name them; a file that fails does not hold up the others.
+The agent imports this module when a job first needs a file. Apart from the file store, it does no I/O.
 """
 
 from __future__ import annotations
@@ -20,15 +19,17 @@ from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.serving.deployment import FileState, StoredFile
 
 MAX_UNUSED_FILES: Final = 4
-"""Files that stay although no job names them, the last used ones: a rollback fetches nothing. They go when the disk is full."""
+"""How many recently used files are kept although no job needs them, so that a rollback downloads nothing. They are
+deleted when the disk is full.
+"""
 MAX_FETCH_FAILURES: Final = 3
-"""Failed tries in a row after which the node refuses a job whose worker needs the file to start."""
+"""The number of consecutive failed downloads after which the node refuses a job that cannot start without the file."""
 REQUEUE_AFTER_STALL_S: Final = 120.0
-"""Time without new bytes after which a file goes to the end of the queue."""
+"""How long a download may receive nothing before it moves to the end of the queue."""
 BACKOFF_S: Final = 2.0
 BACKOFF_MAX_S: Final = 3600.0
 NO_TRAFFIC_BACKOFF_MAX_S: Final = 60.0
-"""Longest pause after a try that has moved no bytes."""
+"""The longest backoff after an attempt that received no bytes."""
 
 
 @dataclass(slots=True)
@@ -36,30 +37,40 @@ class _CacheEntry:
     state: FileState
     fetch: FileFetch | None = None
     next_attempt_at: float | None = None
-    """Time of the next try."""
+    """When the next download may begin, or None if none is scheduled."""
     present: bool = False
     corruption_count: int = 0
 
 
 class FileCache:
+    """Downloads the files that jobs need from the coordinator, and tracks which are present.
+
+    A file counts as present only after this process has verified it. Files are downloaded one at a time, in the order
+    in which the jobs list them. A file that fails is retried after a backoff, and does not hold up the others.
+    """
+
     def __init__(self, store: FileStore | None, effects: list[Effect], has_identity: bool, sealed_only: bool) -> None:
-        """store: None: one in memory. effects: list to which effects are appended. certified: the node has an identity."""
+        """Create a cache that appends its effects to `effects`.
+
+        If `store` is None, files are kept in memory. `has_identity` says whether the node has a key to decrypt sealed
+        (end-to-end encrypted) chunks, and `sealed_only` makes it refuse all others.
+        """
         self._store, self._effects = store or MemoryFileStore(), effects
         self._chunk_policy = ChunkPolicy(allow_plaintext=not sealed_only, spool_sealed=has_identity)
         self._unsealing: set[str] = set()
-        """Digests of the files whose spools are being opened."""
+        """The digests of the files whose downloaded chunks are being decrypted."""
         self._entries: dict[StoredFile, _CacheEntry] = {}
         self._job_attempts: dict[str, tuple[float, int]] = {}
         self._active_entry: _CacheEntry | None = None
-        """The file whose pieces are asked for; checks of others go on beside it."""
+        """The file that is being downloaded. Other files may be verified at the same time."""
         self.max_payload_bytes = 0
-        """As in ChunkQuery."""
+        """The largest payload that the broker delivers, or 0 if no limit is known."""
         self.rtt_s = 0.0
         self.max_bytes_per_s: float | None = None
-        """As in FileFetch."""
+        """The rate limit for downloads, or None if there is none."""
         self._offline = False
         self._suspension_reason: str | None = None
-        """Why nothing may be fetched."""
+        """Why downloads are suspended, or None if they are allowed."""
 
     # -- out ---------------------------------------------------------------------------------
 
@@ -68,11 +79,11 @@ class FileCache:
 
     @property
     def download(self) -> FileFetch | None:
-        """The try that is under way."""
+        """The download in progress, if any."""
         return None if self._active_entry is None else self._active_entry.fetch
 
     def missing_files(self, files: Iterable[StoredFile]) -> tuple[FileState, ...]:
-        """The state of those that are wanted and not present."""
+        """Return the states of those `files` that are needed but not present."""
         missing = (entry for file in files if (entry := self._entries.get(file)) is not None and not entry.present)
         return tuple(
             replace(entry.state, reason=self._suspension_reason or entry.state.reason)
@@ -82,7 +93,7 @@ class FileCache:
         )
 
     def start_blocker(self, job: DesiredJob) -> tuple[str | None, bool]:
-        """(why the job's worker cannot start yet, or None; True if the node refuses the job for that)."""
+        """Return why the job's worker cannot start yet (None if it can), and whether the node refuses the job for it."""
         if missing := self.missing_files(job.files):
             most_failed = max(missing, key=lambda state: state.failures)
             return (
@@ -97,7 +108,7 @@ class FileCache:
         return "checking its files" if is_rechecking else None, False
 
     def with_file_presence(self, job: DesiredJob) -> DesiredJob:
-        """The job with `Release.is_stored` as it is here."""
+        """Return the job with each `Release.is_stored` set according to the files on this node."""
         if (deployment := job.deployment) is None:
             return job
         active, *others = (
@@ -121,7 +132,7 @@ class FileCache:
     # -- in ----------------------------------------------------------------------------------
 
     def on_desired(self, now: float, jobs: Sequence[DesiredJob]) -> None:
-        """All jobs that may run here. For a new job or rollout, files are checked again, and their failures are forgotten."""
+        """Set the jobs whose files are needed. A new job or rollout has its files verified and their failures reset."""
         self._set_needed_files(now, [file for job in jobs for file in job.all_files])
         attempts = {
             job.job: (job.submitted_at, job.deployment.attempt if job.deployment is not None else 0) for job in jobs
@@ -139,7 +150,7 @@ class FileCache:
         self._job_attempts = attempts
 
     def recheck(self, now: float, files: Iterable[StoredFile]) -> None:
-        """Check those of the files that should be on the disk; a present one stays present meanwhile."""
+        """Verify those `files` that should be on disk. A present file counts as present until the check fails."""
         for file in files:
             entry = self._entries.get(file)
             if (
@@ -153,7 +164,7 @@ class FileCache:
                 )
 
     def on_connected(self, now: float) -> None:
-        """Call once the coordinator can know of the connection: it sends nothing to a node that is offline."""
+        """Resume the download. Call this after the announcement, as the coordinator sends nothing to an offline node."""
         if self._offline and (download := self.download) is not None:
             download.on_connected(now)
         self._offline = False
@@ -162,14 +173,14 @@ class FileCache:
         self._offline = True
 
     def set_suspension(self, now: float, reason: str | None) -> None:
-        """Fetch nothing for this reason, or with None go on where the download stopped. Files that are here are still checked."""
+        """Suspend downloads for `reason`, or resume them if it is None. Files on disk are still verified."""
         self._suspension_reason = reason
         if reason and (entry := self._active_entry) is not None and entry.fetch is not None:
             entry.state = replace(entry.state, received_bytes=entry.fetch.stored_bytes)
             self._active_entry, entry.fetch, entry.next_attempt_at = None, None, now
 
     def on_frame(self, now: float, payload: bytes) -> bool:
-        """A payload of the coordinator; returns whether a try has ended. WireError for a malformed one."""
+        """Handle a frame from the coordinator, and return whether an attempt has ended. Raises WireError if malformed."""
         if (entry := self._active_entry) is None or entry.fetch is None:
             return False
         self._apply_link_limits(entry.fetch)
@@ -177,7 +188,7 @@ class FileCache:
         return self._process_fetch(now, entry, entry.fetch)
 
     def on_unsealed(self, now: float, digest: str, reason: str | None) -> bool:
-        """The answer to UnsealChunks; returns whether a try has ended."""
+        """Handle the outcome of an `UnsealChunks`, and return whether an attempt has ended."""
         self._unsealing.discard(digest)
         ended = False
         for file, entry in self._entries.items():
@@ -187,7 +198,7 @@ class FileCache:
         return ended
 
     def on_timer(self, now: float) -> bool:
-        """Returns whether a try or a check has ended."""
+        """Start and advance downloads and checks, and return whether any has ended."""
         ended = False
         self._requeue_if_stalled(now)
         for file, entry in self._entries.items():
@@ -252,6 +263,7 @@ class FileCache:
             self._entries[entry.state.file] = self._entries.pop(entry.state.file)
 
     def _process_fetch(self, now: float, entry: _CacheEntry, fetch: FileFetch) -> bool:
+        """Emit the effects of a fetch, record its outcome if it has ended, and return whether it has."""
         self._effects += map(SendFileFrame, fetch.take_frames())
         if fetch.awaits_unsealing and fetch.file.digest not in self._unsealing:
             self._unsealing.add(fetch.file.digest)
@@ -289,7 +301,7 @@ class FileCache:
         )
 
     def _delete_unused(self, keep_count: int) -> bool:
-        """Returns whether a file has gone."""
+        """Delete all but the newest `keep_count` unused files, and return whether any was deleted."""
         needed_digests = {file.digest for file in self._entries}
         surplus = [name for name in reversed(self._store.names()) if digest_from_name(name) not in needed_digests][
             keep_count:

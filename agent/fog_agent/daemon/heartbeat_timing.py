@@ -1,4 +1,8 @@
-"""Timing of this node's announcements, heartbeats and retained presence. Pure."""
+"""Decides when a node sends its announcements, heartbeats and presence messages.
+
+An announcement describes the node to the coordinator, and a heartbeat reports its current state. The presence is a
+retained MQTT message that says whether the node is online.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +17,13 @@ from fog_common.wire.control.messages import Presence
 COALESCE_S: Final = 0.05
 """Urgent changes within this time share a heartbeat."""
 PRESENCE_REFRESH_S: Final = 300.0
-"""Seconds between publications of the presence; its echo also measures the round trip to the broker."""
+"""The interval at which the presence is published again. Its echo also measures the round trip to the broker."""
 SLOW_PRESENCE_REFRESH_S: Final = 3600.0
 URGENT_JITTER_S: Final = 0.25
 
 
 def earliest(times: Iterable[float | None]) -> float | None:
-    """The first of the timers that are set; None if none is."""
+    """Return the earliest of the times that are not None, or None if there is none."""
     first = None
     for time in times:
         if time is not None and (first is None or time < first):
@@ -28,20 +32,19 @@ def earliest(times: Iterable[float | None]) -> float | None:
 
 
 class HeartbeatScheduler:
-    """Timers of one node's messages to the coordinator; the core fills the messages."""
+    """Keeps the timers for a node's messages to the coordinator. `AgentCore` supplies their content."""
 
     def __init__(
         self, node: str, nonce: str, site: str, heartbeat_s: float, rng: Random, effects: list[Effect]
     ) -> None:
-        """heartbeat_s: seconds between heartbeats. effects: list to which effects are appended."""
+        """Create a scheduler with `heartbeat_s` between heartbeats, which appends its effects to `effects`."""
         self.node, self.nonce, self.site = node, nonce, site
         self.connected = False
         self.has_connected = False
-        """The node was connected at least once."""
+        """Whether the node has been connected at least once."""
         self.slow_heartbeats = False
-        """The node saves bytes by sending less often; see SLOW_HEARTBEAT_S."""
+        """Whether the node saves traffic by sending heartbeats only every `SLOW_HEARTBEAT_S`."""
         self._heartbeats_since_change = 0
-        """Heartbeats since the last change."""
         self._heartbeat_s, self._rng, self._effects = heartbeat_s, rng, effects
         self._announce_at: float | None = None
         self._heartbeat_at: float | None = None
@@ -53,9 +56,10 @@ class HeartbeatScheduler:
         return earliest(times)
 
     def on_connected(self, now: float, urgent: bool = False) -> None:
-        """Announce soon: at once after the start, jittered after a loss, so that a fleet does not announce all at once.
+        """Schedule an announcement, almost at once on the first connection and with jitter on later ones.
 
-        hurried: a transfer waits for the announcement, and the link may not last.
+        The jitter keeps a whole fleet from announcing at the same moment. `urgent` shortens it, because a transfer is
+        waiting for the announcement and the link may not last.
         """
         self.connected = True
         jitter_s = min(URGENT_JITTER_S if urgent else 2.0, self._heartbeat_s / 2) if self.has_connected else 0.05
@@ -67,8 +71,8 @@ class HeartbeatScheduler:
         self._announce_at = self._heartbeat_at = self._presence_refresh_at = self._presence_sent_at = None
 
     def on_presence(self, presence: Presence, now: float, shutting_down: bool) -> float | None:
-        """Take this node's own presence from the broker. Returns the seconds of the round trip, if it echoes the last one shown."""
-        if not presence.online:  # a stale will, of this connection or of an earlier process
+        """Handle this node's presence as the broker delivers it, and return the round-trip time if it is our echo."""
+        if not presence.online:  # a stale MQTT last will, from this process or an earlier one
             if self.connected and not shutting_down:
                 self.schedule_announcement(now + self._rng.uniform(0.2, 1.0))
         elif presence.nonce == self.nonce and self._presence_sent_at is not None:
@@ -81,7 +85,7 @@ class HeartbeatScheduler:
         return None
 
     def on_announce_requested(self, now: float) -> None:
-        """The coordinator does not know this node, and asks for an announcement."""
+        """Schedule the announcement that the coordinator has asked for, because it does not know this node."""
         if self.connected:
             self.schedule_announcement(now + self._rng.uniform(0.0, COALESCE_S))
 
@@ -104,22 +108,20 @@ class HeartbeatScheduler:
             self.schedule_announcement(now + COALESCE_S)
 
     def take_due_announcement(self, now: float) -> bool:
-        """Whether an announcement is due now; it counts as made."""
+        """Return whether an announcement is due, and clear its timer if so."""
         due = self.connected and self._announce_at is not None and now >= self._announce_at
         if due:
             self._announce_at = None
         return due
 
     def is_presence_due(self, now: float) -> bool:
-        """Whether the presence is due to be shown again."""
         return self.connected and self._presence_refresh_at is not None and now >= self._presence_refresh_at
 
     def is_heartbeat_due(self, now: float) -> bool:
-        """Whether a heartbeat is due now."""
         return self.connected and self._heartbeat_at is not None and now >= self._heartbeat_at
 
     def can_send_empty_heartbeat(self, heartbeats_per_report: int) -> bool:
-        """Whether the heartbeat that is due need not report anything. A change is reported twice, in case one heartbeat is lost."""
+        """Return whether the next heartbeat may be empty. Each change is reported twice, in case a heartbeat is lost."""
         return self._heartbeats_since_change > 1 and (self._heartbeats_since_change - 1) % heartbeats_per_report != 0
 
     def publish_presence(self, now: float) -> None:
@@ -130,7 +132,7 @@ class HeartbeatScheduler:
         ) * self._rng.uniform(0.9, 1.1)
 
     def on_heartbeat_sent(self, now: float, repeat_soon: bool) -> None:
-        """A heartbeat was sent. again: the next one follows at once, otherwise after heartbeat_s."""
+        """Schedule the next heartbeat: almost at once with `repeat_soon`, and otherwise after the usual interval."""
         self._heartbeats_since_change = 0 if repeat_soon else self._heartbeats_since_change + 1
         interval_s = max(self._heartbeat_s, SLOW_HEARTBEAT_S) if self.slow_heartbeats else self._heartbeat_s
         self._heartbeat_at = now + (COALESCE_S if repeat_soon else interval_s * self._rng.uniform(0.9, 1.1))

@@ -1,4 +1,4 @@
-"""The files that jobs leave on this node's disk, and when they are deleted. Pure."""
+"""Decides when the checkpoints and logs that jobs leave on this node's disk are deleted."""
 
 from __future__ import annotations
 
@@ -9,54 +9,72 @@ from fog_agent.daemon.effects import DeleteJobFiles, Effect, Log, SaveIncarnatio
 from fog_common.wire.control.messages import DesiredJob
 
 UNASSIGNED_RETENTION_S: Final = 3600.0
-"""Seconds on one connection without a Desired that names a job, after which its remains on the disk are removed."""
+"""How long a job must be missing from the desired state, on one unbroken connection, before its files are deleted."""
 
 
 class JobFileCleanup:
-    """A name's incarnation outlives the files of a removed job, so that no peer mistakes a new worker for one of that job."""
+    """Deletes a job's files when it is removed, when a new job takes its name, or when it has long been unassigned.
+
+    The incarnation (the start number of the job's worker) outlives the files of a removed job, so that no peer mistakes
+    a new worker for one of the old job.
+    """
 
     def __init__(
         self, incarnations: dict[str, int], submission_times: Mapping[str, float], effects: list[Effect]
     ) -> None:
-        """incarnations: job -> highest incarnation ever started here. submitted: job -> `submitted_at` of the one whose files are here."""
+        """Create the clean-up from what is on disk.
+
+        `incarnations` maps each job to the highest incarnation ever started here. `submission_times` maps each job name
+        to the `submitted_at` of the job whose files are here.
+        """
         self.incarnations = incarnations
         self._submission_times = dict.fromkeys(incarnations, 0.0) | dict(
             submission_times
         )  # 0: unknown, written by an earlier version
         self._effects = effects
         self._unassigned_since: dict[str, float] = {}
-        """Job -> time since which no Desired names it."""
+        """For each job, the time since which the coordinator has not assigned it to this node."""
         self._removed_jobs: Mapping[str, float] = {}
 
     def next_timer(self) -> float | None:
         return min((since + UNASSIGNED_RETENTION_S for since in self._unassigned_since.values()), default=None)
 
     def on_desired(self, now: float, assigned_jobs: Collection[str], removed: Mapping[str, float]) -> None:
-        """named: jobs that run here, are paused, or may still be adopted. removed: as in Desired."""
+        """Record which jobs the coordinator wants here.
+
+        `assigned_jobs` are those that run here, are paused, or may still be adopted by a restarted coordinator.
+        `removed` maps the names of removed jobs to their submission times.
+        """
         self._unassigned_since = {
             name: self._unassigned_since.get(name, now) for name in self.incarnations if name not in assigned_jobs
         }
         self._removed_jobs = removed
 
     def on_disconnected(self) -> None:
-        """Time without the broker does not count."""
+        """Reset the retention timers, because time without the broker does not count."""
         self._unassigned_since = {}
 
     def prepare_worker_start(self, job: DesiredJob, incarnation: int, required: bool) -> None:
-        """A worker is about to start; it must not find the Saves of another job of this name. needed: as in SaveIncarnation."""
+        """Store a new worker's incarnation, after deleting the files of any earlier job of the same name.
+
+        `required` says whether the write must succeed for the worker to start.
+        """
         if self._submission_times.get(job.job, 0.0) not in (0.0, job.submitted_at):
             self._delete(job.job, "a new job has its name")
         self.incarnations[job.job], self._submission_times[job.job] = incarnation, job.submitted_at
         self._effects.append(SaveIncarnation(job.job, incarnation, job.submitted_at, required))
 
     def delete_removed(self, running_jobs: Collection[str]) -> None:
-        """running: jobs whose worker has not ended yet."""
+        """Delete the files of removed jobs, except for `running_jobs`, whose workers have not exited yet."""
         for name, submitted_at in self._removed_jobs.items():
             if name not in running_jobs and self._submission_times.get(name) in (0.0, submitted_at):
                 self._delete(name, "it was removed")
 
     def delete_unassigned(self, now: float, supervised_jobs: Collection[str]) -> None:
-        """present: jobs with a slot. A Desired names a drained node until its successor has its Saves."""
+        """Delete the files of jobs whose retention has run out, except for `supervised_jobs`.
+
+        A job stays assigned to a drained node until its successor has the checkpoints, so none is deleted too early.
+        """
         for name in [name for name, since in self._unassigned_since.items() if now >= since + UNASSIGNED_RETENTION_S]:
             del self._unassigned_since[name]
             if name not in supervised_jobs:

@@ -1,4 +1,4 @@
-"""What the connections of the agent and its workers have measured, as one view of the node's link. Pure."""
+"""Combines the statistics of the agent's and the workers' connections into one view of the node's link."""
 
 from __future__ import annotations
 
@@ -13,25 +13,27 @@ from fog_common.wire.control.link_report import MAX_ABSENCE_LENGTH, LinkReport, 
 from fog_common.wire.text import printable
 
 AGENT_CONNECTION: Final = ""
-"""Names the agent's own connection, where others have the name of their job."""
+"""The key of the agent's own connection. A worker's connection has the name of its job."""
 RECENT_OUTAGE_S: Final = 3600.0
 
 
 class LinkMonitor:
+    """Tracks the node's traffic, bandwidth, outages and transfers for the heartbeat's `LinkReport`."""
+
     def __init__(self, policy: Policy) -> None:
         self.traffic_counter = TrafficCounter(policy.month)
         self.absence_reason = ""
-        """See LinkReport."""
+        """Why the node was last offline, or an empty string if it has not been."""
         self._policy = policy
         self._outage_recent_until: float | None = None
-        """Set while the last outage counts as recent."""
+        """Until when the last outage is reported as recent, or None if there is no recent one."""
         self._stats: dict[str, LinkStats] = {}
         self._transfer_trackers: dict[str, TransferTracker] = {}
         self._up_bytes_per_s: float | None = None
         self._down_bytes_per_s: float | None = None
 
     def on_stats(self, now: float, source: str, stats: LinkStats, transfers: Iterable[TransferState]) -> None:
-        """Record the present state of a connection. source: a job, or AGENT."""
+        """Record the current statistics of a connection. `source` is a job's name or `AGENT_CONNECTION`."""
         previous, self._stats[source] = self._stats.get(source, LinkStats()), stats
         self.traffic_counter.add(
             max(0, stats.sent_bytes + stats.received_bytes - previous.sent_bytes - previous.received_bytes)
@@ -51,13 +53,16 @@ class LinkMonitor:
         self._transfer_trackers.setdefault(source, TransferTracker()).update(now, transfers)
 
     def on_worker_ended(self, job: str) -> None:
-        """Its bytes stay counted, and the job's next worker begins at 0."""
+        """Forget a worker's connection. Its bytes stay counted, and the job's next worker counts from 0."""
         self._stats.pop(job, None)
         self._transfer_trackers.pop(job, None)
 
     @property
     def bandwidth_bytes_per_s(self) -> float | None:
-        """One rate for both directions, as a probe would measure it. None until an upload has filled the link, which is usually slower upwards."""
+        """The harmonic mean of the upload and download rates, which is what a probe would measure.
+
+        It is None until an upload has saturated the link, because uploads are usually the slower direction.
+        """
         up, down = self._up_bytes_per_s, self._down_bytes_per_s
         return 2 / (1 / up + 1 / down) if up and down else up
 
@@ -69,7 +74,7 @@ class LinkMonitor:
         return largest_remaining(state for tracker in self._transfer_trackers.values() for state in tracker.states(now))
 
     def report(self, metered: bool, transfers: tuple[TransferState, ...] = ()) -> LinkReport | None:
-        """None until the agent's connection has been looked at."""
+        """Return the report for a heartbeat, or None before the first statistics of the agent's connection."""
         if (agent_stats := self._stats.get(AGENT_CONNECTION)) is None:
             return None
         traffic, has_byte_counts = self.traffic_counter.traffic, agent_stats.sent_bytes > 0  # only Linux counts

@@ -1,4 +1,7 @@
-"""Probes of this node's link: a first round trip and rate for placement, and the largest message that its broker passes on. Pure."""
+"""Probes the node's link for its round-trip time, its bandwidth and the broker's message size limit.
+
+The coordinator uses these first measurements to place tasks. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -9,55 +12,62 @@ from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Probe
 
 MIN_REPROBE_INTERVAL_S: Final = 3600.0
-"""Shortest time between two measurements for stuck transfers."""
+"""The shortest time between two measurements that stalled transfers trigger."""
 MIN_MEASURABLE_S: Final = 0.004
-"""A probe whose bytes take less than this is repeated with more bytes."""
+"""A probe whose transfer takes less time than this is repeated with more bytes."""
 MAX_PROBE_BYTES: Final = 256 * 1024
-"""Bytes of the largest probe."""
 MIN_TRANSFER_S: Final = 0.0005
-"""Shortest time that a probe's bytes are assumed to take."""
+"""The shortest time that a probe's transfer is assumed to take."""
 RTT_PROBE_BYTES: Final = 64
-"""Bytes of a probe of the round trip."""
+"""The size of a probe that measures the round-trip time."""
 MAX_RTT_SAMPLES: Final = 8
-"""Number of round trips that are remembered."""
 MAX_CHUNK_TRANSFER_S: Final = 4.0
-"""A link on which a chunk takes longer than this, each way, is not loaded with one for the sake of a measurement."""
+"""If a full chunk would take longer than this in each direction, the link is too slow to probe with one."""
 MIN_CHUNK_BYTES: Final = 4096
-"""Bytes; a broker that drops even this is of no use."""
+"""The smallest size that is tried. A broker that drops even this is unusable."""
 
 
 class LinkProber:
-    """Sends messages to this node itself, over the broker.
+    """Measures the link by sending probes through the broker to this node itself.
 
-    Some brokers drop long messages without a word (mosquitto's `message_size_limit`). So a message as long as a worker's chunk goes out,
-    followed by an empty one: if only the empty one comes back, twice, the broker drops this length, and half of it is tried.
-    A broker that keeps no order (AWS IoT) lets the empty one overtake, so a long one counts whenever it comes.
+    A measurement begins with a few small probes for the round-trip time. A larger one then gives the bandwidth.
+
+    Some brokers silently drop large messages (mosquitto's `message_size_limit`). To detect that, the prober sends a
+    message of a worker's chunk size, followed by an empty one. If only the empty one returns, twice, the broker drops
+    that size, and half of it is tried next. A broker that does not keep the order (AWS IoT) may deliver the empty probe
+    first, so a large probe counts whenever it arrives.
     """
 
     def __init__(self, first_probe_bytes: int, chunk_bytes: int, effects: list[Effect]) -> None:
-        """size: bytes of the first probe with content; 0 = nothing is measured. chunk: bytes of a worker's chunk; 0 = any length comes back.
-        effects: list to which effects are appended."""
+        """Create a prober that appends its effects to `effects`.
+
+        `first_probe_bytes` is the size of the first bandwidth probe, and 0 turns probing off. `chunk_bytes` is the size
+        of a worker's chunk, and 0 skips the search for a size limit.
+        """
         self.rtt_s: float | None = None
         self.max_payload_bytes = 0
-        """Longest message that came back, if the broker drops longer ones; 0 = it drops none of a chunk's length, as far as is known."""
+        """The largest message that returned, if the broker drops larger ones. It is 0 if no such limit is known."""
         self._first_probe_bytes, self._chunk_bytes, self._effects = first_probe_bytes, chunk_bytes, effects
         self._rtt_samples: tuple[float, ...] = ()
         self._has_probed = self._interrupted = False
         self._last_stall_probe_at: float | None = None
         self._last_probe = (0, 0.0, 0)
-        """(number, time, bytes) of the last probe; 0 bytes: it came back."""
+        """The number, send time and size of the last probe. The size is 0 once no echo is awaited."""
         self._connection_unprobed = False
-        """Nothing was measured on this connection: the broker may be another one, or have another limit."""
+        """Whether the current connection is unmeasured. It may lead to another broker, or the limit may have changed.
+        """
         self._max_probe_bytes = chunk_bytes or MAX_PROBE_BYTES
-        """Bytes of the longest message that is worth a try."""
+        """The largest size that is worth trying."""
         self._largest_echoed_bytes = self._smallest_dropped_bytes = self._lost_once_bytes = 0
-        """Bytes of the longest probe that came back, of the shortest that the broker drops, and of one that was lost once, perhaps by chance."""
+        """The sizes of the largest probe that returned, of the smallest that the broker drops, and of one that was lost
+        only once, perhaps by chance. Each is 0 if there is none.
+        """
         self._overtaken_probes: dict[int, tuple[float, int]] = {}
-        """Number -> (time, bytes) of this measurement's long probes that the empty one behind them has preceded."""
+        """The send time and size, by probe number, of the large probes whose empty follower returned first."""
 
     @property
     def min_rtt_s(self) -> float | None:
-        """The shortest round trip, which is the link's own: longer ones include waiting for a processor."""
+        """The shortest recent round trip. It best reflects the link, as longer ones include waiting for a processor."""
         return min(self._rtt_samples, default=None)
 
     def record_rtt(self, seconds: float) -> None:
@@ -65,12 +75,12 @@ class LinkProber:
         self._rtt_samples = (*self._rtt_samples, seconds)[-MAX_RTT_SAMPLES:]
 
     def on_connected(self, max_payload: int) -> None:
-        """max_payload: largest payload that the broker announces, in bytes; 0 = unknown."""
+        """Handle a new connection. `max_payload` is the broker's announced payload limit in bytes, or 0 if unknown."""
         self._connection_unprobed = True
         self._max_probe_bytes = min(self._chunk_bytes or MAX_PROBE_BYTES, max_payload or MAX_PROBE_BYTES)
 
     def on_disconnected(self) -> None:
-        """A broker may also close the connection on which a message is too long."""
+        """Count a pending large probe as lost, because some brokers disconnect a client whose message is too large."""
         if self._last_probe[2] > RTT_PROBE_BYTES and self._chunk_bytes:
             self._interrupted = True
             self._record_lost_probe()
@@ -78,8 +88,11 @@ class LinkProber:
         self._overtaken_probes.clear()
 
     def start_if_needed(self, now: float, rate_known: bool, save_traffic: bool) -> None:
-        """Begin a measurement if the last one was interrupted. Unless the node is `save_traffic`, also begin the first one, further ones until the
-        rate is `rate_known`, and one on each new connection to a broker that had a limit."""
+        """Begin a measurement if one is needed.
+
+        An interrupted measurement is always repeated. Unless `save_traffic` is set, one also begins if there has been
+        none, if the bandwidth is still unknown, or on a new connection after a size limit was found.
+        """
         needs_probe = (
             not self._has_probed or not rate_known or (self._connection_unprobed and self.max_payload_bytes > 0)
         )
@@ -87,7 +100,7 @@ class LinkProber:
             self._begin_measurement(now)
 
     def on_transfer_stalled(self, now: float) -> None:
-        """A transfer makes no progress, perhaps because the broker of this connection drops its chunks."""
+        """Probe an unmeasured connection on which a transfer has stalled, in case the broker drops its chunks."""
         if (
             self._connection_unprobed
             and self._chunk_bytes
@@ -97,7 +110,7 @@ class LinkProber:
             self._begin_measurement(now)
 
     def cancel(self) -> None:
-        """Give up a measurement that has not sent a long probe yet."""
+        """Abandon a measurement that has not sent a large probe yet."""
         if self._last_probe[2] == RTT_PROBE_BYTES:
             self._last_probe, self._connection_unprobed = (self._last_probe[0], 0.0, 0), True
 
@@ -116,13 +129,13 @@ class LinkProber:
         self._send_probe(RTT_PROBE_BYTES, now)
 
     def on_probe(self, probe: Probe, now: float) -> float | None:
-        """Go on after an echo; returns bytes per second once they are known, otherwise None.
+        """Continue the measurement after an echo. Return the bandwidth in bytes per second if this echo reveals it.
 
-        A few empty probes measure the round trip. Then one with many bytes goes up and comes down: its time beyond the round trip is
-        twice their time on the link.
+        A large probe travels up to the broker and back down, so the time that it takes beyond the round trip is twice
+        its transfer time.
         """
         probe_number, sent_at, size_bytes = self._last_probe
-        if size_bytes and probe.number == probe_number + 1:  # the one behind a long one, which did not come
+        if size_bytes and probe.number == probe_number + 1:  # the empty follower came before the large probe
             self._overtaken_probes[probe_number] = (sent_at, size_bytes)
             self._record_lost_probe()
             self._send_next_or_finish(now, self._target_bytes())
@@ -161,7 +174,7 @@ class LinkProber:
         return None if too_fast_to_measure else rate
 
     def _target_bytes(self) -> int:
-        """Bytes of the longest message that may pass."""
+        """Return the size of the largest message that the broker might still deliver."""
         return (
             min(self._max_probe_bytes, self._smallest_dropped_bytes // 2)
             if self._smallest_dropped_bytes
@@ -169,7 +182,7 @@ class LinkProber:
         )
 
     def _send_next_or_finish(self, now: float, size_bytes: int) -> None:
-        """Try this length if none so long has passed, otherwise the measurement is over."""
+        """Probe with this size if it is usable and exceeds all that have returned. Otherwise end the measurement."""
         if size_bytes > self._largest_echoed_bytes and size_bytes >= min(MIN_CHUNK_BYTES, self._max_probe_bytes):
             self._send_probe(size_bytes, now)
             return
@@ -177,7 +190,7 @@ class LinkProber:
         self.max_payload_bytes = (self._largest_echoed_bytes or MIN_CHUNK_BYTES) if self._smallest_dropped_bytes else 0
 
     def _record_lost_probe(self) -> None:
-        """The last probe did not come back."""
+        """Record that the last probe did not return. A size that is lost twice in a row counts as dropped."""
         size_bytes = self._last_probe[2]
         if size_bytes == self._lost_once_bytes:
             self._smallest_dropped_bytes = size_bytes
@@ -195,8 +208,8 @@ class LinkProber:
 
 
 def _probe_of_size(probe_number: int, size_bytes: int) -> Probe:
-    """A probe whose encoding has exactly so many bytes."""
+    """Return a probe whose encoding is exactly `size_bytes` long."""
     padding_bytes = size_bytes
-    for _ in range(2):  # the length of the filler's own header follows from the filler
+    for _ in range(2):  # twice, because the size of the padding's header depends on the padding
         padding_bytes += size_bytes - len(messages.encode(Probe(probe_number, bytes(padding_bytes))))
     return Probe(probe_number, bytes(padding_bytes))

@@ -1,7 +1,12 @@
-"""Everything between the bus and the agent's core: what arrives is checked and handed to the core, what the core says becomes messages. Pure.
+"""Translates between the MQTT bus and the agent's core, without doing any I/O itself.
 
-The daemon and the simulator drive it the same way: subscribe to `topic_filters`, give the connection `last_will` as its will, hand every event of the
-bus to `on_bus_event`, publish the `messages_for` of every Spoken effect, and close the connection with `last_will`.
+Incoming messages are checked, decoded and passed to the core. The core's effects are encoded as MQTT messages. The
+daemon and the simulator drive it in the same way:
+
+1. Subscribe to `topic_filters`, and register `last_will` with the connection.
+2. Pass every bus event to `on_bus_event`.
+3. For every `PublishEffect`, publish what `messages_for` returns.
+4. Publish `last_will` when closing the connection.
 """
 
 from __future__ import annotations
@@ -21,7 +26,7 @@ from fog_common.wire.control.messages import Announce, ControlMessage, Heartbeat
 from fog_common.wire.data.data_stats import StatsAnswer
 
 PublishEffect = SendControl | PublishPresence | ProbeLink | SendFileFrame
-"""Effects of the core that are messages."""
+"""The effects of the core that publish a message."""
 
 
 class OutgoingMessage(NamedTuple):
@@ -34,7 +39,7 @@ class OutgoingMessage(NamedTuple):
 
 
 class AgentMessaging:
-    """The messages of one connection; the core belongs to the shell."""
+    """Encodes and decodes the messages on an agent's connection. The caller owns the core and takes its effects."""
 
     def __init__(self, fleet: str, core: AgentCore) -> None:
         node, site = core.node, core.profile.site
@@ -42,7 +47,7 @@ class AgentMessaging:
         self._codec = ControlCodec(core.nonce)
         self._delta_writer = DeltaWriter()
         self._max_payload_bytes = 0
-        """Largest payload that the broker announces, in bytes; 0 = unknown."""
+        """The broker's announced payload limit, or 0 if it is unknown."""
         self._presence_topic = topics.PRESENCE.format(fleet=fleet, node=node)
         self._control_topic = topics.to_coordinator(fleet, node)
         self._files_topic = topics.to_coordinator(fleet, node, topics.FILES)
@@ -52,11 +57,11 @@ class AgentMessaging:
             topics.from_coordinator(fleet, site, node, topics.FILES),
             self._presence_topic,
         )
-        """Topic filters of the agent's inbox, for QoS 1."""
+        """The topic filters of the agent's inbox, to be subscribed to with QoS 1."""
 
     @property
     def last_will(self) -> Will:
-        """Says that the node is offline: published by the broker when the connection breaks, and by the agent when it ends."""
+        """The message that the node is offline. The broker publishes it if the connection breaks, the agent on exit."""
         core = self._core
         return Will(
             topic=self._presence_topic,
@@ -64,17 +69,18 @@ class AgentMessaging:
         )
 
     def messages_for(self, effect: PublishEffect) -> list[OutgoingMessage]:
-        """What to publish, in this order. TooLarge for a message that no broker takes, even in parts."""
+        """Return the messages to publish, in order. Raises TooLarge if a message is too large even in fragments."""
         match effect:
             case SendControl(Heartbeat() | HeartbeatDelta() as heartbeat):
-                # The next heartbeat replaces a lost one. A slow one has QoS 1, because its acknowledgement spares the connection a ping.
+                # The next heartbeat replaces a lost one, so QoS 0 is enough. Slow heartbeats use QoS 1, because the
+                # acknowledgement saves the connection a keepalive ping.
                 return self._encode(
                     self._control_topic, self._delta_encode(heartbeat), qos=int(self._core.slow_heartbeats)
                 )
             case SendControl(message):
                 if isinstance(message, Announce):
                     self._delta_writer.reset()
-                # A lost piece or answer is asked for again; nothing replaces the others.
+                # A lost log chunk or statistics answer is requested again. The other messages need QoS 1.
                 return self._encode(
                     self._control_topic, message, qos=0 if isinstance(message, LogChunk | StatsAnswer) else 1
                 )
@@ -88,7 +94,7 @@ class AgentMessaging:
                 ]  # in one piece, because its length matters
 
     def on_bus_event(self, now: float, event: BusEvent) -> None:
-        """WireError for a message that is dropped; its `reason` says why."""
+        """Pass a bus event to the core. Raises WireError, with a `reason`, if a message is dropped."""
         match event:
             case Connected(max_payload):
                 self._max_payload_bytes = max_payload
@@ -117,7 +123,7 @@ class AgentMessaging:
             return
         message = self._codec.decode(route.sender, route.kind, payload)
         if message is None or (retain and isinstance(message, Presence) and message.online):
-            return  # a retained presence of this node is old, unless it says offline
+            return  # a retained presence is stale, and matters only if it says that this node is offline
         self._core.on_message(message, route.sender, now)
         if isinstance(message, Probe):
             self._codec.on_connected(min_known_limit(self._max_payload_bytes, self._core.profile.payload_bytes))

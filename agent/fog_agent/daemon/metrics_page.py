@@ -1,4 +1,7 @@
-"""The agent's own /metrics on loopback, with the figures of its last heartbeat. Imports neither numpy nor torch."""
+"""The agent's Prometheus endpoint on the loopback interface, which shows the node's latest measurements.
+
+Like the rest of the daemon, it imports neither numpy nor torch.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +16,17 @@ HOST = "127.0.0.1"
 
 
 def serve_metrics(config: AgentConfig, core: AgentCore) -> PageServer:
-    """Serve /metrics and /healthz. ConfigError if the port is not free. Only reads values that the daemon's thread replaces as a whole."""
+    """Start serving /metrics and /healthz. Raises ConfigError if the port is in use.
+
+    The server needs no lock, because it reads only values that the daemon's thread replaces atomically.
+    """
     exposition = CachedExposition(lambda: collect_samples(config, core))
     pages = {"/metrics": lambda: Page(200, exposition.text(), CONTENT_TYPE), "/healthz": lambda: Page(200, b"ok\n")}
     return PageServer(HOST, config.metrics_port, pages, "metrics_port")
 
 
 def collect_samples(config: AgentConfig, core: AgentCore) -> Samples:
-    """Samples of the node and its running workers."""
+    """Return the metric samples of the node and its running workers."""
     sample, samples = core.sample, Samples()
     samples["fog_build_info"] = [((core.profile.version or "unknown",), 1.0)]
     samples["fog_node_up"] = [((config.node, config.site), 1.0)]

@@ -1,4 +1,4 @@
-"""The agent's live shell: one inbox, one thread that owns the core and performs what it wants. Imports neither numpy nor torch."""
+"""Runs the agent's core on a real node, and performs its I/O. It imports neither numpy nor torch."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ log = logging.getLogger(__name__)
 
 MAX_SLEEP_S: Final = 60.0
 CAPTURE_EXPIRY_INTERVAL_S: Final = 3600.0
-"""Between two looks for captured rows that are too old."""
+"""The interval at which captured inference requests are checked for their age."""
 MAX_SAMPLE_AGE_S: Final = 0.2
 """A heartbeat carries samples that are at most this old, even if many urgent ones follow each other."""
 
@@ -55,7 +55,14 @@ DaemonEvent = (
 
 
 class Daemon:
-    """Built by fog_agent.app; run() is the whole life. profile: measures the node anew."""
+    """The agent's event loop.
+
+    The bus, the workers and background threads put their events into one inbox. A single thread takes them out, passes
+    them to `AgentCore`, samples the node, and performs the effects that the core returns. Only that thread changes the
+    core.
+
+    `fog_agent.app` builds the daemon. `measure_profile` returns a fresh profile of the node whenever it is called.
+    """
 
     def __init__(
         self,
@@ -94,7 +101,7 @@ class Daemon:
         self._renewer = CertificateRenewer(config.identity, inbox.put)
 
     def run(self) -> int:
-        """Until SIGTERM and the end of the drain. 0."""
+        """Run until SIGTERM has arrived and the node has drained, and return the exit code 0."""
         config = self._config
         self._measure_link(time.monotonic())
         self._core.on_start(self._assignment_files.read(), time.monotonic())
@@ -177,11 +184,12 @@ class Daemon:
             self._reject(event, "fault", error)
 
     def _reject(self, event: Received, reason: str, error: Exception) -> None:
+        """Count a message that was dropped, and log it unless its sender has caused too many such lines."""
         self._sampler.increment(f"rejected_{reason}")
         sender = event.topic.split("/")[-2:-1]
         count, should_log = self._rejection_log_throttle.add(*sender, reason)
         if should_log:
-            unexpected_error = None if isinstance(error, WireError) else error  # ours, with the way to it
+            unexpected_error = None if isinstance(error, WireError) else error  # our own bug gets a traceback
             log.warning(
                 "message rejected topic=%s count=%d reason=%s",
                 event.topic[:120],
@@ -197,7 +205,11 @@ class Daemon:
         return min(time for time in times if time is not None)
 
     def _run_housekeeping(self, now: float, timer_due: bool) -> None:
-        """Measure, feed systemd's watchdog, say how we are. Being offline is healthy. due: a heartbeat may be next, it shall be fresh."""
+        """Sample the node, expire captured requests, and report to systemd.
+
+        `timer_due` means that a heartbeat may follow, which should carry fresh samples. The watchdog is fed even while
+        the node is offline, because that is no fault of the agent.
+        """
         if now >= self._next_sample_at or (timer_due and now >= self._last_sample_at + MAX_SAMPLE_AGE_S):
             self._last_sample_at = now
             metrics_enabled, has_memory_limit = self._config.metrics, self._config.memory_mb > 0
@@ -259,6 +271,7 @@ class Daemon:
             self._workers.set_link_limits(limits)
 
     def _perform_effects(self, now: float) -> None:
+        """Perform the core's effects in order, including those that their outcomes cause."""
         self._apply_link_limits()
         unsaved_jobs: set[str] = set()
         while effects := self._core.take_effects():
@@ -310,7 +323,7 @@ class Daemon:
                         self._exit_requested = True
 
     def _http_config_for(self, job: str) -> HttpConfig | None:
-        """The `http:` section with the job's own port; None for a job that takes no requests here."""
+        """Return the `http` settings with the job's own port, or None if the job takes no requests on this node."""
         deployments = {
             supervised.job: supervised.desired.deployment
             for supervised in self._core.jobs.values()
@@ -325,6 +338,7 @@ class Daemon:
         )
 
     def _save_incarnations(self, effect: do.SaveIncarnation | None = None) -> str | None:
+        """Store the incarnations, and return the reason if that fails."""
         try:
             if effect is not None:
                 self._state_dir.claim_job_folder(effect.job, effect.submitted_at)

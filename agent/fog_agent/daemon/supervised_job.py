@@ -1,4 +1,4 @@
-"""One job on this node as its agent sees it, and its state in the heartbeat. Pure."""
+"""The supervisor's record of one job on this node, and the state that heartbeats report for it."""
 
 from __future__ import annotations
 
@@ -13,55 +13,69 @@ from fog_common.wire.serving.deployment import FileState
 from fog_common.wire.text import printable
 
 SIGNAL_NAMES: Final = {4: "SIGILL", 6: "SIGABRT", 7: "SIGBUS", 8: "SIGFPE", 9: "SIGKILL", 11: "SIGSEGV", 15: "SIGTERM"}
-"""Signals that end workers, by their numbers on Linux."""
+"""The names of the signals that commonly kill workers, by their numbers on Linux."""
 
 
 MAX_PROBLEMS: Final = 20
 MAX_PROBLEM_CHARS: Final = 1000
-"""Characters of the longest problem that is told."""
+"""The length to which each problem in a heartbeat is truncated."""
 
 
 class SupervisedJob(Struct):
-    """One job on this node. running: a process exists or is being started, and its exit was not reported."""
+    """One job on this node and its worker process. Only the `Supervisor` moves it between phases.
+
+    The phase that heartbeats report follows from the fields, in this order:
+
+    1. If `running` is set, it is "starting" until the worker's first report, and then whatever the worker reports.
+    2. If `refused` is set, it is "refused".
+    3. If `retry_at` is in the future, it is "exited": the worker has failed and is waiting for its restart.
+    4. Otherwise it is "queued".
+
+    `stop_deadline` is set only while `running`, and `given_up` implies `refused`. The record is dropped when `desired`
+    is None and the worker has exited. It is not stored, so a restart of the agent clears the failure counts.
+    """
 
     job: str
     desired: DesiredJob | None
-    """None: the job is not wanted any more, and its process ends."""
+    """What the coordinator wants to run. It is None if the job was withdrawn and its worker is stopping."""
     incarnation: int = 0
+    """The number of the current or last worker, which rises with every start."""
     submitted_at: float = 0.0
-    """Of the job for which the last worker was started."""
+    """The submission time of the job for which the last worker was started. It tells apart jobs of the same name."""
     running: bool = False
+    """Whether a process exists or is being started, and its exit has not been reported."""
     started_at: float = 0.0
     startup_s: float | None = None
-    """Seconds that the worker took until the job was prepared; None: it is not."""
+    """How long the worker took to prepare the job, or None until it has."""
     idle_since: float = 0.0
-    """Without a process: time at which the last one ended, or the job came."""
+    """When the last worker exited, or when the job arrived if it has had none."""
     state: WorkerState | None = None
-    """Last report of this incarnation, received at `state_received_at`."""
+    """The last report of this incarnation, received at `state_received_at`."""
     state_received_at: float = 0.0
     failures: int = 0
-    """Failed starts and ends in a row, by which the pause before the next start grows."""
+    """The number of consecutive failed starts and crashes, which determines the backoff."""
     crashes_without_progress: int = 0
-    """Ends of its workers in a row, without lasting work of any."""
+    """The number of consecutive crashes between which no worker made progress."""
     given_up: bool = False
-    """Its workers have ended too often: none is started any more."""
+    """Whether the workers have crashed so often that no more are started."""
     retry_at: float = 0.0
     reason: str = ""
-    """Reason for which the last worker ended, or none is started."""
+    """Why the last worker ended, or why none is being started."""
     refused: bool = False
     denied_by_policy: bool = False
-    """The node's policy does not allow the job as it is placed."""
+    """Whether the node's policy forbids the job as it is currently placed."""
     stop_deadline: float | None = None
-    """Time at which the worker is killed, if it has not ended by then; None: it was not asked to end."""
+    """When the worker is killed if it has not exited, or None if it was not asked to stop."""
     killed: bool = False
     connecting_since: float | None = None
-    """Time since which the worker tries to reach the broker, while this daemon has it; None: it does not try."""
+    """Since when the worker has been trying to reach a broker that the daemon can reach. Otherwise None."""
     is_serving_job: bool = False
     failed_to_start: bool = False
-    """Its last worker could not be started."""
+    """Whether the last worker could not be started at all."""
     downloaded_bytes: int = 0
+    """The bytes of the job's files that were downloaded, as counted for this incarnation."""
     reported_bytes: int = 0
-    """What has arrived for the job's files under this incarnation, and how much of that a heartbeat has reported."""
+    """The part of `downloaded_bytes` that a heartbeat has already reported."""
 
 
 def with_downloaded_bytes(state: WorkerState, supervised: SupervisedJob) -> WorkerState:
@@ -73,8 +87,11 @@ def with_downloaded_bytes(state: WorkerState, supervised: SupervisedJob) -> Work
 
 
 def worker_state(supervised: SupervisedJob, now: float, fetching: tuple[FileState, ...] = ()) -> WorkerState:
-    """State of one job in the heartbeat: the worker's own report while it runs, otherwise the agent's. Problems are cut: a job's own module may
-    raise an error of any length, and no broker takes a heartbeat with a thousand of them."""
+    """Return the state of a job for the heartbeat: the worker's own report while it runs, otherwise the agent's view.
+
+    `fetching` lists the job's files that are still missing. Problems are limited in number and length, because user
+    code can raise errors of any size, and the broker would drop an oversized heartbeat.
+    """
     submitted_at = (
         supervised.submitted_at if supervised.running or supervised.desired is None else supervised.desired.submitted_at
     )
@@ -151,7 +168,10 @@ def is_answering_requests(state: WorkerState | None) -> bool:
 
 
 def is_serving_steadily(supervised: SupervisedJob) -> bool:
-    """Whether its worker answers with a whole model and tries out no other, so that no decision of the coordinator waits for its counts."""
+    """Return whether the worker serves a full model, with no split and no shadow version on trial.
+
+    No decision of the coordinator then depends on its counters, so they can be reported less often.
+    """
     deployment = supervised.desired.deployment if supervised.desired is not None else None
     return (
         deployment is not None
@@ -162,7 +182,7 @@ def is_serving_steadily(supervised: SupervisedJob) -> bool:
 
 
 def failed_versions(state: WorkerState | None) -> set[int]:
-    """Versions of a model that the worker could not load."""
+    """Return the model versions that the worker could not load."""
     return {
         version
         for task in (state.tasks if state is not None else ())
@@ -172,7 +192,10 @@ def failed_versions(state: WorkerState | None) -> set[int]:
 
 
 def memory_need_mb(desired: DesiredJob | None, use_estimate: bool = False) -> int:
-    """Memory of a worker by the job file, in MB; 0 if the file does not give it. estimated: then the coordinator's estimate counts."""
+    """Return the memory that the job file requests for a worker, in MB.
+
+    If it requests none, return the coordinator's estimate with `use_estimate`, and otherwise 0.
+    """
     resources: Any = {} if desired is None else desired.spec.get("resources", {})
     needed_mb = resources.get("memory_mb") if isinstance(resources, dict) else None
     if isinstance(needed_mb, int):
@@ -181,13 +204,16 @@ def memory_need_mb(desired: DesiredJob | None, use_estimate: bool = False) -> in
 
 
 def model_versions(desired: DesiredJob) -> set[int]:
-    """The versions of a model that the job's worker is to load."""
+    """Return the model versions that the job's worker should load."""
     deployment = desired.deployment
     return set() if deployment is None else {release.version for release in deployment.releases}
 
 
 def exit_reason(exit_code: int, hint: str = "") -> str:
-    """'exit code 3: disk full', 'killed by SIGABRT: free(): invalid pointer'. code: exit status, or minus the signal."""
+    """Describe an exit, as in 'exit code 3: disk full' or 'killed by SIGABRT: free(): invalid pointer'.
+
+    `exit_code` is the exit status, or the negated signal number.
+    """
     text = (
         f"killed by {SIGNAL_NAMES.get(-exit_code, f'signal {-exit_code}')}"
         if exit_code < 0

@@ -1,9 +1,7 @@
-"""Supervision of the workers of one node: starts, restarts and ends. Pure.
+"""Decides when the workers of one node start, restart and stop. This module does no I/O.
 
-A job never has two workers: a new one is started only after the exit of the old one, with an incarnation that is on disk before the
-start. Jobs wait in the order in which they came, for a free place and for memory; a worker that crashes is started again after a
-growing pause, MAX_CRASHES_WITHOUT_PROGRESS times at most unless one of them does lasting work (WorkerState.made_progress); then the node refuses the job.
-A job that serves never ends, so it takes no place: it shares the node by memory alone.
+A worker is the process that runs one job's tasks on this node. Each start of a job's worker gets a higher *incarnation*
+number, by which peers tell it from its predecessors.
 """
 
 from __future__ import annotations
@@ -36,19 +34,22 @@ if TYPE_CHECKING:
 
 DAY_S: Final = 86_400.0
 MAX_TRACKED_WORKERS: Final = 1000
-"""Workers whose last totals are remembered."""
+"""The number of workers whose last byte totals are remembered."""
 
 
 class PolicyEnforcer:
-    """Told of everything that counts, with the present time of one monotonic clock."""
+    """Applies the node's policy to jobs, and counts bytes, energy and hours against its daily limits.
+
+    A day lasts 24 hours from the first worker or download. All times come from one monotonic clock.
+    """
 
     def __init__(self, node: str, policy: Policy) -> None:
         self._node, self._policy = node, policy
         self._daily_usage = {"bytes": 0.0, "joules": 0.0, "hours": 0.0}
         self._day_ends_at: float | None = None
-        """End of the day that the first worker began."""
+        """The end of the current day, or None if none has begun."""
         self._hours_counted_until: float | None = None
-        """Time up to which the hours are counted; None: no worker runs."""
+        """The time up to which the hours have been counted, or None while no worker runs."""
         self._last_bytes_by_worker: dict[tuple[str, int], int] = {}
         self._last_joules: float | None = None
 
@@ -56,7 +57,7 @@ class PolicyEnforcer:
         return self._policy.refusal(self._node, job)
 
     def on_time(self, now: float, running: bool) -> None:
-        """running: whether a worker has a process, from now on."""
+        """Count the hours up to `now`, and begin a new day if due. `running` says whether any worker runs from now on."""
         if self._hours_counted_until is not None:
             self._daily_usage["hours"] += (now - self._hours_counted_until) / 3600
         self._hours_counted_until = now if running else None
@@ -73,18 +74,18 @@ class PolicyEnforcer:
             del self._last_bytes_by_worker[next(iter(self._last_bytes_by_worker))]
 
     def on_fetched(self, now: float, size_bytes: int) -> None:
-        """Bytes of a job's file have come; they begin a day as a worker does."""
+        """Count downloaded bytes. Like a worker, a download begins a day."""
         self._daily_usage["bytes"] += size_bytes
         self._day_ends_at = self._day_ends_at or now + DAY_S
 
     def on_energy(self, joules: float) -> None:
-        """joules: of the node since the agent began."""
+        """Count the energy used while a worker runs. `joules` is the node's total since the agent started."""
         if self._last_joules is not None and self._hours_counted_until is not None:
             self._daily_usage["joules"] += max(0.0, joules - self._last_joules)
         self._last_joules = joules
 
     def daily_limit_refusal(self) -> str | None:
-        """The first limit of the day that is reached, for a person; None if none is."""
+        """Return a message about the first daily limit that has been reached, or None if none has."""
         for name, used in self._daily_usage.items():
             limit = getattr(self._policy.day, name)
             if limit is not None and used >= limit * (1 - 1e-9):
@@ -95,11 +96,11 @@ class PolicyEnforcer:
 
     @property
     def resets_at(self) -> float:
-        """When the next day begins."""
+        """The time at which the daily counts are reset."""
         return self._day_ends_at or 0.0
 
     def next_timer(self) -> float | None:
-        """When the hours of the day are used up, if workers go on; None: never."""
+        """Return when the daily hours run out if the workers keep running, or None if that is not pending."""
         max_hours = self._policy.day.hours
         return (
             None
@@ -111,20 +112,29 @@ class PolicyEnforcer:
 BACKOFF_S: Final = 1.0
 BACKOFF_MAX_S: Final = 60.0
 MAX_FAILURES_KEEPING_PRIORITY: Final = 3
-"""Failures in a row after which a waiting job may take the place."""
+"""After more consecutive failures than this, a job no longer holds its place against the jobs that are waiting."""
 CONNECT_TIMEOUT_S: Final = 60.0
-"""Seconds after which a worker is started anew that does not reach the broker, although this daemon does."""
+"""How long a worker may fail to reach the broker, while the daemon does reach it, before the worker is restarted."""
 LATE_TIMER_GRACE_S: Final = 5.0
-"""Seconds by which a timer is late after a pause of this daemon, at least; the worker then has as long to report anew."""
+"""A timer that fires later than this shows that the daemon itself was paused. The worker then gets this long to report
+again.
+"""
 MIN_STABLE_UPTIME_S: Final = 10.0
-"""A worker that serves, and ends sooner after its start, is restarted ever later, although it has loaded its model."""
+"""How long a serving worker must run before its backoff is reset. Loading its model is not enough."""
 MAX_CRASHES_WITHOUT_PROGRESS: Final = 8
-"""Ends of a job's workers in a row, without lasting work, after which none is started any more: the pauses between them take two minutes."""
+"""After this many consecutive crashes without progress, the node gives up on a job. The backoffs between them add up to
+about two minutes.
+"""
 EXIT_CANNOT_START: Final = 127
-"""Exit code of a worker that could not be started. The agent tries that again without end: it lacks a disk or a program, not a better job."""
+"""The exit code of a worker that could not be started. The agent retries forever, because the fault lies with the
+node's disk or software and not with the job.
+"""
 MAX_INCARNATION_JUMP: Final = 1 << 16
-"""A worker that serves starts even on a full disk. Its incarnation then leaps by a random number below this one, so that the first worker
-after a power cut is not mistaken for it."""
+"""The bound of the random amount that is added to an incarnation that might not be stored.
+
+A serving worker starts even if the disk is full. The jump keeps the first worker after a power cut from reusing its
+number.
+"""
 
 
 class AgentLimits(Struct, frozen=True):
@@ -137,16 +147,38 @@ class AgentLimits(Struct, frozen=True):
     drain_s: float = 20.0
     stop_s: float = 10.0
     probe_bytes: int = 0
-    """Bytes that the node sends to itself to measure the link; 0 = never."""
+    """The size of the probe that the node sends to itself to measure its link. 0 turns probing off."""
     chunk_bytes: int = 0
-    """Bytes of a worker's chunk, which the broker must pass on; 0 = any broker does."""
+    """The size of a worker's chunk, which the broker must be able to deliver. 0 skips the check."""
     policy: Policy = Policy()
     sealed_only: bool = False
-    """The node has an identity, and its configuration does not say `insecure: true`."""
+    """Whether the node requires end-to-end encryption: it has an identity, and `insecure: true` is not set."""
 
 
 class Supervisor:
-    """See the module text. changed: called with the present time after a change that the next heartbeat should report soon."""
+    """Starts and stops workers until they match the desired jobs, within the node's limits.
+
+    It holds one `SupervisedJob` for each job, in order of arrival. Events update these records, and `_reconcile` then
+    emits the effects that are needed. A job is in one of these phases:
+
+    - Queued. It waits for one of the `max_workers` places, for memory or for its files. A serving job never ends, so it
+      takes no place and is limited by memory only.
+    - Running. Its worker has been started, and its exit has not been reported.
+    - Stopping. Its worker was asked to exit, and is killed after `stop_s`. This happens when the job is withdrawn or
+      replaced, when the policy or a limit forbids it, and at shutdown.
+    - Backing off. Its worker has failed, and is restarted after a delay that grows exponentially.
+    - Refused. The policy, a limit or the worker's own checks rule the job out. It is tried again later.
+    - Given up. Its workers have crashed `MAX_CRASHES_WITHOUT_PROGRESS` times in a row without reporting
+      `made_progress`. It is reported as refused, and is not retried until the job changes or the agent restarts.
+
+    Invariants:
+
+    - A job never has two workers. A new one starts only after the old one has exited.
+    - A worker's incarnation is on disk before it starts, so it still rises after a crash of the agent. For the
+      exception on a full disk, see `MAX_INCARNATION_JUMP`.
+    - No worker starts while the node is draining or shutting down.
+    - `Exit` is emitted once, after the last worker has ended.
+    """
 
     def __init__(
         self,
@@ -158,25 +190,30 @@ class Supervisor:
         node: str = "",
         submission_times: Mapping[str, float] = {},
     ) -> None:
-        """node: its name, by which the tables know it. incarnations, submitted: see Remains. effects: list to which effects are appended."""
+        """Create a supervisor without jobs.
+
+        Effects are appended to `effects`. `notify_changed` is called with the current time after each change that a
+        heartbeat should report soon. `node` is the node's name in placements. See `JobFileCleanup` for `incarnations`
+        and `submission_times`.
+        """
         self.limits = limits
         self.incarnations = incarnations
         self._cleanup = JobFileCleanup(incarnations, submission_times, effects)
         self.jobs: dict[str, SupervisedJob] = {}
-        """Slots in the order in which the jobs came, which is the queue."""
+        """The jobs in order of arrival, which is also the order in which they may start."""
         self._node = node
         self.enforcer = PolicyEnforcer(node, limits.policy)
         self.file_cache: FileCache | None = None
-        """Set by the core when a job first names a file."""
+        """The node's file cache. The core sets it when a job first needs a file."""
         self.monthly_limit_refusal: str | None = None
-        """Why only serving goes on; None while the month's bytes are not used up."""
+        """The reason why only serving jobs may run, or None while the monthly traffic limit has not been reached."""
         self.draining = False
         self.shutting_down = False
         self.exited = False
         self._rng, self._effects, self._notify_changed = rng, effects, notify_changed
         self._drain_deadline: float | None = None
         self._final_states: list[WorkerState] = []
-        """Last states of workers that have ended in order; the next heartbeat carries their final counts."""
+        """The last states of workers whose jobs were withdrawn. The next heartbeat carries their final counters."""
 
     # -- out ---------------------------------------------------------------------------------
 
@@ -193,7 +230,7 @@ class Supervisor:
         return earliest(times)
 
     def take_worker_states(self, now: float) -> tuple[WorkerState, ...]:
-        """One state per job, for the heartbeat; the marks of past rounds are returned once."""
+        """Return one state per job for the heartbeat. The usage snapshots of past rounds are returned only once."""
         states = tuple(
             worker_state(supervised, now, self._missing_files(supervised)) for supervised in self.jobs.values()
         )
@@ -205,7 +242,7 @@ class Supervisor:
 
     @property
     def training_worker_count(self) -> int:
-        """Number of running workers that do not serve."""
+        """The number of running workers that do not serve a model."""
         return sum(supervised.running and not supervised.is_serving_job for supervised in self.jobs.values())
 
     def first_job_needing(self, file: StoredFile) -> SupervisedJob | None:
@@ -220,7 +257,7 @@ class Supervisor:
         )
 
     def take_final_states(self) -> tuple[WorkerState, ...]:
-        """Last states of workers that have ended in order, each returned once."""
+        """Return the last states of the workers whose jobs were withdrawn, and forget them."""
         final_states = tuple(state for state in self._final_states if state.job not in self.jobs)
         self._final_states.clear()
         return final_states
@@ -234,12 +271,19 @@ class Supervisor:
         retained_jobs: Collection[str] = (),
         removed: Mapping[str, float] = {},
     ) -> bool:
-        """Take over all jobs that should run here; returns whether there is a change. kept: further jobs whose files stay. removed: as in Desired."""
+        """Apply a `Desired` message, and return whether any job has changed.
+
+        `desired_jobs` are all jobs that should run here. `retained_jobs` are further jobs whose files must stay.
+        `removed` maps the names of removed jobs to their submission times.
+        """
         self._cleanup.on_desired(now, {*desired_jobs, *retained_jobs}, removed)
         return self.set_desired_jobs(desired_jobs, now)
 
     def set_desired_jobs(self, desired_jobs: dict[str, DesiredJob], now: float) -> bool:
-        """Run these jobs and no others; returns whether there is a change. Only a Desired decides which files go."""
+        """Run exactly these jobs, and return whether any has changed.
+
+        Unlike `on_desired`, this does not mark the checkpoints and logs of other jobs for deletion.
+        """
         changed = False
         if self.file_cache is not None:
             self.file_cache.on_desired(
@@ -263,7 +307,8 @@ class Supervisor:
                 job.spec,
                 job.submitted_at,
             )
-            # a new view alone must not undo the backoff of a crash loop; the withdrawal of a model's version may end the loop
+            # A new placement alone must not reset the backoff of a crash loop. Withdrawing a model version does,
+            # because that version may have caused the crashes.
             resets_backoff = (
                 supervised.desired is None
                 or is_different_job
@@ -290,10 +335,11 @@ class Supervisor:
                     0,
                     False,
                 )
-            elif supervised.denied_by_policy and not supervised.running:  # perhaps the job is placed otherwise now
+            elif supervised.denied_by_policy and not supervised.running:  # its new placement may be allowed
                 supervised.retry_at = 0.0
             if supervised.running and supervised.stop_deadline is None:
-                # a worker serves one spec, peers refuse an incarnation older than one that they know, and policy comes before tables
+                # A worker runs only one spec, peers reject an incarnation older than one that they know, and a table
+                # that the policy forbids must never reach the worker.
                 if needs_new_worker or self.enforcer.refusal(job):
                     supervised.stop_deadline = now + self.limits.stop_s
                     self._effects.append(StopWorker(name))
@@ -303,7 +349,7 @@ class Supervisor:
         return changed
 
     def on_monthly_limit(self, refusal: str | None, now: float) -> None:
-        """The month's bytes are used up, or with None a new month has begun."""
+        """Suspend training and downloads for the reason `refusal`, or resume them if it is None."""
         for supervised in self.jobs.values():
             if self.monthly_limit_refusal and supervised.reason == self.monthly_limit_refusal:
                 supervised.retry_at = 0.0
@@ -313,7 +359,7 @@ class Supervisor:
         self._reconcile(now)
 
     def on_files_changed(self, now: float) -> None:
-        """A file has come, has failed, or was found damaged."""
+        """Update the jobs after a file has arrived, has failed to download or was found damaged."""
         for supervised in self.jobs.values():
             if (
                 self.file_cache is not None
@@ -327,7 +373,10 @@ class Supervisor:
         self._notify_changed(now)
 
     def on_worker_state(self, job: str, state: WorkerState, urgent: bool, now: float, connected: bool = True) -> bool:
-        """Take a worker's report; returns False for a worker that is no longer the job's. connected: this daemon reaches the broker."""
+        """Record a worker's report. Return False, and ignore the report, if it is not from the job's current worker.
+
+        `urgent` asks for a heartbeat soon. `connected` says whether the daemon itself can reach the broker.
+        """
         supervised = self.jobs.get(job)
         if supervised is None or not supervised.running or state.incarnation != supervised.incarnation:
             return False
@@ -359,7 +408,11 @@ class Supervisor:
         return True
 
     def on_exited(self, job: str, incarnation: int, exit_code: int, now: float, hint: str = "") -> None:
-        """code: exit status, or minus the signal. hint: more, for a person (last line of the log, out of memory)."""
+        """Handle the exit of a worker.
+
+        `exit_code` is its exit status, or the negated number of the signal that killed it. `hint` is a detail for the
+        operator, such as the last line of its log or that it ran out of memory.
+        """
         supervised = self.jobs.get(job)
         if supervised is None or not supervised.running or supervised.incarnation != incarnation:
             return
@@ -387,7 +440,7 @@ class Supervisor:
         self._notify_changed(now)
 
     def _on_worker_failed(self, supervised: SupervisedJob, exit_code: int, hint: str, now: float) -> None:
-        """A worker has ended by itself, or was killed by this agent: plan the next start, or give the job up."""
+        """Schedule a restart, or give up on the job, after its worker has exited unasked or was killed by the agent."""
         self._recheck_files(supervised, now)
         supervised.failures += 1
         supervised.failed_to_start = exit_code == EXIT_CANNOT_START
@@ -409,7 +462,7 @@ class Supervisor:
         self._effects.append(Log(text, warning=True))
 
     def on_memory(self, used_bytes: dict[str, int], now: float) -> None:
-        """Take the resident memory of the workers by job; beyond the limit the largest worker is killed."""
+        """Kill the largest worker if the resident memory of all workers, given by job, exceeds the limit."""
         limit_bytes = self.limits.memory_mb * 1_000_000
         bytes_by_job = {job: size for job, size in used_bytes.items() if job in self.jobs and self.jobs[job].running}
         if (
@@ -426,13 +479,16 @@ class Supervisor:
         )
 
     def on_disconnected(self) -> None:
-        """Forget the times of unwanted jobs and of workers without the broker, because time without it does not count."""
+        """Reset the timeouts for connecting workers and unassigned jobs, which run only while the broker is reachable."""
         self._cleanup.on_disconnected()
         for supervised in self.jobs.values():
             supervised.connecting_since = None
 
     def drain(self, now: float, has_connected: bool) -> None:
-        """Start no more workers; leave when the coordinator has moved the tasks, or after drain_s. known: the coordinator knows this node."""
+        """Wait up to `drain_s` for the coordinator to move the tasks, or shut down at once if waiting cannot help.
+
+        `has_connected` says whether the node has ever been connected, so that the coordinator can know of it.
+        """
         has_jobs = any(supervised.desired is not None for supervised in self.jobs.values())
         if has_connected and has_jobs and self.limits.drain_s > 0:
             self._drain_deadline = now + self.limits.drain_s
@@ -486,6 +542,7 @@ class Supervisor:
     # -- inside ------------------------------------------------------------------------------
 
     def _reconcile(self, now: float) -> None:
+        """Stop the workers that must not run, and start those that can, in order of arrival."""
         for name in [
             name for name, supervised in self.jobs.items() if supervised.desired is None and not supervised.running
         ]:
@@ -519,7 +576,7 @@ class Supervisor:
             if daily_refusal:
                 if supervised.reason != daily_refusal:
                     self._notify_changed(now)
-                # refused, so that tasks that can move do so, and a job that has not begun does not wait for a day
+                # Refusing lets the coordinator move the tasks, and keeps a new job from waiting for a day.
                 supervised.retry_at, supervised.reason, supervised.refused, supervised.state = (
                     self.enforcer.resets_at,
                     daily_refusal,
@@ -544,7 +601,7 @@ class Supervisor:
         return None if supervised.is_serving_job else self.monthly_limit_refusal
 
     def _start_blocker(self, supervised: SupervisedJob, now: float) -> tuple[str | None, bool]:
-        """(reason for which this job cannot start now, or None; True if waiting does not help)."""
+        """Return why the job cannot start now (None if it can), and whether that is a refusal rather than a wait."""
         others = [
             other
             for other in self.jobs.values()
@@ -587,12 +644,12 @@ class Supervisor:
         )
 
     def _recheck_files(self, supervised: SupervisedJob, now: float) -> None:
-        """A damaged file may be the reason for a worker's failure."""
+        """Verify the job's files again, because a damaged file may have made its worker fail."""
         if self.file_cache is not None and supervised.desired is not None:
             self.file_cache.recheck(now, supervised.desired.all_files)
 
     def _keeps_priority(self, supervised: SupervisedJob, now: float) -> bool:
-        """Whether a job whose worker has crashed keeps its place before the queue; after PATIENCE crashes it does not."""
+        """Return whether a job that is backing off after a crash still holds its place against the waiting jobs."""
         return (
             0 < supervised.failures <= MAX_FAILURES_KEEPING_PRIORITY
             and not supervised.refused
@@ -624,7 +681,7 @@ class Supervisor:
         self._notify_changed(now)
 
     def _kill_worker(self, supervised: SupervisedJob, reason: str, now: float) -> None:
-        """End a worker at once for a reason that the next heartbeats tell; it is started again after a pause."""
+        """Kill a worker now. Heartbeats report the reason, and the worker is restarted after a backoff."""
         supervised.killed, supervised.reason = True, reason
         supervised.stop_deadline = supervised.stop_deadline or now + self.limits.stop_s
         self._effects += [
@@ -633,6 +690,6 @@ class Supervisor:
         ]
 
     def _backoff_s(self, failures: int) -> float:
-        """Seconds until the next start: 1, 2, 4 … 60, each ±50 % within 1 to 60."""
+        """Return the delay before the next start: 1, 2, 4, … seconds with ±50 % jitter, kept between 1 and 60."""
         base_s = min(BACKOFF_MAX_S, BACKOFF_S * 2.0 ** min(failures - 1, 16))
         return min(BACKOFF_MAX_S, max(BACKOFF_S, base_s * self._rng.uniform(0.5, 1.5)))

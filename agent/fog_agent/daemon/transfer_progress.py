@@ -1,4 +1,4 @@
-"""The progress of the node's transfers: how long they will take, and whether one is stuck. Pure."""
+"""Tracks the node's transfers, to estimate their remaining time and to notice when one stalls."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from fog_common.wire.control.link_report import MAX_TRANSFERS, TransferState
 
 MIN_REPORTED_DURATION_S: Final = 1.5
-"""Quicker transfers are over before anybody could look."""
+"""Shorter transfers are not reported, because they end before anyone could look at them."""
 
 
 @dataclass(slots=True)
@@ -29,7 +29,7 @@ class TransferTracker:
         self._transfers: dict[tuple[str, bool], _TrackedTransfer] = {}
 
     def update(self, now: float, transfers: Iterable[TransferState]) -> None:
-        """Record all that are under way. One whose size has changed, or whose progress has gone back, is a new one."""
+        """Record all transfers in progress. One whose size has changed or whose progress has fallen counts as new."""
         previous, self._transfers = self._transfers, {}
         for state in transfers:
             key = (state.peer, state.sending)
@@ -49,7 +49,7 @@ class TransferTracker:
         return max((now - tracked.last_progress_at for tracked in self._transfers.values()), default=0.0)
 
     def states(self, now: float) -> list[TransferState]:
-        """Return those that have lasted, with their time left."""
+        """Return the transfers that have run long enough to report, each with its estimated remaining time."""
         states = []
         for tracked in self._transfers.values():
             state, elapsed_s = tracked.state, now - tracked.first_seen_at
@@ -67,7 +67,7 @@ class TransferTracker:
 
 
 def largest_remaining(transfers: Iterable[TransferState]) -> tuple[TransferState, ...]:
-    """Return as many as a heartbeat takes."""
+    """Return the transfers with the most bytes left, as many as fit into a heartbeat."""
     return tuple(sorted(transfers, key=_remaining_bytes, reverse=True)[:MAX_TRANSFERS])
 
 

@@ -1,9 +1,15 @@
-"""Worker processes: start, frames to and from them, end. Their reports and ends are events; the supervisor decides.
+"""Starts worker processes, exchanges frames with them, and kills them.
 
-Each worker has four threads, none of which touches state of the daemon: `life` starts the process and waits for its end, `read`
-passes its reports on, `log` copies its output to the job's log, `write` sends it frames, so that a frozen worker never blocks the daemon.
-Only the newest assignment waits for a slow worker.
-Two things end the workers when the daemon dies: their sockets close, and the kernel kills them (Linux).
+Their reports and exits become events for the `Supervisor`, which makes all decisions. Each worker has four threads,
+none of which touches the daemon's state:
+
+- `life` starts the process and waits for its exit.
+- `read` forwards its reports.
+- `log` copies its output to the job's log.
+- `write` sends it frames, so that a frozen worker never blocks the daemon. Only the newest assignment is kept for a
+  slow worker.
+
+If the daemon dies, its workers end too: their sockets close, and on Linux the kernel kills them.
 """
 
 from __future__ import annotations
@@ -56,15 +62,20 @@ log = logging.getLogger(__name__)
 
 SPAWNER_BACKOFF_S: Final = 1.0
 SPAWNER_BACKOFF_MAX_S: Final = 600.0
-"""Between two starts; the pause doubles, so that a machine without the memory for a spawner is not kept busy."""
+"""The longest delay between two starts of the spawner. The delay doubles, so that a machine with too little memory for
+a spawner is not kept busy.
+"""
 
 
 class WarmSpawner:
-    """An agent's own spawner (`warm_spawner`): a child of the daemon that is started again whenever it ends, and ends with the daemon."""
+    """Keeps a spawner running: a child process that has already imported torch, and from which workers are forked.
+
+    The spawner is restarted whenever it exits, and ends with the daemon. The key `warm_spawner` turns it on.
+    """
 
     def __init__(self, path: Path) -> None:
         self.socket_path = ""
-        """Where the spawner listens; '' while it is not ready, and workers start without it."""
+        """The spawner's socket. It is empty while the spawner is not ready, and workers then start without it."""
         threading.Thread(target=self._keep_running, args=(str(path),), name="spawner", daemon=True).start()
 
     def _keep_running(self, path: str) -> None:
@@ -82,7 +93,7 @@ class WarmSpawner:
             backoff_s = min(2 * backoff_s, SPAWNER_BACKOFF_MAX_S)
 
     def _run_once(self, path: str) -> int:
-        """Run one spawner to its end; returns its exit code."""
+        """Run one spawner until it exits, and return its exit code."""
         command = command_tied_to_parent(sys.executable, "-m", "fog_agent.worker.spawner", "--socket", path)
         with subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=child_environment(), start_new_session=True
@@ -96,13 +107,14 @@ class WarmSpawner:
 
 
 EXIT_GRACE_S: Final = 10.0
-"""Seconds after which a worker is killed that closed its socket but does not exit."""
+"""How long a worker that has closed its socket may take to exit before it is killed."""
 LOG_TAIL_LINES: Final = 3
-"""Lines of its log that are told of a worker that a signal ended: the libraries under Python say there why they abort."""
+"""How many log lines are reported for a worker that a signal has killed. Native libraries print there why they abort.
+"""
 
 
 class WorkerReported(Struct, frozen=True):
-    """A worker's report. urgent: pass it on at once."""
+    """A worker has sent a report. If it is `urgent`, the coordinator should get it at once."""
 
     job: str
     state: WorkerState
@@ -112,7 +124,10 @@ class WorkerReported(Struct, frozen=True):
 
 
 class WorkerExited(Struct, frozen=True):
-    """The process is gone, or could not start. code: exit status, or minus the signal; hint: more, for a person."""
+    """A worker has exited or could not start.
+
+    `exit_code` is its exit status, or the negated signal number. `hint` is a detail for the operator.
+    """
 
     job: str
     incarnation: int
@@ -129,18 +144,19 @@ class Process(Protocol):
     pid: int
 
     def wait(self) -> int:
-        """Block until the process ends; returns its exit status, or minus the signal."""
+        """Block until the process exits, and return its exit status or the negated signal number."""
         ...
 
     def kill(self) -> None: ...
 
 
 Launcher = Callable[[socket.socket, int], Process]
-"""(the worker's end of the socket, file descriptor for its log) -> the process; OSError if it cannot start."""
+"""Starts a process, given the worker's end of the socket and a file descriptor for its log. Raises OSError on failure.
+"""
 
 
 class WorkerProcesses:
-    """All workers of one daemon. Methods are called by the daemon's owner thread and never block."""
+    """All worker processes of one daemon. Only the daemon's main thread calls the methods, and they never block."""
 
     def __init__(
         self, config: AgentConfig, state_dir: Path, datasets: dict[str, str], on_event: Callable[[WorkerEvent], None]
@@ -151,7 +167,11 @@ class WorkerProcesses:
         self._warm_spawner = WarmSpawner(state_dir / "spawner.sock") if config.warm_spawner else None
 
     def start(self, job: str, incarnation: int, torch_free: bool = False, http: HttpConfig | None = None) -> None:
-        """light: the worker needs no torch, so it is not forked from a spawner, whose memory it would keep. http: see WorkerSetup."""
+        """Start a job's worker. A failure is reported as a `WorkerExited` event.
+
+        A `torch_free` worker is not forked from a spawner, because it would inherit memory that it does not need.
+        `http` holds the settings of its HTTP server, if the job takes requests here.
+        """
         config = self._config
         setup = WorkerSetup(
             node=config.node,
@@ -201,7 +221,7 @@ class WorkerProcesses:
         worker.start()
 
     def throttle(self, throttle: Throttle) -> None:
-        """Tell all workers, and those that start later."""
+        """Apply a training throttle to all workers, including those that start later."""
         if throttle != self._throttle:
             log.info("%s", throttle.reason or "training goes on at full speed")
             self._throttle = throttle
@@ -209,7 +229,7 @@ class WorkerProcesses:
                 worker.throttle(throttle)
 
     def set_link_limits(self, limits: LinkLimits) -> None:
-        """Tell all workers, and those that start later."""
+        """Apply link limits to all workers, including those that start later."""
         self._link_limits = limits
         for worker in self._running.values():
             worker.set_link_limits(limits)
@@ -231,7 +251,7 @@ class WorkerProcesses:
         self._running.pop(job, None)
 
     def resident_bytes(self) -> dict[str, int]:
-        """Resident memory by job, from /proc, of the workers that have a process, each with that of its Learner."""
+        """Return each running worker's resident memory by job, including the child processes that run user code."""
         sizes = {}
         for job, worker in self._running.items():
             if worker.pid and (size := resident_bytes(worker.pid)):
@@ -251,6 +271,8 @@ class WorkerProcesses:
 
 
 class _WorkerProcess:
+    """One worker process, with its socket and its four threads."""
+
     def __init__(
         self, setup: WorkerSetup, launch: Launcher, log: LogFile, on_event: Callable[[WorkerEvent], None]
     ) -> None:
@@ -259,7 +281,7 @@ class _WorkerProcess:
         self._pending_throttle: deque[Throttle] = deque(maxlen=1)
         self._pending_link_limits: deque[LinkLimits] = deque(maxlen=1)
         self._writer_wakeups: queue.SimpleQueue[bool] = queue.SimpleQueue()
-        """One True per change; False ends the thread."""
+        """Wakes the `write` thread with True after each change, and ends it with False."""
         self._stop_requested = False
         self._kill_requested = False
         self._daemon_socket, self._worker_socket = socket.socketpair()
@@ -301,7 +323,7 @@ class _WorkerProcess:
                 self._process.kill()
 
     def _run_process(self) -> None:
-        """Thread: start the process and wait for its end. The kernel kills the process when this thread, its parent, dies."""
+        """Start the process and wait for its exit. This is the `life` thread, whose death also kills the process."""
         setup, oom_kills_before = self._setup, oom_kill_count()
         try:
             with self._worker_socket, self._capture_output() as log_fd:
@@ -325,7 +347,10 @@ class _WorkerProcess:
         self._on_event(WorkerExited(setup.job, setup.incarnation, exit_code, hint))
 
     def _redact_hint(self, exit_code: int, hint: str) -> str:
-        """Return the hint as it may leave the node. The end of the log stays here if the job is private, or if a user's code may have printed it."""
+        """Return a version of the hint that may leave the node.
+
+        The tail of the log is withheld if the job is private, or if user code may have printed it.
+        """
         is_foglearn_output = exit_code == EXIT_NEEDS_FULL_WORKER or not self._runs_user_code
         if not hint or exit_code == -signal.SIGKILL or (is_foglearn_output and not self._log.private):
             return hint if exit_code >= 0 else without_values(hint)
@@ -336,7 +361,7 @@ class _WorkerProcess:
 
     @contextlib.contextmanager
     def _capture_output(self) -> Iterator[int]:
-        """A file descriptor for the worker's output; all of it is in the log after the block."""
+        """Yield a file descriptor for the worker's output. When the block ends, all of the output is in the log."""
         read_end, write_end = socket.socketpair()
         with read_end, write_end:
             copier = threading.Thread(
@@ -350,7 +375,7 @@ class _WorkerProcess:
                 copier.join()
 
     def _copy_output_to_log(self, output: socket.socket) -> None:
-        """Thread: copy the worker's output to the log, line by line."""
+        """Copy the worker's output to the log, line by line. This is the `log` thread."""
         with output.makefile("rb") as stream:
             while raw := stream.readline(MAX_LINE_BYTES):
                 if line := raw.decode(errors="replace").rstrip():
@@ -358,7 +383,7 @@ class _WorkerProcess:
                     self._last_lines.append(printable(without_timestamp(line).strip(), 300))
 
     def _wait_for_exit(self, process: Process) -> int:
-        """Pass on the reports of the process until it ends; returns its exit code."""
+        """Forward the reports of the process until it exits, and return its exit code."""
         self.pid = process.pid
         if self._kill_requested:  # kill() was called during the start
             process.kill()
@@ -377,7 +402,7 @@ class _WorkerProcess:
         return exit_code
 
     def _read_reports(self, process: Process) -> None:
-        """Thread: pass on the worker's reports until its socket closes, then kill a process that does not end."""
+        """Forward reports until the socket closes, and then kill the process if it lingers. This is the `read` thread."""
         while True:
             try:
                 frame = pipe.receive(self._daemon_socket)
@@ -393,7 +418,10 @@ class _WorkerProcess:
             process.kill()
 
     def _write_frames(self) -> None:
-        """Thread: send frames; blocks on a worker that does not read. A worker that cannot be told its job ends."""
+        """Send pending frames, and kill a worker whose job cannot be sent to it.
+
+        This is the `write` thread, which blocks if the worker does not read.
+        """
         try:
             pipe.send(self._daemon_socket, self._setup)
             while self._writer_wakeups.get():
@@ -417,7 +445,7 @@ class _WorkerProcess:
 
 
 def _start_subprocess(command: list[str], sock: socket.socket, log_fd: int) -> Process:
-    """Start a worker in a session of its own, so that Ctrl-C in a terminal reaches only the daemon, which ends its workers in order."""
+    """Start a worker in its own session, so that Ctrl-C reaches only the daemon, which then stops it cleanly."""
     fd = sock.fileno()
     tethered_command = command_tied_to_parent(*command, "--fd", str(fd))
     return subprocess.Popen(
@@ -432,7 +460,7 @@ def _start_subprocess(command: list[str], sock: socket.socket, log_fd: int) -> P
 
 
 def _exit_hint(exit_code: int, last_lines: list[str], oom_kills_before: int | None) -> str:
-    """A hint for a person beside the exit code: out of memory, or the end of the worker's log; '' for none."""
+    """Return a detail that explains an exit: lack of memory, or the tail of the log. It is empty if there is none."""
     if exit_code == -signal.SIGKILL:
         oom_kills_now = oom_kill_count()
         if oom_kills_now is None or oom_kills_before is None:
@@ -442,7 +470,7 @@ def _exit_hint(exit_code: int, last_lines: list[str], oom_kills_before: int | No
 
 
 def _has_user_code(spec: Mapping[str, Any]) -> bool:
-    """Whether the job has a Learner or a module of its user, in any section."""
+    """Return whether any section of the job refers to user code, such as a Learner or a module."""
     return any(
         key in ("learner", "import", "module") or (isinstance(value, dict) and _has_user_code(value))
         for key, value in spec.items()
@@ -450,7 +478,7 @@ def _has_user_code(spec: Mapping[str, Any]) -> bool:
 
 
 def oom_kill_count() -> int | None:
-    """Number of processes that this kernel has killed for lack of memory; None if it is unknown."""
+    """Return how many processes the kernel has killed for lack of memory, or None if that is unknown."""
     try:
         with open("/proc/vmstat") as file:
             return next((int(line.split()[1]) for line in file if line.startswith("oom_kill ")), None)
@@ -459,7 +487,10 @@ def oom_kill_count() -> int | None:
 
 
 def child_pids(pid: int) -> list[int]:
-    """The processes that this one has started; [] if this system has no /proc. Not every kernel has /proc/PID/task/TID/children."""
+    """Return the children of a process, or an empty list on a system without /proc.
+
+    It scans all processes, because not every kernel has /proc/PID/task/TID/children.
+    """
     pids = []
     for stat in glob.glob("/proc/[0-9]*/stat"):
         with contextlib.suppress(OSError, IndexError, ValueError):

@@ -1,4 +1,4 @@
-"""What both daemon and worker use: the configuration with its policy, the pipe between the two, and the files that both touch.
+"""What the daemon and its workers share: the configuration and policy, the pipe between them, and common files.
 
 Read `config.py` first, then `pipe_frames.py`.
 """

@@ -1,4 +1,8 @@
-"""The section `policy.capture`, and where its stores are. The daemon reads it, so it imports neither numpy nor SQLite."""
+"""The configuration section `policy.capture`, and the paths of the capture stores.
+
+Capturing keeps some of a served model's requests on the node, so that they can be labelled and trained on. The daemon
+reads this module, so it imports neither numpy nor SQLite.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +18,9 @@ class CapturePolicy(Struct, frozen=True, forbid_unknown_fields=True):
     models: tuple[Id, ...] = ()
     """The served models whose requests this node may keep on its disk, to be labelled and trained on here."""
     rows_per_minute: Annotated[float, Meta(gt=0, le=1e6)] = 10.0
-    """How many examples of each model are kept. Below this rate all are. Above it, half are drawn at random, and half are those of which the
-    model was least sure."""
+    """How many examples of each model are kept. Below this rate all are. Above it, half are drawn at random, and half
+    are those of which the model was least sure.
+    """
     max_mb: Annotated[int, Meta(ge=1, le=100_000)] = 100
     """The size of each model's store in MB. The oldest examples give way, those without a label first."""
     max_days: Annotated[float, Meta(gt=0, le=36_500)] = 30.0
@@ -27,4 +32,5 @@ def store_file(state_dir: Path, model: str) -> Path:
 
 
 def stored_models(state_dir: Path) -> list[str]:
+    """Return the names of the models that have a capture store on this node."""
     return sorted(file.stem for file in state_dir.glob("captured/*.sqlite"))

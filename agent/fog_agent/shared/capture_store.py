@@ -1,6 +1,12 @@
-"""The captured rows of one model and their labels, in a SQLite file of bounded size and age.
+"""Stores the captured requests of one served model, and their labels, in a SQLite file of bounded size and age.
 
-Each call opens the file for one transaction, so the serving worker, a trainer, the daemon and `fog-agent capture` need no other lock.
+Each call opens the file for one transaction, so the serving worker, a trainer, the daemon and `fog-agent capture` need
+no other lock. The file has three tables:
+
+- `rows` holds one captured example per row. Its column `form` is a digest of the input signature of the model version
+  that answered.
+- `facts` has a single row, with the newest signature and its `form`, the limits, and the number of labels ever stored.
+- `gone` holds tombstones of erased rows, so that a late label can be answered with "expired".
 """
 
 from __future__ import annotations
@@ -30,12 +36,13 @@ from fog_learning.serving.inference.messages import InferTensor, InferTensors
 
 STORE_FORMAT: Final = 1
 MIN_FREE_DISK_BYTES: Final = 50_000_000
-"""Of the disk, which the capture leaves to checkpoints, models and labels."""
+"""The disk space that capturing leaves free for checkpoints, models and labels."""
 HELD_OUT_EVERY: Final = 5
+"""One in this many randomly captured rows is held out for evaluation."""
 MAX_LABELLED_SHARE: Final = 0.75
-"""Of a full store, so that new rows always find room."""
+"""The share of a full store above which labelled rows are evicted too, so that new rows always find room."""
 TOMBSTONES_PER_MB: Final = 500
-"""Ids of erased rows that are remembered."""
+"""How many ids of erased rows are remembered for each MB of the store."""
 _SCHEMA: Final = (
     "CREATE TABLE facts (signature BLOB, form TEXT, max_days REAL, max_mb INT, labels_total INT)",
     "INSERT INTO facts VALUES (NULL, '', 0, 0, 0)",
@@ -50,7 +57,7 @@ _SCHEMA: Final = (
     f"PRAGMA user_version = {STORE_FORMAT}",
 )
 _HAS_CURRENT_INPUTS: Final = "form = (SELECT form FROM facts)"
-"""Rows of a version with other inputs are not used."""
+"""Excludes the rows that were captured for a model version with different inputs."""
 _IS_LABELLED: Final = f"label IS NOT NULL AND {_HAS_CURRENT_INPUTS}"
 _MATCHES_ID: Final = "key = :id OR (id = :id AND device = :device AND (row IS :row OR (row IS NULL AND :row = 0)))"
 _SELECTIONS: Final = {
@@ -62,14 +69,17 @@ _SELECTIONS: Final = {
 
 
 class StoreError(FogError):
-    """The file cannot be used now, and is unchanged."""
+    """The store cannot be used at the moment. Its file is unchanged."""
 
 
 _ROW_COLUMNS: Final = ", ".join(CapturedRow.__struct_fields__)
 
 
 class CaptureStore:
-    """Every method may raise StoreError, or FormatError for the file of a later release."""
+    """The captured rows of one model.
+
+    Every method may raise StoreError, or FormatError if a later release wrote the file.
+    """
 
     def __init__(self, state_dir: Path, model: str) -> None:
         self.state_dir, self.model, self.file = state_dir, model, store_file(state_dir, model)
@@ -77,7 +87,10 @@ class CaptureStore:
     def add(
         self, rows: Sequence[tuple[CapturedRow, InferTensors]], signature: Signature, policy: CapturePolicy
     ) -> None:
-        """Keep rows, and erase the oldest beyond the size. A hash of its inputs holds a random row out, so that its copies are held out, too."""
+        """Store rows, and evict the oldest if the store grows too large.
+
+        A hash of the inputs decides whether a randomly captured row is held out, so its duplicates are held out too.
+        """
         if shutil.disk_usage(self.state_dir).free < MIN_FREE_DISK_BYTES:
             raise StoreError(f"its disk has less than {MIN_FREE_DISK_BYTES // 10**6} MB free; make room")
         units = (signature.declared_input.units,) if signature.declared_input else ()
@@ -104,7 +117,10 @@ class CaptureStore:
                     _evict_oldest(database, policy.max_mb * 1_000_000)
 
     def release_ids(self, ids: Mapping[str, Sequence[str]]) -> None:
-        """Take these ids, by device, from their rows. New requests have them, whose labels must not reach the old rows."""
+        """Detach these request ids, given by device, from their rows.
+
+        New requests have reused the ids, and their labels must not be applied to the old rows.
+        """
         with self._open() as database:
             for device, request_ids in ids.items():
                 values = (device, msgspec.json.encode(request_ids).decode())
@@ -113,7 +129,7 @@ class CaptureStore:
                 )
 
     def add_labels(self, feedback: Iterable[Feedback], sender: str = "") -> list[LabelOutcome]:
-        """Store the labels that fit; they are durable on return. sender: the device that gives them."""
+        """Durably store the valid labels, and return an outcome for each. `sender` is the device that sent them."""
         with self._open() as database:
             classes = signature.classes if (signature := _read_signature(database)) else ()
             class_by_spelling = {normalise_label(name).casefold(): name for name in classes} | {
@@ -122,12 +138,15 @@ class CaptureStore:
             return [_apply_label(database, item, sender, classes, class_by_spelling) for item in feedback]
 
     def signature(self) -> Signature | None:
-        """Of the version that has answered the newest row."""
+        """Return the signature of the model version that answered the newest row, or None if there has been none."""
         with self._open() as database:
             return _read_signature(database)
 
     def rows(self, selection: str = "all", limit: int = -1) -> list[CapturedRow]:
-        """Return the newest first. selection: all, unlabelled, or the labelled ones that are held_out or for training."""
+        """Return up to `limit` rows, newest first, or all of them if it is negative.
+
+        `selection` is "all" or "unlabelled", or else "held_out" or "training", which both select only labelled rows.
+        """
         with self._open() as database:
             cursor = database.execute(
                 f"SELECT {_ROW_COLUMNS} FROM rows WHERE {_SELECTIONS[selection]} ORDER BY seq DESC LIMIT ?", (limit,)
@@ -135,7 +154,7 @@ class CaptureStore:
             return [CapturedRow(*row) for row in cursor]
 
     def inputs(self, keys: Iterable[str]) -> dict[str, InferTensors]:
-        """Return those of the rows that are still there."""
+        """Return the input tensors, by key, of those rows that still exist."""
         with self._open() as database:
             rows = (
                 row for key in keys for row in database.execute("SELECT key, inputs FROM rows WHERE key = ?", (key,))
@@ -143,7 +162,11 @@ class CaptureStore:
             return {key: msgspec.msgpack.decode(content, type=tuple[InferTensor, ...]) for key, content in rows}
 
     def state(self, version: int) -> CaptureState:
-        """version: whose accuracy is wanted. Rows that were kept for being unsure do not count for it, since they are the harder ones."""
+        """Return the store's counts, and the accuracy of model `version` on the newest labelled rows.
+
+        Rows that were captured because the model was unsure are left out of the accuracy, since they are the harder
+        ones.
+        """
         with self._open() as database:
             rows, labels_total = database.execute(
                 "SELECT (SELECT count(*) FROM rows), labels_total FROM facts"
@@ -166,7 +189,7 @@ class CaptureStore:
             )
 
     def expire(self) -> None:
-        """Erase what is too old, as every call does, and the trainers' copies that hold any of it."""
+        """Erase the rows that are too old, as every call does, and the training snapshots that contain any."""
         with self._open() as database:
             (max_days,) = database.execute("SELECT max_days FROM facts").fetchone()
             for snapshot in self._training_snapshots():
@@ -174,7 +197,10 @@ class CaptureStore:
                     snapshot.unlink()
 
     def erase(self, ids: Sequence[str]) -> int:
-        """Erase the rows with these keys or ids of requests, and all trainers' copies. Returns the number of rows."""
+        """Erase the rows with these keys or request ids, and return their number.
+
+        If there were any, all training snapshots are deleted too.
+        """
         with self._open() as database:
             count = sum(
                 database.execute("DELETE FROM rows WHERE key = :id OR id = :id", {"id": short_id(each)}).rowcount
@@ -185,7 +211,7 @@ class CaptureStore:
             return count
 
     def erase_all(self) -> None:
-        """Delete the files without reading them, so that a damaged store goes, too."""
+        """Delete the store and its training snapshots without reading them, so that this works on a damaged store."""
         try:
             for file in (*self.file.parent.glob(f"{self.file.name}*"), *self._training_snapshots()):
                 file.unlink(missing_ok=True)
@@ -193,7 +219,7 @@ class CaptureStore:
             raise StoreError(f"{error.filename} cannot be deleted: {error.strerror}") from None
 
     def training_snapshot_path(self, job: str) -> Path:
-        """Where a job keeps the rows on which it trains. The file has the time of its oldest row."""
+        """Return where a job keeps its copy of the rows that it trains on. The file's mtime is that of its oldest row."""
         return self.state_dir / "jobs" / job / f"captured-{self.model}.npz"
 
     def _training_snapshots(self) -> list[Path]:
@@ -201,7 +227,7 @@ class CaptureStore:
 
     @contextmanager
     def _open(self, create: bool = False) -> Iterator[sqlite3.Connection]:
-        """Without a file, an empty store in memory stands in."""
+        """Open the store for one transaction, and erase expired rows. A missing file reads as an empty store."""
         try:
             if create and not self.file.exists():
                 self.file.parent.mkdir(0o700, exist_ok=True)
@@ -229,7 +255,7 @@ class CaptureStore:
 
 
 def expire_stores(state_dir: Path) -> None:
-    """For the daemon, since rows also age while their model is not served."""
+    """Erase expired rows in all stores. The daemon calls this, since rows also age while their model is not served."""
     for model in stored_models(state_dir):
         try:
             CaptureStore(state_dir, model).expire()
@@ -250,6 +276,7 @@ def _used_bytes(database: sqlite3.Connection) -> int:
 
 
 def _evict_oldest(database: sqlite3.Connection, max_bytes: int) -> None:
+    """Delete the oldest rows, about 1 % at a time, until the store fits into `max_bytes`."""
     while True:
         database.execute(
             "DELETE FROM gone WHERE rowid <= (SELECT max(rowid) FROM gone) - ? * (SELECT max_mb FROM facts)",

@@ -1,4 +1,4 @@
-"""A captured row, a label for it, and what became of the label: the same over HTTP, over MQTT and in a file. Pure."""
+"""The types for captured inference requests and their labels, which are the same over HTTP, over MQTT and in files."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from msgspec import Struct
 from fog_common.wire.types import NonNegativeInt
 
 MAX_ID_CHARS: Final = 128
-"""Longest id of an InferRequest. The protocol allows any string."""
+"""The longest request id that is kept as it is. The protocol allows any string, so longer ids are hashed."""
 LabelResult = Literal["accepted", "repeated", "unknown_class", "unknown_id", "conflict", "expired"]
 HTTP_STATUS_BY_RESULT: Final[dict[LabelResult, int]] = {
     "accepted": 200,
@@ -23,35 +23,37 @@ HTTP_STATUS_BY_RESULT: Final[dict[LabelResult, int]] = {
 
 
 def short_id(id: str) -> str:
-    """The id by which the worker recognises a retry, and a label finds its row."""
+    """Return the bounded form of a request id, by which a retry is recognised and a label finds its row."""
     return id if len(id) <= MAX_ID_CHARS else sha256(id.encode()).hexdigest()
 
 
 class CapturedRow(Struct, frozen=True):
     key: str
     at: float
-    """Unix time."""
+    """When the row was captured, in Unix time."""
     device: str
     id: str | None
-    """Of its request; None if that had none, or a later one has used it again."""
+    """The id of its request. It is None if the request had none, or if a later request has reused it."""
     row: int | None
-    """None: the request had no other."""
+    """Its index in the request, or None if it was the request's only example."""
     version: int
     answer: str
     confidence: float
     use: Literal["random", "held_out", "unsure"]
-    """A held-out row is a random one that never trains."""
+    """Why it was kept: it was drawn at random, or the model was unsure of it. A held-out row is a random one that is
+    never trained on.
+    """
     label: str | None = None
 
 
 class Feedback(Struct, frozen=True, forbid_unknown_fields=True):
     id: str | int
-    """Of the request, or the key that the store has given the row."""
+    """The id of the request, or the key that the store has given the row."""
     label: str | bool | int | float
     row: NonNegativeInt | None = None
-    """Its place in a request with several, from 0."""
+    """The index of the example in a request with several, counted from 0."""
     device: str | None = None
-    """That has sent the request over MQTT; None: the sender of the label."""
+    """The device that sent the request over MQTT. If it is left out, the sender of the label is assumed."""
     replace: bool = False
 
 

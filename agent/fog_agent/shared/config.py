@@ -1,4 +1,6 @@
-"""The agent's configuration file, as types. Strict: a ConfigError for an unknown key or impossible value names file, line and key.
+"""The schema of the agent's configuration file, and the functions that read it.
+
+An unknown key or an invalid value raises a ConfigError that names the file, line and key. An example:
 
     node: pi-3
     tier: edge
@@ -6,7 +8,7 @@
     broker: {host: 10.0.0.5, username: pi-3, password_file: broker-password}
     datasets: {machines: /srv/machines}
 
-Only `node` has no default. Every key is enforced; its effect is described below it.
+Only `node` has no default. The docstring below each key describes its effect.
 """
 
 from __future__ import annotations
@@ -67,123 +69,155 @@ PERMISSIVE_IF_EMPTY: Final = {
     ),
     "identity": ("accepts jobs that are not sealed", "Name `ca`, `certificate` and `key`, or remove the key"),
 }
-"""Keys that open access if they have no value; see fog_common.config.empty_keys."""
+"""The keys that allow access if they are written without a value, each with the effect and the remedy for a warning.
+See `fog_common.config.empty_keys`.
+"""
 
 
 class DeclaredLink(Link, frozen=True, forbid_unknown_fields=True):
-    """A way to another node, as configured."""
+    """A direct link to another node, as the configuration declares it."""
 
 
 class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     node: Id
     """The node's name in the fleet, which is also its user name at the broker. It cannot be `coordinator`."""
     tier: Literal["thing", "edge", "fog", "cloud"] = "edge"
-    """The node's tier, from the smallest machines (`thing`) up to `cloud`. If the coordinator has a record of the node, the tier in that record
-    applies."""
+    """The node's tier, from the smallest machines (`thing`) up to `cloud`. If the coordinator has a record of the node,
+    the tier in that record applies.
+    """
     site: Id = "home"
-    """The node's site. Nodes of one site share a local network, and `cloud` is the coordinator's site. It must match the site in the
-    coordinator's record of the node, or the node receives nothing from the coordinator."""
+    """The node's site. Nodes of one site share a local network, and `cloud` is the coordinator's site. It must match
+    the site in the coordinator's record of the node, or the node receives nothing from the coordinator.
+    """
     fleet: Id = "main"
     """The name of the fleet. It is part of every MQTT topic, so several fleets can share a broker."""
     broker: BrokerConfig = BrokerConfig()
     """How the agent and its workers connect to the MQTT broker."""
     identity: IdentityConfig | None = None
-    """The node's certificate and key, as `fog-agent join` writes them. Without them the node cannot take part in sealed jobs. With them it takes
-    only sealed jobs, unless `broker.insecure` is set."""
+    """The node's certificate and key, as `fog-agent join` writes them. Without them the node cannot take part in sealed
+    jobs. With them it takes only sealed jobs, unless `broker.insecure` is set.
+    """
     state_dir: str = ""
-    """The folder for checkpoints, downloaded files, worker logs and locks. Each agent needs its own. If it is empty, the agent uses
-    `$STATE_DIRECTORY`, which systemd sets, or else `~/.local/state/foglearn/NODE`."""
+    """The folder for checkpoints, downloaded files, worker logs and locks. Each agent needs its own. If it is empty,
+    the agent uses `$STATE_DIRECTORY`, which systemd sets, or else `~/.local/state/foglearn/NODE`.
+    """
     datasets: dict[str, str] = {}
-    """The node's data sets, as a map from name to local path. Every folder in `$FOGLEARN_DATA` is also a data set, named after the folder."""
+    """The node's data sets, as a map from name to local path. Every folder in `$FOGLEARN_DATA` is also a data set,
+    named after the folder.
+    """
     weights: dict[Id, str] = {}
-    """Initial weights that a job may name in `model.weights`, as a map from name to safetensors file. Every `NAME.safetensors` in
-    `$FOGLEARN_DATA` is available too. All nodes of a job need the same file, because any of them may have to run the server."""
+    """Initial weights that a job may name in `model.weights`, as a map from name to safetensors file. Every
+    `NAME.safetensors` in `$FOGLEARN_DATA` is available too. All nodes of a job need the same file, because any of them
+    may have to run the server.
+    """
     allow_models: tuple[AllowedModule, ...] = ()
-    """The custom models, environments, Learners and Strategies that a job may import on this node. `pkg.mod:Factory` allows one, and `pkg.mod`
-    allows all that the module itself defines. Append `@` and the SHA-256 of the file to end the permission when the file changes.
+    """The custom models, environments, Learners and Strategies that a job may import on this node. `pkg.mod:Factory`
+    allows one, and `pkg.mod` allows all that the module itself defines. Append `@` and the SHA-256 of the file to end
+    the permission when the file changes.
 
-    The module must be installed next to foglearn or be on the agent's `PYTHONPATH`. The agent's working directory is not searched.
+    The module must be installed next to foglearn or be on the agent's `PYTHONPATH`. The agent's working directory is
+    not searched.
     """
     policy: Policy = Policy()
-    """Which jobs may run on this node, who may receive its samples, and how much it may use. The agent enforces the policy whatever the
-    coordinator places here. A key that is left out allows everything, except `modules` and `capture`. So does a key without a value, but the
-    agent warns of it, and `fog-agent check` refuses it.
+    """Which jobs may run on this node, who may receive its samples, and how much it may use. The agent enforces the
+    policy whatever the coordinator places here. A key that is left out allows everything, except `modules` and
+    `capture`. So does a key without a value, but the agent warns of it, and `fog-agent check` refuses it.
 
-    The names of operators, nodes and sites come from the coordinator, so the policy protects against jobs but not against a dishonest
-    coordinator. Only `modules` protects against both.
+    The names of operators, nodes and sites come from the coordinator, so the policy protects against jobs but not
+    against a dishonest coordinator. Only `modules` protects against both.
     """
     methods: tuple[str, ...] = ()
-    """Learning methods from installed packages that a job may use on this node (entry points in the group `foglearn.methods`). The coordinator
-    and fogctl must allow them too. The built-in methods are always allowed."""
+    """Learning methods from installed packages that a job may use on this node (entry points in the group
+    `foglearn.methods`). The coordinator and fogctl must allow them too. The built-in methods are always allowed.
+    """
     labels: dict[Id, Annotated[str, Meta(max_length=64)]] = {}
     """Free-form labels, such as `{room: "12"}`. A job can select nodes by them."""
 
     link: LinkKind = "normal"
-    """Set `metered` if the link to the broker is paid by the byte. The node then sends a heartbeat only every 45 s unless it trains or downloads,
-    and does not probe its link. `fogctl node set --link metered` does the same from the centre, but cannot undo this key."""
+    """Set `metered` if the link to the broker is paid by the byte. The node then sends a heartbeat only every 45 s
+    unless it trains or downloads, and does not probe its link. `fogctl node set --link metered` does the same from the
+    centre, but cannot undo this key.
+    """
     links: dict[Id, DeclaredLink] = {}
-    """Direct links to other nodes, by node name. Placement uses them instead of its estimate from the two nodes' links to the broker. Each entry
-    describes the direction from this node to the other."""
+    """Direct links to other nodes, by node name. Placement uses them instead of its estimate from the two nodes' links
+    to the broker. Each entry describes the direction from this node to the other.
+    """
 
     heartbeat_s: Seconds = 5.0
-    """Seconds between heartbeats. The interval varies by ±10 %, so that the nodes do not all send at once. The coordinator's `heartbeat_s` must
-    be at least as long."""
+    """Seconds between heartbeats. The interval varies by ±10 %, so that the nodes do not all send at once. The
+    coordinator's `heartbeat_s` must be at least as long.
+    """
     max_workers: Annotated[int, Meta(ge=1, le=256)] = 1
-    """How many workers may run at a time. Each job needs one, and further jobs wait in the order of their arrival. Serving jobs do not count
-    here, only towards `memory_mb`."""
+    """How many workers may run at a time. Each job needs one, and further jobs wait in the order of their arrival.
+    Serving jobs do not count here, only towards `memory_mb`.
+    """
     memory_mb: Annotated[int, Meta(ge=0)] = 0
-    """The memory limit of all workers together, in MB. A job that needs more waits or is refused, and a worker that uses more is stopped. `0`
-    means no limit."""
+    """The memory limit of all workers together, in MB. A job that needs more waits or is refused, and a worker that
+    uses more is stopped. `0` means no limit.
+    """
     sd_card: bool | None = None
-    """Whether `state_dir` is on flash memory that wears out. Such a node is the last choice for replicas. If this is left out, SD cards and eMMC
-    are detected; set it for a USB stick, or in a container that hides the device."""
+    """Whether `state_dir` is on flash memory that wears out. Such a node is the last choice for replicas. If this is
+    left out, SD cards and eMMC are detected; set it for a USB stick, or in a container that hides the device.
+    """
     duty: Annotated[float, Meta(gt=0, le=1)] = 1.0
-    """The fraction of the time in which a worker may compute. The worker pauses after each op, which leaves the machine free for other work."""
+    """The fraction of the time in which a worker may compute. The worker pauses after each op, which leaves the machine
+    free for other work.
+    """
     shares_machine: bool = False
-    """Set this if other agents run on the same machine, as in `fogctl demo`. Time spent waiting for a processor then does not make the node look
-    slow, and predictions divide the cores among the agents."""
+    """Set this if other agents run on the same machine, as in `fogctl demo`. Time spent waiting for a processor then
+    does not make the node look slow, and predictions divide the cores among the agents.
+    """
     link_probe_kb: Annotated[int, Meta(ge=0, le=256)] = 64
-    """The size in KiB of the probes that measure the link's bandwidth. The node sends them to itself through the broker, once at start-up
-    unless its link is metered, and when a transfer is stuck. `0` turns off these probes and the check of the broker's message size limit, so set
-    `broker.max_payload_bytes` if the broker has one."""
+    """The size in KiB of the probes that measure the link's bandwidth. The node sends them to itself through the
+    broker, once at start-up unless its link is metered, and when a transfer is stuck. `0` turns off these probes and
+    the check of the broker's message size limit, so set `broker.max_payload_bytes` if the broker has one.
+    """
     chunk_bytes: Annotated[int, Meta(ge=1024, le=262_144)] = 262_144
-    """The largest piece of a tensor in one MQTT message. The agent checks whether the broker delivers messages of this size, and halves it as
-    needed, down to 4 KiB."""
+    """The largest chunk of a tensor in one MQTT message. The agent checks whether the broker delivers messages of this
+    size, and halves it as needed, down to 4 KiB.
+    """
     drain_s: Annotated[float, Meta(ge=0, le=86_400)] = 20.0
-    """How many seconds the agent waits after SIGTERM for the coordinator to move its tasks, and for tasks with data to finish their round.
-    systemd's `TimeoutStopSec` must be longer."""
+    """How many seconds the agent waits after SIGTERM for the coordinator to move its tasks, and for tasks with data to
+    finish their round. systemd's `TimeoutStopSec` must be longer.
+    """
     stop_s: Seconds = 10.0
     """How many seconds a worker may take to exit before it is killed."""
 
     backend: Literal["torch", "standin"] = "torch"
     """What the workers compute with. `standin` learns nothing, and exists for tests without torch."""
     warm_spawner: bool = False
-    """Keep a process that has already imported torch, and fork the workers that need torch from it. They start sooner and share its memory, but
-    that memory stays in use between jobs. Restart the agent after upgrading torch or foglearn. This key cannot be combined with `spawner` or
-    `worker_command`."""
+    """Keep a process that has already imported torch, and fork the workers that need torch from it. They start sooner
+    and share its memory, but that memory stays in use between jobs. Restart the agent after upgrading torch or
+    foglearn. This key cannot be combined with `spawner` or `worker_command`.
+    """
     spawner: str = ""
-    """The Unix socket of a warm spawner that several agents on one machine share. Start it with `python -m fog_agent.worker.spawner --socket
-    PATH`. It exits when its standard input closes."""
+    """The Unix socket of a warm spawner that several agents on one machine share. Start it with `python -m
+    fog_agent.worker.spawner --socket PATH`. It exits when its standard input closes.
+    """
     worker_command: tuple[str, ...] = ()
-    """The command that starts a worker instead of `python -m fog_agent.worker`, for example to run it under `nice`. The agent appends `--fd N`.
-    This key cannot be combined with `spawner`."""
+    """The command that starts a worker instead of `python -m fog_agent.worker`, for example to run it under `nice`. The
+    agent appends `--fd N`. This key cannot be combined with `spawner`.
+    """
     http: HttpConfig = HttpConfig()
     """The HTTP server through which the models that this node serves answer requests."""
     energy: EnergyConfig = EnergyConfig()
     """How the node measures or models its energy use."""
     metrics: bool = True
-    """Whether to measure load, memory, energy and the work of the workers, and report them in heartbeats. With `false`, heartbeats carry only the
-    tasks, the counts of bytes and requests, and the speed of the node and its link, so placement and budgets of time and bytes still work.
-    `metrics_port` and `policy.day.joules` need `true`."""
+    """Whether to measure load, memory, energy and the work of the workers, and report them in heartbeats. With `false`,
+    heartbeats carry only the tasks, the counts of bytes and requests, and the speed of the node and its link, so
+    placement and budgets of time and bytes still work. `metrics_port` and `policy.day.joules` need `true`.
+    """
     metrics_port: Annotated[int, Meta(ge=0, le=65_535)] = 0
-    """The port on 127.0.0.1 at which the agent serves this node's Prometheus metrics. The coordinator exports the same series, so do not add the
-    two together. `0` turns it off."""
+    """The port on 127.0.0.1 at which the agent serves this node's Prometheus metrics. The coordinator exports the same
+    series, so do not add the two together. `0` turns it off.
+    """
     log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR"] = "INFO"
     """The lowest level of the messages that the agent and its workers log."""
     providers: tuple[Provider, ...] | None = None
-    """The execution providers of ONNX Runtime with which this node serves models, in the order in which it tries them. The CPU is always the
-    last resort, and `[cpu]` uses nothing else. Without this key the node tries those of `tensorrt`, `cuda` and `openvino` that its build of ONNX
-    Runtime has. `fog-agent check` says which of them work."""
+    """The execution providers of ONNX Runtime with which this node serves models, in the order in which it tries them.
+    The CPU is always the last resort, and `[cpu]` uses nothing else. Without this key the node tries those of
+    `tensorrt`, `cuda` and `openvino` that its build of ONNX Runtime has. `fog-agent check` says which of them work.
+    """
 
     def __post_init__(self) -> None:
         if self.node == "coordinator":
@@ -212,19 +246,21 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def load_config(path: str | Path) -> AgentConfig:
-    """The configuration in a file. ConfigError names file, line, key, found value and allowed values."""
+    """Read a configuration file. A ConfigError names the file, line, key, value found and values allowed."""
     return read_config(path)[0]
 
 
 def read_config(path: str | Path) -> tuple[AgentConfig, dict[str, str]]:
-    """As load_config, with a question for each key of OPENINGS that has no value."""
+    """Read a configuration file, and also return a warning for each key in `PERMISSIVE_IF_EMPTY` without a value."""
     document = read(path)
     return resolve_pem_paths(document.to(AgentConfig), path), empty_key_warnings(document, PERMISSIVE_IF_EMPTY)
 
 
 def require_utf8_path(path: str | Path, key: str) -> Path:
-    """A path that messages can carry. what: its place in the configuration or the environment, for the ConfigError about a name that is not
-    UTF-8."""
+    """Return the path if it is valid UTF-8, which messages require, and otherwise raise ConfigError.
+
+    `key` is the configuration key or environment variable that the error names.
+    """
     try:
         os.fspath(path).encode()
     except UnicodeEncodeError:
@@ -235,7 +271,7 @@ def require_utf8_path(path: str | Path, key: str) -> Path:
 
 
 def state_dir(config: AgentConfig, environ: Mapping[str, str] = os.environ) -> Path:
-    """Folder of this agent's state, which may not exist yet. ConfigError for a name that is not UTF-8."""
+    """Return the agent's state folder, which may not exist yet. Raises ConfigError if its name is not UTF-8."""
     if config.state_dir:
         return require_utf8_path(Path(config.state_dir).expanduser(), "state_dir")
     if systemd_dirs := environ.get("STATE_DIRECTORY"):
@@ -245,8 +281,11 @@ def state_dir(config: AgentConfig, environ: Mapping[str, str] = os.environ) -> P
 
 
 def datasets(config: AgentConfig, environ: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """name -> path of all data sets of the node: the folders in $FOGLEARN_DATA, overridden by the configured ones. ConfigError for a name
-    that is not UTF-8."""
+    """Return the paths of the node's data sets by name.
+
+    These are the folders in $FOGLEARN_DATA, overridden by the configured data sets. Raises ConfigError if a folder's
+    name is not UTF-8.
+    """
     folders: dict[str, str] = {}
     if root := environ.get("FOGLEARN_DATA"):
         try:

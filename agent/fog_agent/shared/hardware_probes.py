@@ -1,4 +1,8 @@
-"""Facts of this node, measured now. An unknown fact is absent (None, or left out), never zero. Imports neither torch nor numpy."""
+"""Reads facts about this node's hardware and software, without importing torch or numpy.
+
+A measurement that is unavailable is None or left out, unless a function says otherwise. The argument `root` is the
+directory in which /proc and /sys are looked up.
+"""
 
 from __future__ import annotations
 
@@ -39,9 +43,10 @@ def measure_profile(
     root: Path = Path("/"),
     battery: float | None = None,
 ) -> Profile:
-    """The node's profile. FLOP/s come from an earlier worker, if there was one; round trip and bandwidth follow later, from the bus.
+    """Return the profile that the node announces to the coordinator.
 
-    It reads no sensor: energy_source and battery are those of `NodeSampler`.
+    The compute speed comes from an earlier worker, if there was one. The round-trip time and bandwidth are added later,
+    once the node is connected. No sensor is read here: `energy_source` and `battery` come from `NodeSampler`.
     """
     speed = saved_speed(folder)
     total, free = memory_bytes(root)
@@ -84,17 +89,20 @@ def measure_profile(
 
 
 def machine_id(root: Path = Path("/")) -> str:
-    """A name that all agents under one running kernel have in common; '' if unknown."""
+    """Return an id that all agents under the same running kernel share, or an empty string if it is unknown."""
     return (read_string(root / "proc/sys/kernel/random/boot_id") or "")[:8]
 
 
 def saved_speed(folder: Path) -> NodeSpeed | None:
-    """Speed measured by the last worker on this node; None without one, or if the file is damaged."""
+    """Return the speed that the last worker measured, or None if its file is missing or damaged."""
     return read_state(folder / SPEED_FILE, NodeSpeed)
 
 
 def save_speed(folder: Path, speed: NodeSpeed) -> None:
-    """Keep the speed for the next start of the agent, without an fsync; figures that it lacks stay. OSError if the disk is full."""
+    """Store the speed for the agent's next start, keeping the earlier values that it lacks.
+
+    The file is not synced to disk. Raises OSError if the disk is full.
+    """
     speed = msgspec.structs.replace(saved_speed(folder) or speed, **speed_facts(speed.gauges()))
     temporary = folder / f"{SPEED_FILE}.{os.getpid()}"
     temporary.write_bytes(encode_state(speed))
@@ -102,13 +110,13 @@ def save_speed(folder: Path, speed: NodeSpeed) -> None:
 
 
 def cpu_quota(root: Path = Path("/")) -> float | None:
-    """Largest number of cores that our control group may use; None without a limit."""
+    """Return how many cores this process's control group may use, or None if there is no limit."""
     quota, period = map(parse_int, (read_string(_cgroup_folder(root) / "cpu.max") or "").partition(" ")[::2])
     return quota / period if quota and period and min(quota, period) > 0 else None
 
 
 def can_train(config: AgentConfig) -> bool:
-    """Whether a worker can train and rate here. torch is looked for, not imported."""
+    """Return whether a worker can train and evaluate here. This looks for torch without importing it."""
     return config.backend == "standin" or importlib.util.find_spec("torch") is not None
 
 
@@ -118,12 +126,12 @@ def can_serve(config: AgentConfig) -> bool:
 
 
 def cores() -> int:
-    """Cores that this process may use."""
+    """Return the number of cores that this process may use."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 def memory_bytes(root: Path = Path("/")) -> tuple[int, int]:
-    """(total, available) bytes, the smaller of the machine's and the control group's; (0, 0) = unknown."""
+    """Return the total and the available memory, within the control group's limit. Both are 0 if unknown."""
     sizes: dict[str, int] = {}
     if (lines := read_string(root / "proc/meminfo")) is None:
         return _memory_from_psutil() if root == Path("/") and sys.platform != "linux" else (0, 0)
@@ -144,7 +152,7 @@ def memory_bytes(root: Path = Path("/")) -> tuple[int, int]:
 
 
 def disk_free_bytes(folder: Path) -> int | None:
-    """Free bytes of the file system that holds the folder; None if they cannot be read."""
+    """Return the free space of the file system that holds the folder, or None if it cannot be read."""
     try:
         return shutil.disk_usage(folder).free
     except OSError:
@@ -152,7 +160,7 @@ def disk_free_bytes(folder: Path) -> int | None:
 
 
 def on_sd_card(config: AgentConfig, folder: Path, root: Path = Path("/")) -> bool:
-    """Whether the folder is on an SD card or eMMC, also through LVM or encryption, unless the configuration tells."""
+    """Return whether the folder is on an SD card or eMMC, even under LVM or encryption. `sd_card` overrides this."""
     if config.sd_card is not None:
         return config.sd_card
     try:
@@ -167,7 +175,7 @@ def _is_mmc(device: Path) -> bool:
 
 
 def battery_level(root: Path = Path("/")) -> float | None:
-    """Charge from 0 to 1; None without a battery. It may block."""
+    """Return the battery's charge from 0 to 1, or None without a battery. This call may block."""
     folder = battery_folder(root)
     percent = None if folder is None else read_int(folder / "capacity")
     return (
@@ -176,7 +184,10 @@ def battery_level(root: Path = Path("/")) -> float | None:
 
 
 def temperature_c(root: Path = Path("/")) -> float | None:
-    """Temperature of the processor in °C: the hottest thermal zone that names it, otherwise the hottest of all; None without a zone. It may block."""
+    """Return the processor's temperature in °C, or None without a thermal zone. This call may block.
+
+    It is that of the hottest zone whose name suggests a processor, or else of the hottest zone of all.
+    """
     cpu_readings: list[float] = []
     other_readings: list[float] = []
     for zone in sorted((root / "sys/class/thermal").glob("thermal_zone*")):
@@ -191,14 +202,14 @@ def temperature_c(root: Path = Path("/")) -> float | None:
 
 
 def cpu_ratio(before: tuple[float, float] | None, after: tuple[float, float] | None) -> float | None:
-    """Busy part of the processor between two cpu_times(), 0 to 1; None if it is unknown."""
+    """Return the CPU utilisation from 0 to 1 between two results of `cpu_times`, or None if it is unknown."""
     if before is None or after is None or after[1] <= before[1]:
         return None
     return min(1.0, max(0.0, (after[0] - before[0]) / (after[1] - before[1])))
 
 
 def cpu_times(root: Path = Path("/")) -> tuple[float, float] | None:
-    """(busy, all) clock ticks of all cores since boot."""
+    """Return the busy and the total clock ticks of all cores since boot, or None if they are unknown."""
     parts = (
         (read_string(root / "proc/stat") or "").partition("\n")[0].split()[1:9]
     )  # user … steal; guest is within user
@@ -207,7 +218,7 @@ def cpu_times(root: Path = Path("/")) -> tuple[float, float] | None:
 
 
 def _cgroup_folder(root: Path) -> Path:
-    """Our control group (v2)."""
+    """Return the folder of this process's control group (cgroup v2)."""
     for line in (read_string(root / "proc/self/cgroup") or "").splitlines():
         if line.startswith("0::"):
             return root / "sys/fs/cgroup" / line[3:].lstrip("/")

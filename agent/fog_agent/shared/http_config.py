@@ -12,25 +12,37 @@ class HttpConfig(Struct, frozen=True, forbid_unknown_fields=True):
     enabled: bool = True
     """Whether to answer over HTTP. With `false`, models answer only through the broker."""
     host: str = "127.0.0.1"
-    """The IP address to listen on. Use `0.0.0.0` or `"::"` for all interfaces. Any address other than loopback requires `token_file`."""
+    """The IP address to listen on. Use `0.0.0.0` or `"::"` for all interfaces. Any address other than loopback requires
+    `token_file`.
+    """
     port: Annotated[int, Meta(ge=0, le=65_000)] = 8000
-    """The port of the first serving job on this node. Further jobs get the following ports, and a job keeps its port. `0` picks any free port."""
+    """The port of the first serving job on this node. Further jobs get the following ports, and a job keeps its port.
+    `0` picks any free port.
+    """
     token_file: str = ""
-    """A file with the token that clients must send as `Authorization: Bearer TOKEN`. A relative path is resolved as for `broker.password_file`."""
+    """A file with the token that clients must send as `Authorization: Bearer TOKEN`. A relative path is resolved as for
+    `broker.password_file`.
+    """
     tls_cert: str = ""
     """A PEM file with the server's certificate chain. With `tls_cert` and `tls_key`, the server accepts only HTTPS."""
     tls_key: str = ""
     """A PEM file with the private key for `tls_cert`. The key must not have a password."""
     max_body_mb: Annotated[float, Meta(ge=0.001, le=1000)] = 8.0
-    """The largest request body in MB, both before and after decompression. All open requests together may use four times as much, and
-    further large ones wait for their turn, up to `client_timeout_s`."""
+    """The largest request body in MB, both before and after decompression. All open requests together may use four
+    times as much, and further large ones wait for their turn, up to `client_timeout_s`.
+    """
     max_connections: Annotated[int, Meta(ge=1, le=900)] = 128
-    """The largest number of open connections. Beyond it, a new connection replaces the one that has been idle for longest."""
+    """The largest number of open connections. Beyond it, a new connection replaces the one that has been idle for
+    longest.
+    """
     client_timeout_s: Annotated[float, Meta(gt=0, le=3600)] = 30.0
-    """How many seconds a client has for each of these: sending the headers of its next request, sending the body, and reading the response."""
+    """How many seconds a client has for each of these: sending the headers of its next request, sending the body, and
+    reading the response.
+    """
     label_token_file: str = ""
-    """A file with the token of the labelling page at `/label`, which shows the captured examples. Without it there is no such page. The token
-    must differ from that of `token_file`."""
+    """A file with the token of the labelling page at `/label`, which shows the captured examples. Without it there is
+    no such page. The token must differ from that of `token_file`.
+    """
 
     def __post_init__(self) -> None:
         try:

@@ -1,4 +1,7 @@
-"""Which shipped modules and projects may run on a node: the section `policy.modules` of its agent. Pure."""
+"""The configuration section `policy.modules`, which decides what shipped code may run on a node.
+
+Shipped code is user code that reaches the node through the coordinator, as a single module or as a project.
+"""
 
 from __future__ import annotations
 
@@ -27,15 +30,17 @@ class ModuleTrust(Struct, frozen=True, forbid_unknown_fields=True):
     """Nothing is trusted by default."""
 
     keys: tuple[PublicKeyLine, ...] = ()
-    """Trusted public keys as `fogctl model key` prints them, each with an optional comment. Any project or module that one of them has signed may
-    run."""
+    """Trusted public keys as `fogctl model key` prints them, each with an optional comment. Any project or module that
+    one of them has signed may run.
+    """
     digests: tuple[FileDigest, ...] = ()
     """The digests of single projects and modules that may run, whether or not they are signed."""
 
     def refusal(self, module: ShippedModule, verify: bool = True) -> str | None:
-        """Why a file with the module's digest may not run; None if it may.
+        """Return why the module may not run, or None if it may.
 
-        verify: check the signature, which imports cryptography (ConfigError without it). The daemon leaves that to the worker.
+        With `verify`, the signature is checked too, which imports cryptography and raises ConfigError if that is
+        missing. The daemon leaves this check to the worker.
         """
         if module.file.digest in self.digests:
             return None
@@ -50,7 +55,7 @@ class ModuleTrust(Struct, frozen=True, forbid_unknown_fields=True):
         return None
 
     def project_refusal(self, project: ShippedProject, verify: bool = True) -> str | None:
-        """Why a project may not run; None if it may. verify: as for `refusal`."""
+        """Return why the project may not run, or None if it may. `verify` means the same as in `refusal`."""
         if project.digest in self.digests:
             return None
         if not project.key:

@@ -1,4 +1,7 @@
-"""The pipe between daemon and worker: length-prefixed msgpack frames on a Unix socket. EOF from the daemon ends the worker."""
+"""The pipe between the daemon and a worker, which carries length-prefixed msgpack frames over a Unix socket.
+
+A worker exits when the daemon's end is closed.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from fog_agent.shared.pipe_frames import Frame
 from fog_common.errors import TooLarge, WireError
 
 MAX_FRAME_BYTES: Final = 64 * 1024 * 1024
-"""A longer frame comes from a writer that has lost its place in the stream."""
+"""The largest valid frame. A greater length means that the stream is out of step."""
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Frame)
@@ -25,7 +28,7 @@ def send(sock: socket.socket, frame: Frame) -> None:
 
 
 def receive(sock: socket.socket) -> Frame | None:
-    """The next frame; None at the end of the stream. Blocks. WireError for bytes that are not a frame."""
+    """Wait for the next frame and return it, or None at the end of the stream. Raises WireError for an invalid one."""
     header = _receive_exactly(sock, _LENGTH_PREFIX.size)
     if header is None:
         return None

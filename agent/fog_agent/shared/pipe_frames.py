@@ -1,4 +1,4 @@
-"""Frames between daemon and worker, carried by `pipe`."""
+"""The frames that the daemon and a worker exchange over their socket. See `pipe` for the encoding."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from fog_common.wire.data.consent import RowPolicies, Statistic
 
 METERED_KEEPALIVE_S: Final = 60
 EXIT_NEEDS_FULL_WORKER: Final = 4
-"""Exit code of a light worker that cannot run a task which came later."""
+"""The exit code of a worker that was started without torch, and was later assigned a task that it cannot run."""
 
 
 class WorkerSetup(Struct, frozen=True, tag="setup"):
-    """First frame to a worker: the facts and the configuration of its node."""
+    """The daemon's first frame to a worker, with the node's facts and configuration. Most fields mirror `AgentConfig`."""
 
     node: str
     site: str
@@ -31,7 +31,7 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     fleet: str
     broker: BrokerConfig
     state_dir: str
-    """Folder of the node's state; the worker uses {state_dir}/jobs/{job} and writes the node's speed."""
+    """The node's state folder. The worker uses `jobs/JOB` in it, and also stores the node's measured speed there."""
     job: str
     incarnation: int
     datasets: dict[str, str] = {}
@@ -39,29 +39,29 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     allow_models: tuple[str, ...] = ()
     modules: ModuleTrust = ModuleTrust()
     methods: tuple[str, ...] = ()
-    """Names of methods of installed packages that the worker may load."""
+    """The learning methods from installed packages that the worker may load."""
     chunk_bytes: int = 256 * 1024
     memory_bytes: int = 0
-    """Memory that the node has for its workers; 0 = unknown."""
+    """The memory that the node has for its workers, or 0 if it is unknown."""
     rows: RowPolicies = RowPolicies()
-    """With whom the node shares rows."""
+    """The nodes with which this node may exchange data samples."""
     withhold: tuple[Statistic, ...] = ()
-    """Figures about its rows that do not leave the node."""
+    """The statistics of its data that must not leave the node."""
     backend: str = "torch"
-    """Op backend: torch, or `standin` (torch-free, for chaos tests)."""
+    """What the worker computes with: `torch`, or `standin`, which needs no torch and exists for chaos tests."""
     duty: float = 1.0
-    """Fraction of the time in which the worker may compute."""
+    """The fraction of the time in which the worker may compute."""
     shares_machine: bool = False
-    """Other agents run on this machine."""
+    """Whether other agents run on this machine."""
     metrics: bool = True
-    """Count and measure for the reports; false: only bytes and requests, and the speed for placement."""
+    """Whether to collect all metrics. If not, only bytes, requests and the speed for placement are reported."""
     power: PowerModel = EnergyConfig().power_model("edge")
     log_level: str = "INFO"
     http: HttpConfig | None = None
-    """With the job's own port; None for a job that does not serve."""
+    """The HTTP settings with the job's own port, or None if the job takes no requests here."""
     identity: IdentityConfig | None = None
     providers: tuple[str, ...] | None = None
-    """Execution providers for serving; None: all that the runtime has."""
+    """The ONNX Runtime execution providers for serving, or None to try those that are available."""
     sd_card: bool = False
     privacy_budgets: dict[str, PrivacyBudget] = {}
     capture: CapturePolicy = CapturePolicy()
@@ -69,24 +69,24 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
 
 
 class Assign(Struct, frozen=True, tag="assign"):
-    """Daemon -> worker: the job as the coordinator wants it on this node; repeated on every change."""
+    """Tells a worker how the coordinator wants its job to run on this node. It is sent again on every change."""
 
     desired: DesiredJob
 
 
 class Throttle(Struct, frozen=True, tag="throttle"):
-    """Daemon -> worker: train for this share of the time only."""
+    """Tells a worker to train for only the fraction `duty` of the time."""
 
     duty: float = 1.0
     reason: str = field(default="", name="why")
 
 
 class LinkLimits(Struct, frozen=True, tag="link"):
-    """Daemon -> worker: how it may use the link."""
+    """Tells a worker how it may use the node's link."""
 
     metered: bool = False
     max_bytes_per_s: float | None = None
-    """Of each worker that does not serve."""
+    """The rate limit of each worker that does not serve, or None if there is none."""
 
     def keepalive_s(self, broker: BrokerConfig) -> int:
         """Return the keepalive of a connection that is mostly idle."""
@@ -94,16 +94,19 @@ class LinkLimits(Struct, frozen=True, tag="link"):
 
 
 class Stop(Struct, frozen=True, tag="stop"):
-    """Daemon -> worker: end now. The state on disk stays."""
+    """Tells a worker to exit now. Its state on disk is kept."""
 
 
 class StateReport(Struct, frozen=True, tag="state"):
-    """Worker -> daemon: a report. Sent on every change worth a heartbeat, and periodically. urgent: the daemon passes it on at once."""
+    """A worker's report to the daemon, sent periodically and on every change that is worth a heartbeat.
+
+    The daemon forwards an `urgent` report to the coordinator at once.
+    """
 
     state: WorkerState
     urgent: bool = False
     link: LinkStats = LinkStats()
-    """Of all connections that the worker has had."""
+    """The statistics of all connections that the worker has had."""
     transfers: tuple[TransferState, ...] = ()
 
 

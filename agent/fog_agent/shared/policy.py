@@ -1,22 +1,25 @@
-"""The node's own word: which jobs may run here, with whom its rows are shared, and how much a day may cost. Pure; on top of what the coordinator decides.
+"""The node owner's policy: which jobs may run here, who may receive its data, and what resources jobs may use.
+
+The agent enforces it on top of the coordinator's decisions. A *row* is one sample of a data set. An example:
 
     policy:
       operators: [ada]                       # whose jobs
       jobs: [gait-*]                         # by name
-      methods: [NAME, …]                     # of learning
+      methods: [NAME, …]                     # by learning method
       rows_to: {sites: [hall-2]}             # who may get rows of this node …
       rows_from: {nodes: [pi-1, pi-2]}       # … and whose rows may come here, for a job that shares them
-      activations_to: {nodes: [cloud-1]}     # who may get activations of its inference requests, if not those of rows_to
+      activations_to: {nodes: [cloud-1]}     # who may get activations of its requests (default: rows_to)
       datasets: {gait: {rows_to: {}}}        # the same for one data set
-      withhold: [class_counts, rating]       # figures about its rows that do not leave the node
+      withhold: [class_counts, rating]       # statistics that stay here; `rating` means evaluation metrics
       secure_aggregation: true               # it trains only in such jobs
       privacy_budgets: {gait: {epsilon: 8}}  # what all jobs together may spend of a data set
       day: {bytes: 2e9, hours: 8}
       month: {bytes: 5e8}                    # all that its link carries for foglearn
-      max_kbit: 500                          # of training and downloads
+      max_kbit: 500                          # the rate limit for training and downloads
       modules: {keys: [ssh-ed25519 AAAA…]}   # whose shipped code may run here
 
-A key that is left out allows all, except `capture` and `modules`. The last alone also holds against a forged coordinator: operators, sites and tables are its word.
+A key that is left out allows everything, except `capture` and `modules`. Only `modules` also protects against a
+dishonest coordinator, because the names of operators and sites, and the placements, all come from the coordinator.
 """
 
 from __future__ import annotations
@@ -62,68 +65,87 @@ class DayLimits(Struct, frozen=True, forbid_unknown_fields=True):
     """Limits on what the workers of this node may use in 24 hours."""
 
     bytes: PositiveLimit | None = None
-    """The payload in bytes that the workers may send and receive, including the files that are fetched for them. `null` means no limit."""
+    """The payload in bytes that the workers may send and receive, including the files that are fetched for them. `null`
+    means no limit.
+    """
     joules: PositiveLimit | None = None
-    """The energy in joules that the node may use while a worker runs. It needs an energy sensor or model. `null` means no limit."""
+    """The energy in joules that the node may use while a worker runs. It needs an energy sensor or model. `null` means
+    no limit.
+    """
     hours: Annotated[float, Meta(gt=0, le=24)] | None = None
     """The hours during which a worker may run. `null` means no limit."""
 
 
 class SecureAggregationPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     max_row_share: Annotated[float, Meta(gt=0, le=1)] | None = None
-    """The largest share of a sum's rows that may come from this node, such as 0.5. A sum hardly hides an update with more. The node sends no update
-    if the share could exceed this after the drop-outs that its group allows. `null` means no limit."""
+    """The largest share of a sum's rows that may come from this node, such as 0.5. A sum hardly hides an update with
+    more. The node sends no update if the share could exceed this after the drop-outs that its group allows. `null`
+    means no limit.
+    """
 
 
 class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True):
     operators: tuple[Id, ...] | None = None
     """The users whose jobs may run here. `null` allows all."""
     jobs: tuple[JobNamePattern, ...] | None = None
-    """The names of the jobs that may run here, in which `*` matches any characters. `null` allows all. `fogctl data stats` counts as a
-    job named `stats`."""
+    """The names of the jobs that may run here, in which `*` matches any characters. `null` allows all. `fogctl data
+    stats` counts as a job named `stats`.
+    """
     methods: tuple[str, ...] | None = None
     """The learning methods that may run here. `null` allows all. `fogctl data stats` counts as the method `stats`."""
     withhold: tuple[Statistic, ...] = ()
-    """What the node keeps to itself. `class_counts` withholds the number of samples in each class, and the confusion counts of a federated
-    evaluation. `rating` withholds the model's metrics on the node's held-out data (with `evaluation.where: federated` under `fedavg`, `fog`,
-    `gossip`, `fcddt`, `centralized` or `network_aware`), so the job's metrics come from the other nodes. `own_model` withholds the node's
-    personalised model, which is written to `models` in the state folder instead. `data_stats` withholds everything that `fogctl data stats` asks for.
-    `drift` switches the measurement of drift off. `rating` also covers a served model's accuracy and the gate on labels.
+    """What the node keeps to itself. `class_counts` withholds the number of samples in each class, and the confusion
+    counts of a federated evaluation. `rating` withholds the model's metrics on the node's held-out data (with
+    `evaluation.where: federated` under `fedavg`, `fog`, `gossip`, `fcddt`, `centralized` or `network_aware`), so the
+    job's metrics come from the other nodes. `own_model` withholds the node's personalised model, which is written to
+    `models` in the state folder instead. `data_stats` withholds everything that `fogctl data stats` asks for. `drift`
+    switches the measurement of drift off. `rating` also covers a served model's accuracy and the gate on labels.
 
-    The number of samples, the class names, the training loss and the updates still leave the node, and an update can reveal which classes it was
-    trained on.
+    The number of samples, the class names, the training loss and the updates still leave the node, and an update can
+    reveal which classes it was trained on.
     """
     day: DayLimits = DayLimits()
-    """Limits on what the workers may use in 24 hours. The day begins when the first worker starts, and restarting the agent begins a new one.
+    """Limits on what the workers may use in 24 hours. The day begins when the first worker starts, and restarting the
+    agent begins a new one.
 
-    At a limit, all workers stop and the node refuses jobs. Tasks that can move do so, rounds continue without the others, and a job that has not
-    started fails. On the next day the workers resume from their last checkpoints.
+    At a limit, all workers stop and the node refuses jobs. Tasks that can move do so, rounds continue without the
+    others, and a job that has not started fails. On the next day the workers resume from their last checkpoints.
     """
     month: MonthLimits = MonthLimits()
-    """A limit on all bytes of the node in a month. The count survives restarts. At the limit, training and downloads stop until the next month,
-    while serving and heartbeats go on."""
+    """A limit on all bytes of the node in a month. The count survives restarts. At the limit, training and downloads
+    stop until the next month, while serving and heartbeats go on.
+    """
     max_kbit: Annotated[float, Meta(ge=16, le=1e9)] | None = None
-    """The rate in kbit/s that training and downloads may use in each direction, all together. Heartbeats and serving are not limited. `null`
-    means no limit."""
+    """The rate in kbit/s that training and downloads may use in each direction, all together. Heartbeats and serving
+    are not limited. `null` means no limit.
+    """
     logs: bool | None = None
-    """Whether operators may read the logs of this node's workers with `fogctl job logs --node`. A log can contain values from the node's data,
-    and travels unsealed. `null` allows it unless the node has a privacy budget or the job has `privacy.dp`."""
+    """Whether operators may read the logs of this node's workers with `fogctl job logs --node`. A log can contain
+    values from the node's data, and travels unsealed. `null` allows it unless the node has a privacy budget or the job
+    has `privacy.dp`.
+    """
     modules: ModuleTrust = ModuleTrust()
-    """The shipped code (projects and modules) that may run here. Nothing is trusted by default. Trusted code runs with all the rights of the
-    worker."""
+    """The shipped code (projects and modules) that may run here. Nothing is trusted by default. Trusted code runs with
+    all the rights of the worker.
+    """
     secure_aggregation: bool | SecureAggregationPolicy = False
-    """If `true`, the node trains only in jobs with `privacy.secure_aggregation`. Give a section instead to also set `max_row_share`."""
+    """If `true`, the node trains only in jobs with `privacy.secure_aggregation`. Give a section instead to also set
+    `max_row_share`.
+    """
     privacy_budgets: dict[str, PrivacyBudget] = {}  # noqa: RUF012 - msgspec copies it
-    """Maps the name of a data set to the ε that all jobs together may spend of it, as in `{gait: {epsilon: 8}}`. The node then uses this data set
-    only to train and evaluate with `privacy.dp` per row, reports no statistics of it, and runs no Learner without `privacy.dp`.
-    `fog-agent ledger --create` begins the ledger that a budget needs."""
+    """Maps the name of a data set to the ε that all jobs together may spend of it, as in `{gait: {epsilon: 8}}`. The
+    node then uses this data set only to train and evaluate with `privacy.dp` per row, reports no statistics of it, and
+    runs no Learner without `privacy.dp`. `fog-agent ledger --create` begins the ledger that a budget needs.
+    """
     capture: CapturePolicy = CapturePolicy()
-    """The requests that this node may keep, so that they can be labelled and trained on here. Nothing is kept by default."""
+    """The requests that this node may keep, so that they can be labelled and trained on here. Nothing is kept by
+    default.
+    """
     training: TrainingPolicy = TrainingPolicy()
     """When training on this node pauses or slows down. Serving goes on."""
 
     def refusal(self, node: str, desired: DesiredJob) -> str | None:
-        """The first reason for which the job may not run on this node as it is placed now; None if it may."""
+        """Return the first reason why the job may not run on this node as it is placed now, or None if it may."""
         if reason := self._name_refusal(desired.user, desired.job, _section(desired.spec, "method").get("name")):
             return reason
         if (
@@ -139,7 +161,10 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         )
 
     def stats_refusal(self, user: str, data: str = "") -> str | None:
-        """Why the user gets no statistics of the node's data sets; None if it does. The query counts as a job whose name and method are `stats`."""
+        """Return why the user may not query statistics of the data set `data`, or None if the query is allowed.
+
+        The query counts as a job whose name and method are both `stats`.
+        """
         if data in self.privacy_budgets:
             return f"data set {data} has a privacy budget, and statistics would get no noise ({CONFIG_HINT})"
         return (
@@ -158,6 +183,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         return None
 
     def _module_refusal(self, node: str, desired: DesiredJob) -> str | None:
+        """Return why the shipped code that this node's tasks need is not trusted, or None if it is."""
         try:
             modules, projects = pinned_modules(desired.spec), job_projects(desired.spec)
         except ConfigError as error:
@@ -174,7 +200,10 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         )
 
     def _privacy_refusal(self, node: str, desired: DesiredJob) -> str | None:
-        """The worker compares the job with what is left of a budget, once it knows the number of rows."""
+        """Return why the job violates the node's demand for secure aggregation or a privacy budget, or None.
+
+        Whether enough of a budget is left is checked by the worker, once it knows the number of rows.
+        """
         spec, tasks = desired.spec, [peer for peer in desired.placement.tasks if peer.node == node]
         privacy, data, model = (_section(spec, name) for name in ("privacy", "data", "model"))
         trains = "registry" not in model and any(peer.slot >= 0 for peer in tasks)
@@ -211,7 +240,11 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         return None if remedy is None else f"data set {name} has a privacy budget ({CONFIG_HINT}); {remedy}"
 
     def _chain_refusal(self, node: str, desired: DesiredJob) -> str | None:
-        """Why requests may not take the way that the coordinator has chosen for them. It knows the policy, and chooses no such way."""
+        """Return why inference requests may not follow the chains of a split model, or None if they may.
+
+        A chain leads from the entry node, which takes a request, through the nodes that compute the model's later
+        blocks. This is a safeguard: the coordinator knows the policy, and does not choose a forbidden chain.
+        """
         if desired.deployment is None or self.rows == RowPolicies():
             return None
         local_terms = self.to_terms(True)
@@ -245,7 +278,10 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         return None
 
     def _row_refusal(self, node: str, desired: DesiredJob) -> str | None:
-        """Why rows may not move as the job needs it. Where they move by pairs of nodes, the job does without the pairs that are refused."""
+        """Return why rows may not move between nodes as the job requires, or None if they may.
+
+        A job that moves rows between pairs of nodes is not refused, because it skips the forbidden pairs.
+        """
         from fog_learning.job.sections import Data
 
         data = msgspec.convert(_section(desired.spec, "data"), Data)
@@ -280,12 +316,12 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
 
     @property
     def rows(self) -> RowPolicies:
-        """With whom the node shares rows."""
+        """The part of the policy that says with which nodes rows may be exchanged."""
         return RowPolicies(self.rows_to, self.rows_from, self.datasets, self.activations_to)
 
     @property
     def text(self) -> str:
-        """All of it, for a person."""
+        """A one-line summary of the policy, for people to read."""
         parts = [
             f"{name} {_format_names(value)}"
             for name in ("operators", "jobs", "methods")
@@ -318,7 +354,11 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
 
 
 def is_private(job: DesiredJob, budgets: Collection[str]) -> bool:
-    """Whether the errors and the log of this job must hold nothing from the rows when they leave. A job that serves reads no data set."""
+    """Return whether the job's errors and log must be free of data values when they leave the node.
+
+    That is so if the node has any privacy `budgets` or the job uses differential privacy. A serving job is never
+    private, because it reads no data set.
+    """
     privacy = job.spec.get("privacy")
     return job.deployment is None and bool(budgets or (isinstance(privacy, dict) and privacy.get("dp")))
 
@@ -328,7 +368,10 @@ def roles_on(desired: DesiredJob, node: str) -> set[str]:
 
 
 def with_needed_files(desired: DesiredJob, node: str) -> DesiredJob:
-    """Return the job without the projects and weights of code that no task on this node runs. The policy has accepted the job."""
+    """Return the job without the projects and weights of code that no task on this node runs.
+
+    The policy must already have accepted the job.
+    """
     projects, roles = job_projects(desired.spec).values(), roles_on(desired, node)
     needed = {
         file for code in projects if code.is_needed_by(roles) for file in code.files
@@ -353,7 +396,11 @@ def _describe_allow_lists(policy: RowPolicy) -> list[str]:
 
 
 def _row_receivers(desired: DesiredJob) -> tuple[str, ...]:
-    """Nodes that hold rows of others if the job shares samples: those of its tasks without a data slot, and those that keep copies of their Saves."""
+    """Return the nodes that hold other nodes' rows if the job shares samples.
+
+    These are the nodes of the tasks that have no training data of their own (no slot), and the holders of those tasks'
+    checkpoint replicas, which the placement calls `buddies`.
+    """
     table = desired.placement
     slotless_tasks = {peer.task: peer.node for peer in table.tasks if peer.slot < 0}
     return tuple(
@@ -367,7 +414,7 @@ def _row_receivers(desired: DesiredJob) -> tuple[str, ...]:
 
 
 def _node_sites(desired: DesiredJob) -> Iterator[tuple[str, str]]:
-    """(node, site)"""
+    """Yield each node of the placement with its site."""
     yield from ((node, site) for node, (site, _) in desired.placement.places.items())
     yield from ((peer.node, peer.site) for peer in desired.placement.tasks)
 

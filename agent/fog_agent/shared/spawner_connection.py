@@ -1,7 +1,7 @@
-"""The connection between a daemon and a spawner, and the daemon's end of it: a forked worker with the interface of a child process.
+"""The daemon's connection to a spawner: a process that has already imported torch, and forks workers on request.
 
-Each worker has one connection. The daemon sends a request with two file descriptors (the worker's socket, its log); the spawner
-answers with the pid and, later, with the exit code. Closing the connection kills the worker.
+Each worker has its own connection. The daemon sends a request with two file descriptors, for the worker's socket and
+its log. The spawner replies with the pid, and later with the exit code. Closing the connection kills the worker.
 """
 
 from __future__ import annotations
@@ -16,16 +16,19 @@ from collections.abc import Iterator
 from typing import Final
 
 REPLY_FORMAT: Final = struct.Struct("<cq")
-"""Kind and number: b'P' pid, b'X' exit code (minus the signal)."""
+"""A reply is a kind and a number: b'P' with the pid, or b'X' with the exit status or negated signal number."""
 FORK_REQUEST: Final = b"fork"
 START_TIMEOUT_S: Final = 60.0
-"""Longest wait for an answer: a spawner on a small board imports torch first."""
+"""The longest wait for the first reply. A spawner on a small board may still be importing torch."""
 SOCKET_WAIT_S: Final = 2.0
-"""Longest wait for the spawner's socket, because the spawner may start at the same moment as the agent."""
+"""The longest wait for the spawner's socket, because the spawner may start at the same moment as the agent."""
 
 
 class ForkedProcess:
-    """See fog_agent.daemon.worker_processes.Process. OSError if the spawner is not there or does not answer."""
+    """A worker that a spawner has forked, with the interface of `worker_processes.Process`.
+
+    The constructor raises OSError if the spawner is missing or does not reply.
+    """
 
     def __init__(self, path: str, sock: socket.socket, log_fd: int) -> None:
         self._connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -43,7 +46,10 @@ class ForkedProcess:
         self._connection.settimeout(None)
 
     def wait(self) -> int:
-        """Exit status, or minus the signal; -SIGKILL if the spawner is gone, because its workers end with it."""
+        """Wait for the worker, and return its exit status or the negated signal number.
+
+        If the spawner has died, the result is -SIGKILL, because its workers die with it.
+        """
         try:
             return self._read_reply()[1]
         except OSError:
@@ -52,7 +58,7 @@ class ForkedProcess:
             self._connection.close()
 
     def kill(self) -> None:
-        """Kill the worker by closing our side; its pid may belong to another process by now."""
+        """Kill the worker by closing our side of the connection. A signal is unsafe, as its pid may have been reused."""
         self._connection.shutdown(socket.SHUT_WR)
 
     def _read_reply(self) -> tuple[bytes, int]:
@@ -68,7 +74,7 @@ class ForkedProcess:
 
 @contextlib.contextmanager
 def short_socket_address(path: str) -> Iterator[str]:
-    """A name for the socket at `path` that fits into a socket's address (108 bytes on Linux), however long the folder's name is."""
+    """Yield an alias of `path` that fits into a socket address (108 bytes on Linux), however long the folder's name."""
     folder, name = os.path.split(path)
     if not os.path.isdir("/proc/self/fd"):
         yield path

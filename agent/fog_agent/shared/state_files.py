@@ -1,6 +1,7 @@
-"""The format of the small JSON files in the agent's folder: `{"format_version": 3, "content": …}`.
+"""The format of the small JSON files in the agent's state folder: `{"format_version": 3, "content": …}`.
 
-Versions 1 and 2 wrote the content alone. Its keys are ids of jobs or names of fields, and none of them can be `format_version`.
+Files of versions 1 and 2 hold the content alone. They can be told apart because their keys are job ids or field names,
+none of which can be `format_version`.
 """
 
 from __future__ import annotations

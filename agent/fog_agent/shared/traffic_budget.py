@@ -1,4 +1,4 @@
-"""All bytes of the node in the present day and month, and the section `policy.month`. Pure."""
+"""Counts the node's network traffic per day and month, against the configuration section `policy.month`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 
 class Date(Struct, frozen=True, order=True, array_like=True):
-    """A day by the node's local time. Pure code may not import `datetime`, which reads the clock."""
+    """A date in the node's local time. Code without I/O may not import `datetime`, which can read the clock."""
 
     year: Annotated[int, Meta(ge=1, le=9999)] = 1970
     month: Annotated[int, Meta(ge=1, le=12)] = 1
@@ -21,18 +21,22 @@ class Date(Struct, frozen=True, order=True, array_like=True):
 
 class MonthLimits(Struct, frozen=True, forbid_unknown_fields=True):
     bytes: Annotated[float, Meta(gt=0, le=1e15)] | None = None
-    """The IP bytes that the agent and its workers may send and receive, both directions together. `null` means no limit."""
+    """The IP bytes that the agent and its workers may send and receive, both directions together. `null` means no
+    limit.
+    """
     first_day: Annotated[int, Meta(ge=1, le=28)] = 1
-    """The day on which the month begins, in the node's local time. Use the day on which the SIM card's allowance renews."""
+    """The day on which the month begins, in the node's local time. Use the day on which the SIM card's allowance
+    renews.
+    """
 
     def next_reset_date(self, date: Date) -> Date:
-        """Return the first day of the month after that of this date."""
+        """Return the first day of the billing month that follows the one containing `date`."""
         year, month = divmod(12 * date.year + date.month - (date.day < self.first_day), 12)
         return Date(year, month + 1, self.first_day)
 
 
 class Traffic(Struct, frozen=True):
-    """IP bytes in both directions on a day, and in its month up to then."""
+    """The IP bytes sent and received on one day, and in its billing month up to then."""
 
     day: Date = Date()
     day_bytes: Annotated[int, Meta(ge=0, le=1 << 52)] = 0
@@ -42,6 +46,8 @@ class Traffic(Struct, frozen=True):
 
 
 class TrafficCounter:
+    """Adds up the node's traffic, and resets the counts when a new day or billing month begins."""
+
     def __init__(self, limits: MonthLimits) -> None:
         self.traffic = Traffic()
         self._limits = limits
@@ -55,7 +61,8 @@ class TrafficCounter:
     def on_date(self, today: Date) -> None:
         """Begin a new day or month if the date has advanced.
 
-        A board without a real-time clock boots with an old date. So neither a jump back resets a count, nor the jump that corrects it.
+        A board without a real-time clock boots with an old date. A jump backwards therefore resets no count, and
+        neither does the later jump that corrects it.
         """
         traffic, next_reset_date = self.traffic, self._limits.next_reset_date
         same_month = next_reset_date(today) == next_reset_date(traffic.day)
@@ -74,7 +81,7 @@ class TrafficCounter:
 
     @property
     def refusal(self) -> str | None:
-        """Why the node neither trains nor downloads, for a person; None while the month's limit is not reached."""
+        """The message that explains why training and downloads have stopped, or None below the monthly limit."""
         limit = self._limits.bytes
         if limit is None or self.traffic.month_bytes < limit:
             return None

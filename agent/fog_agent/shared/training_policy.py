@@ -1,4 +1,4 @@
-"""The section `policy.training`, and the decision whether training yields now. Pure."""
+"""The configuration section `policy.training`, and the decision when training yields, that is, slows down or pauses."""
 
 from __future__ import annotations
 
@@ -16,9 +16,11 @@ from fog_common.wire.control.messages import WorkerState
 TEMPERATURE_HYSTERESIS_C: Final = 5.0
 BATTERY_HYSTERESIS: Final = 0.05
 LATENCY_COOLDOWN_S: Final = 30.0
-"""Margins by which a limit must be met again, so that training does not begin and end with every sample."""
+"""How long training yields after slow requests. Like the two margins above, it keeps training from stopping and
+starting with every sample.
+"""
 MIN_LATENCY_SAMPLES: Final = 5
-"""Of which a mean latency is taken."""
+"""The smallest number of requests over which a mean latency is taken."""
 _TIME_PATTERN: Final = r"(([01]?[0-9]|2[0-3]):[0-5][0-9]|24:00)"
 Hours = Annotated[
     str,
@@ -35,9 +37,13 @@ class TrainingPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     min_battery: Annotated[float, Meta(ge=0, le=0.9)] = 0.0
     """Training yields below this charge, such as `0.3`, until it is 0.05 higher."""
     hours: Hours = ""
-    """Training yields outside these hours of the node's local time, such as `22:00-06:00` or `12:00-13:00, 18:00-24:00`."""
+    """Training yields outside these hours of the node's local time, such as `22:00-06:00` or `12:00-13:00,
+    18:00-24:00`.
+    """
     max_serving_ms: Annotated[float, Meta(ge=0, le=3_600_000)] = 0.0
-    """Training yields for 30 seconds whenever a model on this node takes longer than this for a request, on average. `0` sets no limit."""
+    """Training yields for 30 seconds whenever a model on this node takes longer than this for a request, on average.
+    `0` sets no limit.
+    """
     duty: Annotated[float, Meta(ge=0, lt=1)] = 0.0
     """The fraction of the time in which training still computes while it yields. `0` pauses it."""
 
@@ -46,7 +52,7 @@ class TrainingPolicy(Struct, frozen=True, forbid_unknown_fields=True):
         return bool(self.max_celsius or self.min_battery or self.max_serving_ms)
 
     def is_within_hours(self, minute_of_day: int) -> bool:
-        """minute: of the day."""
+        """Return whether training is allowed at this minute after midnight. A range may span midnight."""
         boundaries = [60 * int(hour) + int(minutes) for hour, minutes in re.findall(r"(\d+):(\d+)", self.hours)]
         return not boundaries or any(
             (minute_of_day - start) % 1440 < ((end - start) % 1440 or 1440)
@@ -55,14 +61,17 @@ class TrainingPolicy(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TrainingThrottler:
+    """Throttles training according to the temperature, the battery, the time of day and the serving latency."""
+
     def __init__(self, policy: TrainingPolicy) -> None:
         self._policy = policy
         self._too_hot = self._battery_low = False
         self._high_latency_until = -math.inf
         self._last_request_totals: dict[str, tuple[float, float]] = {}
-        """Job -> (answers, their seconds) at the last mean."""
+        """For each job, the number of requests and their total seconds when the last mean was taken."""
 
     def on_worker_state(self, now: float, state: WorkerState) -> None:
+        """Compare a serving worker's recent mean latency with the limit."""
         if not self._policy.max_serving_ms or SECONDS_COUNTERS["compute"] not in state.counters:
             return
         request_count, total_s = (
@@ -78,7 +87,7 @@ class TrainingThrottler:
                 self._high_latency_until = now + LATENCY_COOLDOWN_S
 
     def decide_throttle(self, now: float, minute_of_day: int, gauges: Mapping[str, float]) -> Throttle:
-        """Its reason has no measured figure, so that it changes only with the decision."""
+        """Return the throttle that applies now. Its reason quotes no measurement, so it changes only with the decision."""
         policy = self._policy
         self._too_hot = (
             bool(policy.max_celsius)

@@ -1,4 +1,7 @@
-"""The full texts of errors that were not sent as they are, kept in the state folder for `fog-agent check`."""
+"""Keeps the full text of errors that were redacted before they left the node, because they may quote private data.
+
+They are stored in the state folder, and `fog-agent check` shows them.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ MAX_PER_JOB: Final = 3
 class WithheldError(Struct, frozen=True):
     job: str
     at: float
-    """Unix time."""
+    """When the error occurred, in Unix time."""
     error: str
 
     @property
@@ -31,7 +34,10 @@ class WithheldError(Struct, frozen=True):
 
 
 def record(state_dir: Path, job: str, error: str) -> None:
-    """Keep the error, with the newest ones of the newest jobs. On a full disk it is lost. Only one process at a time may write for a job."""
+    """Store an error, keeping only the newest errors of the newest jobs.
+
+    On a full disk the error is lost. Only one process at a time may write for a job.
+    """
     folder, new_error = state_dir / FOLDER, WithheldError(job, time.time(), printable(error))
     with contextlib.suppress(OSError):
         folder.mkdir(mode=0o700, exist_ok=True)
@@ -43,7 +49,7 @@ def record(state_dir: Path, job: str, error: str) -> None:
 
 
 def read_withheld_errors(state_dir: Path) -> list[WithheldError]:
-    """Return the errors that are kept, the newest first. ConfigError if this user may not read them."""
+    """Return the stored errors, newest first. Raises ConfigError if this user may not read them."""
     try:
         found = [each for file in (state_dir / FOLDER).iterdir() for each in _read(file)]
     except (FileNotFoundError, NotADirectoryError):

@@ -1,7 +1,9 @@
-"""The daemon's short child that checks a renewed certificate.
+"""A short-lived child process that verifies a renewed certificate, so that the daemon need not import cryptography.
 
-python -m fog_agent.daemon.certificate.checker store CA CERTIFICATE KEY < NEW.der    replaces CERTIFICATE
-python -m fog_agent.daemon.certificate.checker judge CA CERTIFICATE KEY < NEW.der    prints why NEW cannot take its place, if it cannot
+    python -m fog_agent.daemon.certificate.checker ACTION CA CERTIFICATE KEY < NEW.der
+
+The action `store` replaces CERTIFICATE with the new one. The action `judge` changes nothing, and prints the reason if
+the new one is not a valid renewal.
 """
 
 from __future__ import annotations
@@ -17,7 +19,10 @@ from fog_common.system.credentials import write_text_atomically
 
 
 def renewal_problem(identity: IdentityConfig, certificate: bytes) -> str | None:
-    """None if the certificate is of the same CA, holder and key as the identity's, and ends later. ConfigError if the identity cannot be read."""
+    """Return why `certificate` cannot replace the identity's certificate, or None if it can.
+
+    It must have the same CA, holder and key, and expire later. Raises ConfigError if the identity cannot be read.
+    """
     keys = Keyring.read(identity)
     try:
         old, new = keys.local_holder, keys.verify_certificate(certificate)
@@ -29,7 +34,7 @@ def renewal_problem(identity: IdentityConfig, certificate: bytes) -> str | None:
 
 
 def renew(identity: IdentityConfig, certificate: bytes) -> None:
-    """Replace the file of the certificate. WireError if the new one has a `renewal_problem`; OSError."""
+    """Replace the certificate file. Raises WireError if the renewal is invalid, and OSError if the write fails."""
     if reason := renewal_problem(identity, certificate):
         raise WireError(reason)
     write_text_atomically(Path(identity.certificate), certificate_pem(certificate), secret=False)

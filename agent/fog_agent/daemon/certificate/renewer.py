@@ -1,4 +1,7 @@
-"""The node's newest certificate, which lies in the state folder because a service cannot write beside its configuration."""
+"""Stores and finds the node's renewed certificate.
+
+It is kept in the state folder, because a systemd service cannot write next to its configuration.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +26,16 @@ log = logging.getLogger(__name__)
 
 
 class RenewalFinished(Struct, frozen=True):
-    """The check of a renewed certificate is over. problem: None if the certificate is stored."""
+    """A renewed certificate has been checked. `problem` says why it was not stored, and is None if it was."""
 
     problem: str | None = None
 
 
 def with_renewed_certificate(config: AgentConfig, state_dir: Path) -> AgentConfig:
-    """The configuration with the state folder's certificate, if that follows from the configured one. ConfigError if the latter cannot be read."""
+    """Return the configuration with the state folder's certificate, if that is a valid renewal of the configured one.
+
+    Raises ConfigError if the configured certificate cannot be read.
+    """
     if (
         config.identity is None
         or not os.path.isfile(path := _stored_certificate_path(config.identity, state_dir))
@@ -40,9 +46,10 @@ def with_renewed_certificate(config: AgentConfig, state_dir: Path) -> AgentConfi
 
 
 def prepare_for_renewal(config: AgentConfig, state_dir: Path) -> AgentConfig:
-    """As `with_renewed_certificate`, after a first copy is made: every connection of daemon and workers reads the one file that a renewal replaces.
+    """Copy the certificate into the state folder if necessary, and return a configuration that uses the copy.
 
-    A damaged copy is set aside, and the configured certificate takes its place.
+    Every connection of the daemon and its workers then reads the one file that a renewal replaces. A damaged copy is
+    set aside and replaced with the configured certificate.
     """
     if (identity := config.identity) is None:
         return config
@@ -78,7 +85,10 @@ def _copy_configured_certificate(identity: IdentityConfig, path: Path) -> None:
 
 
 def _stored_certificate_problem(identity: IdentityConfig, path: Path) -> str | None:
-    """Why the file holds neither the configured certificate nor a renewal of it. None also if a damaged CA or key prevents the check."""
+    """Return why the file holds neither the configured certificate nor a renewal of it.
+
+    The result is None if the file is fine, and also if a damaged CA or key prevents the check.
+    """
     try:
         stored = read_certificate_der(str(path), "state_dir")
     except ConfigError as error:
@@ -89,13 +99,16 @@ def _stored_certificate_problem(identity: IdentityConfig, path: Path) -> str | N
 
 
 def _stored_certificate_path(identity: IdentityConfig, state_dir: Path) -> Path:
-    """The name holds a hash of the configured certificate, so that the renewals of a former enrolment do not count."""
+    """Return the path of the copy, named by a hash of the configured certificate to exclude earlier enrolments."""
     configured = read_certificate_der(identity.certificate, "identity.certificate")
     return state_dir.absolute() / f"certificate-{hashlib.sha256(configured).hexdigest()[:16]}.crt"
 
 
 class CertificateRenewer:
-    """Runs one check at a time; the coordinator repeats a certificate that is dropped meanwhile."""
+    """Verifies and stores renewed certificates in the background, one at a time.
+
+    A certificate that arrives during a check is dropped, and the coordinator sends it again.
+    """
 
     def __init__(self, identity: IdentityConfig | None, on_event: Callable[[RenewalFinished], None]) -> None:
         self._identity, self._on_event = identity, on_event

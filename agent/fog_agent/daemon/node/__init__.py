@@ -1,1 +1,1 @@
-"""What the daemon reads and writes on its machine: the state folder, logs, sensors and data sets. Read `state_folder.py` first."""
+"""The daemon's access to its machine: the state folder, logs, sensors and data sets. Read `state_folder.py` first."""

@@ -1,7 +1,11 @@
-"""The folder `assignments` of the agent's state: one file for the table of each job, one for the ends of jobs, and one for the coordinator's term.
+"""Reads and writes the folder `assignments`, from which an agent resumes its jobs after a restart.
 
-A file is the BLAKE3 of its body, and then the body: msgpack of `_Body`. The tables must come back exactly as they were signed, which JSON
-does not promise. Each job has a file of its own, so that the node can forget a job on a full disk.
+There is one file for each job's table (its spec and placement), one for the records of ended jobs, and one for the
+coordinator's term (its leadership number). Each job has its own file, so that the node can forget a job even on a full
+disk.
+
+A file holds the BLAKE3 digest of its body, followed by the body, which is a `_Body` in msgpack. JSON would not
+guarantee that a table is read back exactly as it was signed.
 """
 
 from __future__ import annotations
@@ -28,14 +32,14 @@ log = logging.getLogger(__name__)
 
 JOB_ENDS_FILE: Final = "jobs.ended"
 TERM_FILE: Final = "coordinator.term"
-"""No job has these names."""
+"""Neither this name nor `JOB_ENDS_FILE` is a valid job name, so they cannot clash with a table's file."""
 DIGEST_BYTES: Final = 32
 
 
 class _Body(Struct):
     format_version: Any
     owner: str = ""
-    """`FLEET/NODE`; the folder may have served a node that has since joined another fleet."""
+    """The writer, as `FLEET/NODE`. The node may have joined another fleet since."""
     content: Raw = Raw()
 
 
@@ -44,7 +48,11 @@ class AssignmentFiles:
         self._folder, self._owner = state_dir / "assignments", f"{fleet}/{node}"
 
     def read(self) -> StoredAssignments:
-        """A file that is damaged, or is another node's, is renamed to `NAME.damaged`. FormatError for an unknown version, which stays."""
+        """Return everything that is stored.
+
+        A file that is damaged or belongs to another node is renamed to `NAME.damaged`. A file of an unknown format
+        version raises FormatError and is left untouched.
+        """
         try:
             jobs = sorted(filter(is_id, os.listdir(self._folder)))
         except OSError:
@@ -55,11 +63,11 @@ class AssignmentFiles:
         )
 
     def write_table(self, job: str, table: DesiredJob | None) -> str | None:
-        """A table of None deletes the file. Returns why the change has failed, or None once it is durable."""
+        """Durably store a table, or delete it if `table` is None. Return the reason of a failure, or None."""
         return self._write(job, table)
 
     def write_job_ends(self, ends: tuple[JobEnd, ...]) -> str | None:
-        """Returns as `write_table`."""
+        """Durably store the records of ended jobs. Return the reason of a failure, or None."""
         return self._write(JOB_ENDS_FILE, ends)
 
     def write_term(self, term: int) -> None:

@@ -1,4 +1,7 @@
-"""Statistics of a data set. A child process measures and seals them, because the daemon imports neither numpy nor cryptography."""
+"""Answers a query for the statistics of a data set.
+
+A child process computes and encrypts them, because the daemon imports neither numpy nor cryptography.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,7 @@ from fog_common.wire.text import printable
 
 
 def measure_in_background(config: AgentConfig, query: StatsQuery, on_event: Callable[[StatsAnswer], None]) -> None:
+    """Start answering the query. `on_event` receives the statistics or a refusal, on another thread."""
     threading.Thread(target=lambda: on_event(_measure(config, query)), name="data stats", daemon=True).start()
 
 

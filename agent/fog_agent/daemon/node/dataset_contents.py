@@ -1,4 +1,4 @@
-"""What the data sets of this node hold. A child process opens them, because the agent imports neither numpy nor torch."""
+"""Finds out what this node's data sets contain, in child processes, as the daemon imports neither numpy nor torch."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from fog_common.wire.data.contents import DatasetContents
 
 
 class DatasetsInspected(Struct, frozen=True):
-    """The data sets were opened."""
+    """The background inspection of the data sets has finished."""
 
     contents: tuple[DatasetContents, ...]
 
 
 def inspect_in_background(dataset_paths: Mapping[str, str], on_event: Callable[[DatasetsInspected], None]) -> None:
-    """Open data sets in the background. sets: name -> path."""
+    """Inspect the data sets, given as paths by name, on another thread, and pass the result to `on_event`."""
     threading.Thread(
         target=lambda: on_event(DatasetsInspected(tuple(inspect_datasets(dataset_paths, headers_only=True)))),
         name="data sets",
@@ -29,9 +29,10 @@ def inspect_in_background(dataset_paths: Mapping[str, str], on_event: Callable[[
 
 
 def inspect_datasets(dataset_paths: Mapping[str, str], headers_only: bool = False) -> list[DatasetContents]:
-    """Contents of data sets, by name. Only their names if this machine lacks numpy, which reads them.
+    """Return the contents of the data sets, sorted by name. Without numpy, only the names are returned.
 
-    headers: of images and large arrays nothing else is read, and errors quote no value, as the announcement needs it.
+    With `headers_only`, only the headers of images and large arrays are read, and errors quote no values. That form is
+    safe to announce to the coordinator.
     """
     has_numpy = importlib.util.find_spec("numpy") is not None
     return [
@@ -41,7 +42,7 @@ def inspect_datasets(dataset_paths: Mapping[str, str], headers_only: bool = Fals
 
 
 def _inspect_dataset(name: str, path: str, headers_only: bool) -> DatasetContents:
-    """Each set has a process of its own, so that one that needs more memory than there is ends only its reader."""
+    """Inspect one data set in its own process, so that running out of memory affects no other."""
     output, failure = run_module("fog_learning.data.contents", name, path, *["headers"] * headers_only)
     if not failure:
         return msgspec.json.decode(output, type=DatasetContents)

@@ -1,4 +1,4 @@
-"""Measurements of the daemon between heartbeats: load, memory, temperature, bytes, energy. The owner calls sample(), which no sensor stalls."""
+"""Samples the node's load, memory, temperature, traffic and energy for its heartbeats."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from fog_common.wire.control.messages import WorkerState
 
 
 class _Sensor:
-    """The last value of a probe that reads a device, which may fail or block."""
+    """Reads a hardware sensor that may fail or block, and remembers its last value."""
 
     def __init__(self, name: str, read: Callable[[], float | None], wait_s: float) -> None:
         self.name, self._read = name, read
@@ -45,13 +45,16 @@ class _Sensor:
 
 
 class NodeSampler:
-    """Totals of the daemon and of all its workers, including ended ones; totals never fall."""
+    """Measures the node, and sums the counters of the daemon and all of its workers.
+
+    The totals include workers that have exited, so they never fall. A sensor that hangs does not stall `sample`.
+    """
 
     def __init__(self, meter: EnergyMeter, folder: Path, root: Path = Path("/")) -> None:
         self.meter, self._folder, self._root = meter, folder, root
         self._counters: dict[str, float] = {}
         self._exited_worker_totals = [0.0] * 4
-        """CPU seconds, bytes sent, received and written of workers that have ended."""
+        """The CPU seconds and the bytes sent, received and written to disk by workers that have exited."""
         self._live_worker_totals: dict[str, tuple[int, list[float]]] = {}
         self._preparing_j: dict[str, float] = {}
         self._cpu_times = hardware_probes.cpu_times(root)
@@ -60,20 +63,20 @@ class NodeSampler:
 
     @classmethod
     def from_config(cls, config: AgentConfig, folder: Path, wait_s: float, root: Path = Path("/")) -> NodeSampler:
-        """The gauges of an agent, for the daemon and for `fog-agent check`. wait_s: longest wait for a sensor."""
+        """Create the sampler for the daemon or for `fog-agent check`. `wait_s` is the longest wait for a sensor."""
         energy = config.energy if config.metrics else replace(config.energy, reader="none")
         return cls(EnergyMeter(energy, root, tier=config.tier, wait_s=wait_s), folder, root)
 
     @property
     def warnings(self) -> dict[str, str | None]:
-        """Subject -> what is wrong with its sensor, as of the last sample; None if nothing is."""
+        """The problem of each sensor at the last sample, or None for a sensor that works."""
         return {
             "energy": self.meter.warning,
             **{sensor.name: sensor.warning for sensor in (self._temperature, self._battery)},
         }
 
     def battery(self) -> float | None:
-        """Charge from 0 to 1; None if it is unknown."""
+        """Return the battery's charge from 0 to 1, or None if it is unknown."""
         self._battery.start()
         return self._battery.value()
 
@@ -81,7 +84,11 @@ class NodeSampler:
         self._counters[name] = self._counters.get(name, 0.0) + amount
 
     def on_worker_state(self, state: WorkerState) -> bool:
-        """Take a worker's sums. True: it was preparing, and these joules must leave with the same heartbeat, or they would count as training."""
+        """Record a worker's counters, and return whether the node should be sampled at once.
+
+        That is so when the worker has spent more energy on preparing its job. The node's total must go out in the same
+        heartbeat, or that energy would be counted as training.
+        """
         incarnation, totals = self._live_worker_totals.get(state.job, (state.incarnation, [0.0] * 4))
         if incarnation != state.incarnation:
             self._exited_worker_totals = [
@@ -101,7 +108,7 @@ class NodeSampler:
         return previous_preparing_j != state.usage.preparing_j
 
     def sample(self, now: float, rss_by_job: dict[str, int]) -> NodeSample:
-        """Measure now. workers: resident bytes by job."""
+        """Measure the node now. `rss_by_job` holds the resident memory of each worker in bytes."""
         cpu_s, sent, received, written = (
             exited_total + sum(totals[i] for _, totals in self._live_worker_totals.values())
             for i, exited_total in enumerate(self._exited_worker_totals)

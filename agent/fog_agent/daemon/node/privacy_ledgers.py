@@ -1,4 +1,7 @@
-"""The node's privacy ledgers for heartbeats, and for `fog-agent ledger`. Workers write the entries."""
+"""Reads and creates the node's privacy ledgers, for heartbeats and for `fog-agent ledger`.
+
+A ledger records how much of a data set's differential privacy budget has been spent. Workers write its entries.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ class PrivacyLedgerReader:
 
 
 def check_budgets(config: AgentConfig) -> None:
-    """Raise ConfigError for a budget whose name is misspelt, which would leave its data set open."""
+    """Raise ConfigError for a budget that names no data set, because a typo would leave the data unprotected."""
     dataset_paths = datasets(config)
     if unknown := [name for name in config.policy.privacy_budgets if name not in dataset_paths]:
         raise ConfigError(
@@ -43,7 +46,7 @@ def check_budgets(config: AgentConfig) -> None:
 
 
 def create(config: AgentConfig, names: Sequence[str]) -> None:
-    """Begin empty ledgers, which belong to the owner of the state folder. One that exists stays as it is."""
+    """Create empty ledgers that belong to the owner of the state folder. Existing ledgers are left unchanged."""
     state_folder = state_dir(config)
     ledgers = FolderLedgerStore(state_folder)
     for name in names:

@@ -1,4 +1,4 @@
-"""A child process for work whose imports the daemon must not have."""
+"""Runs a module in a child process, so that the daemon need not import its large dependencies."""
 
 from __future__ import annotations
 
@@ -12,7 +12,11 @@ from fog_common.system.die_with_parent import command_tied_to_parent
 
 
 def run_module(module: str, *arguments: str, stdin: bytes = b"") -> tuple[bytes, Problem | None]:
-    """Wait for `python -m MODULE`, which ends with this process; returns (its output, why it has failed or None). given: its input."""
+    """Run `python -m MODULE` and wait for it. The child is killed if this process dies.
+
+    Returns:
+        Its standard output, and the reason why it failed or None.
+    """
     command = command_tied_to_parent(sys.executable, "-m", module, *arguments)
     try:
         completed = subprocess.run(command, input=stdin, capture_output=True, check=False, env=child_environment())

@@ -1,4 +1,7 @@
-"""The agent's folder: its lock, which keeps a second daemon out, and the incarnations and ports, which must survive a crash."""
+"""The agent's state folder, with its lock and the small files that must survive a crash.
+
+These files hold each job's incarnation (the start number of its worker), submission time and HTTP port.
+"""
 
 from __future__ import annotations
 
@@ -31,13 +34,17 @@ PORTS_FILE: Final = "ports.json"
 class JobPort(Struct, frozen=True):
     port: int
     configured: int
-    """`http.port` at the time; with another one the job gets a new port."""
+    """The value of `http.port` when the port was assigned. If that key changes, the job gets a new port."""
 
 
 def assign_port(
     ports: Mapping[str, JobPort], job: str, base_port: int, serving_jobs: Collection[str]
 ) -> dict[str, JobPort]:
-    """`ports` with one for `job`: its own, or the first that none of the jobs has that are `serving_jobs` on this node."""
+    """Return a copy of `ports` in which `job` has a port.
+
+    The job keeps its port if it has one. Otherwise it gets the first from `base_port` upwards that none of the
+    `serving_jobs` uses, or any free port if `base_port` is 0.
+    """
     if job in ports and ports[job].configured == base_port:
         return dict(ports)
     used_ports = {
@@ -50,7 +57,12 @@ def assign_port(
 
 
 class StateDir:
-    """The folder, locked until close(). ConfigError if the folder cannot be used or is of a newer version, Refused if another daemon uses it."""
+    """The state folder, locked against other daemons until `close` is called.
+
+    Raises:
+        ConfigError: The folder cannot be used, or was written by a newer version.
+        Refused: Another daemon is using the folder.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -73,7 +85,10 @@ class StateDir:
             raise
 
     def _acquire_lock(self) -> None:
-        """Make the folder and lock it, unless that is done: a full disk puts it off until there is room. OSError, Refused."""
+        """Create and lock the folder, unless it is already locked.
+
+        On a full disk this raises OSError, and later calls try again. Raises Refused if another daemon holds the lock.
+        """
         if self._lock is not None:
             return
         self.folder.mkdir(parents=True, exist_ok=True, mode=0o750)
@@ -88,12 +103,12 @@ class StateDir:
                 f"{self.folder} is in use by the agent with pid {owner}; give each agent its own state_dir, or stop the other"
             ) from None
         self._lock = lock
-        with contextlib.suppress(OSError):  # the pid serves only the sentence above
+        with contextlib.suppress(OSError):  # the pid is only for the error message above
             lock.truncate(0)
             lock.write(f"{os.getpid()}\n".encode())
 
     def disk_full_warning(self) -> str | None:
-        """Why nothing can be stored here at present, for a person; None if there is room. Refused if another daemon has taken the folder."""
+        """Return a warning if the disk is full, or None. Raises Refused if another daemon has taken the folder."""
         with contextlib.suppress(OSError):
             self._acquire_lock()
         if self._lock is not None and not is_full(self.folder):
@@ -101,21 +116,27 @@ class StateDir:
         return f"the disk of its state folder {self.folder} is full, so it cannot start jobs or save checkpoints; free some space there"
 
     def open_file_store(self) -> FileStore:
-        """The stored files; imported here, because most agents never need any."""
+        """Open the store of downloaded files. It is imported late, because most agents never need it."""
         from fog_common.files.folder import FolderFileStore
 
         return FolderFileStore.in_state_dir(self.folder)
 
     def read_incarnations(self) -> dict[str, int]:
-        """Job -> highest incarnation ever started here. A damaged file is set aside; the coordinator's floor still holds."""
+        """Return each job's highest incarnation that was ever started here.
+
+        A damaged file is set aside. The coordinator's `min_incarnation` then still keeps the numbers rising.
+        """
         return read_state(self._incarnations_path, dict[str, int]) or {}
 
     def save_incarnations(self, incarnations: dict[str, int]) -> None:
-        """Durable when it returns. OSError if the disk is full."""
+        """Store the incarnations durably. Raises OSError if the disk is full."""
         self._write(self._incarnations_path, incarnations)
 
     def claim_job_folder(self, job: str, submitted_at: float) -> None:
-        """Note durably which job of this name the files belong to. OSError if the disk is full, or files of another one cannot be deleted."""
+        """Record durably that the folder `jobs/JOB` belongs to the job that was submitted at this time.
+
+        Raises OSError if the disk is full, or if the files of an earlier job of this name cannot be deleted.
+        """
         stored_time = self.submission_times.get(job)
         if stored_time == submitted_at:
             return
@@ -125,7 +146,7 @@ class StateDir:
         self.submission_times[job] = submitted_at
 
     def port_for(self, job: str, base_port: int, serving_jobs: Collection[str]) -> int:
-        """The HTTP port of a serving job, as `assign_port` chooses it. It survives this process, unless the disk is full."""
+        """Return the HTTP port of a serving job, and store it for the next start unless the disk is full."""
         self._ports = assign_port(
             {name: job_port for name, job_port in self._ports.items() if name in self.submission_times},
             job,
@@ -141,7 +162,7 @@ class StateDir:
         write_durably(path, encode_state(content))
 
     def delete_job_files(self, job: str) -> None:
-        """Remove the Saves, blobs and logs of a job, as far as possible."""
+        """Delete the checkpoints, blobs and logs of a job, ignoring errors."""
         shutil.rmtree(self.folder / "jobs" / job, ignore_errors=True)
         if not os.path.exists(self.folder / "jobs" / job) and self.submission_times.pop(job, None) is not None:
             with contextlib.suppress(OSError):

@@ -1,4 +1,7 @@
-"""The file in which the node's byte counts survive a restart, with what tells a reboot from a restart of the agent."""
+"""Stores the node's traffic counts across restarts.
+
+The file also holds the kernel's boot id, from which the agent can tell a reboot from a restart of its own.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,9 @@ from fog_common.system.durable_files import write_durably
 
 FILE_NAME: Final = "traffic.json"
 MAX_UNSAVED_BYTES: Final = 256 * 1024
-"""What a power cut may cost of the count. An idle node reaches it about once an hour, which no SD card minds."""
+"""How much traffic may accumulate before the count is written, and so be lost in a power cut. An idle node reaches it
+about once an hour, which does not wear out an SD card.
+"""
 MIN_SAVE_INTERVAL_S: Final = 60.0
 BOOT_ID_PATH: Final = Path("/proc/sys/kernel/random/boot_id")
 
@@ -23,11 +28,14 @@ class _StoredTraffic(Struct, frozen=True):
     traffic: Traffic = Traffic()
     boot_id: str = ""
     stopped: bool = False
-    """The agent has ended in order."""
+    """Whether the agent shut down cleanly."""
 
 
 class TrafficFile:
-    """Reads the file at once. FormatError if it is of a newer version. A write that fails is tried again later."""
+    """The stored traffic counts.
+
+    The constructor reads the file, and raises FormatError if a newer version wrote it. A failed write is retried later.
+    """
 
     def __init__(self, folder: Path, boot_id_path: Path = BOOT_ID_PATH) -> None:
         self._path, self._boot_id = folder / FILE_NAME, ""
@@ -35,9 +43,9 @@ class TrafficFile:
             self._boot_id = boot_id_path.read_text().strip()
         stored = read_state(self._path, _StoredTraffic)
         self.traffic = stored.traffic if stored else Traffic()
-        """As it is in the file."""
+        """The counts that are currently in the file."""
         self.absence_reason = _absence_reason(stored, self._boot_id) if stored else ""
-        """Why the node was away before this process; '' at its first start."""
+        """Why the node was offline before this process started. It is empty at the very first start."""
         self._last_save_attempt_at: float | None = None
 
     def save_if_due(self, now: float, traffic: Traffic) -> None:

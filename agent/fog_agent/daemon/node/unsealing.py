@@ -1,4 +1,7 @@
-"""The child process that opens the sealed pieces of a stored file, because the daemon does not import cryptography."""
+"""Decrypts the sealed (end-to-end encrypted) chunks of a downloaded file.
+
+The work is done in a child process, because the daemon does not import cryptography.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,11 @@ from fog_common.identity.config import IdentityConfig
 
 
 class UnsealingFinished(Struct, frozen=True):
-    """The child for a file has ended."""
+    """The child process for the file with this digest has exited."""
 
     digest: str
     reason: str | None = None
-    """Why some pieces were not opened; None if all were."""
+    """Why some chunks could not be decrypted, or None if all were."""
 
 
 def unseal_in_background(
@@ -38,7 +41,7 @@ def unseal_in_background(
 
 
 def _unseal(state_dir: str, digest: str, *identity: str) -> str | None:
-    """Returns `UnsealingFinished.reason`."""
+    """Decrypt the file's downloaded chunks, and return the reason of a failure or None. This runs in the child."""
     from fog_common.files.folder import FolderFileStore
     from fog_common.files.sealed_chunks import ChunkOpener, open_spool
     from fog_common.identity.keyring import Keyring

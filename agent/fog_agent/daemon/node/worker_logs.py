@@ -1,4 +1,7 @@
-"""The log of a job's workers on this node: every line with a time stamp, in two files of a bounded size, read in pieces."""
+"""Writes and reads the log of a job's workers on this node.
+
+Every line has a timestamp. The log is rotated between two files of bounded size, and is read in chunks.
+"""
 
 from __future__ import annotations
 
@@ -13,23 +16,23 @@ from fog_common.wire.control.logs import MAX_LOG_CHUNK_BYTES, PRIVATE_LOG_REFUSA
 from fog_common.wire.text import printable
 
 MAX_LOG_BYTES: Final = 1_000_000
-"""Size at which JOB.log becomes JOB.log.old, in place of the one before."""
+"""The size at which JOB.log is renamed to JOB.log.old, replacing the previous one."""
 MAX_LINE_BYTES: Final = 4096
-"""A longer line of a worker is broken."""
+"""The length at which a worker's line is split."""
 
 
 class LogFile:
-    """One thread appends while another reads."""
+    """The log of one job. One thread may append while another reads."""
 
     def __init__(self, state_dir: Path, job: str) -> None:
         self._path = state_dir / "logs" / f"{job}.log"
         self._rotated_path = self._path.with_suffix(".log.old")
         self._private_marker_path = self._path.with_suffix(".log.private")
         self.private = False
-        """The lines from now on may quote private rows. A file beside the log says so for as long as the log exists."""
+        """Whether new lines may quote private data. A marker file records this for as long as the log exists."""
 
     def append(self, line: str) -> None:
-        """A line that the disk does not take is lost; the worker goes on."""
+        """Append a line. If the write fails, the line is lost and the worker carries on."""
         with contextlib.suppress(OSError), open(self._path, "ab") as file:
             if self.private and not self._private_marker_path.exists():
                 self._private_marker_path.touch()
@@ -39,12 +42,15 @@ class LogFile:
                 os.replace(self._path, self._rotated_path)
 
     def remove(self) -> None:
-        with contextlib.suppress(OSError):  # the mark stays if a log does
+        with contextlib.suppress(OSError):  # the marker goes last, so it stays if a log cannot be deleted
             for path in (self._path, self._rotated_path, self._private_marker_path):
                 path.unlink(missing_ok=True)
 
     def read_chunk(self, node: str, query: LogQuery, running: bool, share_private: bool = False) -> LogChunk:
-        """The answer to a query, of at most MAX_LOG_CHUNK_BYTES. even_private: the node's owner shares logs that may quote private rows."""
+        """Answer a query with at most `MAX_LOG_CHUNK_BYTES` of the log.
+
+        A log that may quote private data is refused, unless the node's owner allows it with `share_private`.
+        """
         chunk = self._read_chunk(
             node, query, running
         )  # first, because the mark is written before any line that needs it
@@ -85,7 +91,10 @@ class LogFile:
 
 
 def _read_tail(files: dict[int, BinaryIO], line_count: int) -> tuple[bytes, LogCursor]:
-    """(the last lines, their end). files: by checksum, oldest first."""
+    """Return the last lines and a cursor at their end.
+
+    `files` holds the open files, oldest first, keyed by a checksum of their first line, which survives rotation.
+    """
     text, end = b"", LogCursor()
     for checksum, file in files.items():
         start_offset = file.seek(max(0, file.seek(0, os.SEEK_END) - 2 * MAX_LOG_CHUNK_BYTES))
@@ -97,7 +106,7 @@ def _read_tail(files: dict[int, BinaryIO], line_count: int) -> tuple[bytes, LogC
 
 
 def _read_after(files: dict[int, BinaryIO], cursor: LogCursor) -> tuple[bytes, LogCursor, bool]:
-    """(the next lines of one file, their end, whether more follow)."""
+    """Return the lines of one file that follow the cursor, a cursor at their end, and whether more follow."""
     oldest, newest = next(iter(files)), next(reversed(files))
     cursor = cursor if cursor.file in files else LogCursor(oldest)
     data = os.pread(files[cursor.file].fileno(), MAX_LOG_CHUNK_BYTES, cursor.offset)
@@ -112,5 +121,5 @@ def _read_after(files: dict[int, BinaryIO], cursor: LogCursor) -> tuple[bytes, L
 
 
 def _complete_lines(data: bytes) -> bytes:
-    """Without a last line that is still being written; a line that fills a piece is broken."""
+    """Drop a last line that is still being written. A single line that fills a whole chunk is returned in part."""
     return data[: data.rfind(b"\n") + 1] or (data if len(data) >= MAX_LOG_CHUNK_BYTES else b"")
