@@ -111,15 +111,10 @@ def import_labels(store: CaptureStore, file: Path, overwrite: bool = False) -> C
         for (location, _), each in zip(located_labels, outcomes, strict=True)
         if each.error
     ]
-    if fatal_error := next(
-        (
-            text
-            for result, text in refused
-            if result in ("unknown_class", "conflict") or len(refused) == len(located_labels)
-        ),
-        "",
-    ):
-        raise ConfigError(f"{fatal_error} ({summary})")
+    all_refused = len(refused) == len(located_labels)
+    for result, text in refused:
+        if all_refused or result in ("unknown_class", "conflict"):
+            raise ConfigError(f"{text} ({summary})")
     return {"results": outcomes}, [*(text for _, text in refused[:MAX_SHOWN_ERRORS]), summary]
 
 

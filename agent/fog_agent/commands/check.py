@@ -158,9 +158,8 @@ def _check_workers(config: AgentConfig) -> str:
             "torch is not installed, so this node cannot train or evaluate (it can aggregate with numpy, and serve with onnxruntime); install "
             "the package foglearn-agent-torch, or torch from PyTorch's CPU index (see `fogctl docs install`)"
         )
-    return f"{config.max_workers} at a time, backend {config.backend}" + (
-        ", forked from a warm spawner" if config.warm_spawner else ""
-    )
+    spawner_note = ", forked from a warm spawner" if config.warm_spawner else ""
+    return f"{config.max_workers} at a time, backend {config.backend}{spawner_note}"
 
 
 def _check_policy(config: AgentConfig, sampler: NodeSampler) -> str:
@@ -188,13 +187,12 @@ def _check_http(config: AgentConfig) -> str:
     bearer_token(http, "label_token_file")
     token, tls = bearer_token(http), server_tls_context(http)
     text = server_url(http, http.port) if http.port else f"a free port of {http.host}"
-    text += (
-        ", for this machine only"
-        if not token
-        else ", with a token"
-        if tls
-        else ", with a token that is sent unencrypted without tls_cert"
-    )
+    if not token:
+        text += ", for this machine only"
+    elif tls:
+        text += ", with a token"
+    else:
+        text += ", with a token that is sent unencrypted without tls_cert"
     try:
         listen(http).close()
     except PortInUse:
@@ -210,7 +208,8 @@ def take_first_sample(config: AgentConfig, root: Path = Path("/")) -> tuple[Node
     sampler = NodeSampler.from_config(config, state_dir(config), STUCK_TIMEOUT_S, root)
     if config.metrics:
         return sampler, sampler.sample(time.monotonic(), {}).gauges
-    return sampler, {} if (level := sampler.battery()) is None else {"battery_ratio": level}
+    level = sampler.battery()
+    return sampler, {} if level is None else {"battery_ratio": level}
 
 
 def check_energy_source(config: AgentConfig, sampler: NodeSampler) -> str:

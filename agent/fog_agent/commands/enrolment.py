@@ -140,15 +140,12 @@ class EnrolmentClient:
                         raise Refused(
                             f"the broker at {self._broker_address} refuses user {self._user!r} the topic {refused_filters[0]}; correct its access list"
                         )
-                    connected, reason = (
-                        True,
-                        f"the coordinator of fleet {self._token.fleet!r} does not answer at {self._broker_address}",
-                    )
+                    connected = True
+                    reason = f"the coordinator of fleet {self._token.fleet!r} does not answer at {self._broker_address}"
                     self._send(self._request)
                 case Disconnected(reason):
-                    if self._user == self._request.user and (
-                        "Not authorized" in reason or "Bad user name or password" in reason
-                    ):
+                    is_one_time_user = self._user == self._request.user
+                    if is_one_time_user and ("Not authorized" in reason or "Bad user name or password" in reason):
                         raise _refusal_error(self._token, unknown_user_reason(self._token, time.time()))
                     if not connected:
                         break

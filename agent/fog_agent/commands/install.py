@@ -55,21 +55,17 @@ def plan_files(config: AgentConfig, config_path: Path, prefix: Path = Path("/"))
     )
     if (stop_timeout_s := config.drain_s + config.stop_s + 15) > 60:
         files |= UNIT.plan_drop_in("stop", [f"TimeoutStopSec={stop_timeout_s:.0f}"])
-    for name in (
-        *_board_drop_ins(prefix),
-        config.energy.reader,
-    ):  # The drop-in of a sensor grants more, and so needs the sensor's name in the configuration.
-        files |= UNIT.plan_drop_in(
-            name, unit_templates().get(f"boards/{name}.conf", "").partition("[Service]\n")[2].splitlines()
-        )
+    # A sensor's drop-in grants more access, so it is added only if the configuration names that sensor.
+    for name in (*_board_drop_ins(prefix), config.energy.reader):
+        template = unit_templates().get(f"boards/{name}.conf", "")
+        files |= UNIT.plan_drop_in(name, template.partition("[Service]\n")[2].splitlines())
     return files
 
 
 def _board_drop_ins(root: Path) -> list[str]:
     """Return the names of the drop-ins in `systemd/boards` that this machine needs."""
-    if is_jetson(
-        root
-    ):  # The list of devices in nvidia.conf closes those of its GPU, so this name sorts after one that is left there.
+    if is_jetson(root):
+        # The device list in nvidia.conf would block a Jetson's GPU. This name sorts after it, in case it is installed.
         return ["nvidia_jetson"]
     needed = {
         "pi": any((root / "dev" / name).exists() for name in ("vcio_gencmd", "vcio")),

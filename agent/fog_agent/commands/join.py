@@ -57,9 +57,8 @@ def join(token: EnrolmentToken, path: Path, keep_broker: bool = False, prefix: P
     keep_broker = keep_broker or not token.password_port
     text = _read_existing_text(path)
     keys = parse_mapping(text, str(path))
-    existing_config = _existing_config(
-        token, path, config.compose(text, str(path)) if keys else config.Document({}, str(path)), keep_broker
-    )
+    document = config.compose(text, str(path)) if keys else config.Document({}, str(path))
+    existing_config = _existing_config(token, path, document, keep_broker)
     if prefix is not None:
         _check_installable(existing_config, path, prefix)
     with contextlib.ExitStack() as stack:
@@ -68,7 +67,8 @@ def join(token: EnrolmentToken, path: Path, keep_broker: bool = False, prefix: P
         else:
             broker, user, site = stack.enter_context(one_time_broker(token)), token.key.user, CLOUD_SITE
         pending_key_path = path.absolute().with_name(f"{path.stem}.key.{token.key.user}")
-        is_new, key = not os.path.exists(pending_key_path), _load_or_create_key(pending_key_path)
+        is_new = not os.path.exists(pending_key_path)
+        key = _load_or_create_key(pending_key_path)
         client = stack.enter_context(EnrolmentClient(token, key, broker, user, site))
         try:
             answer = client.request_certificate()
@@ -77,12 +77,8 @@ def join(token: EnrolmentToken, path: Path, keep_broker: bool = False, prefix: P
                 pending_key_path.unlink()
             raise
         check_not_expired(token, answer, time.time())  # the pending key stays: the token was used for it
-        _write_enrolment_files(
-            path,
-            key,
-            answer,
-            replace_keys(text, _enrolled_settings(token, answer, path.stem, keys.get("broker") or {}, keep_broker)),
-        )
+        settings = _enrolled_settings(token, answer, path.stem, keys.get("broker") or {}, keep_broker)
+        _write_enrolment_files(path, key, answer, replace_keys(text, settings))
         client.confirm_stored()
     return answer
 
@@ -117,9 +113,8 @@ def _check_installable(existing_config: AgentConfig, path: Path, prefix: Path) -
     else:
         install.UNIT.plan_unit_file(prefix)
     units_folder = prefix.absolute() / UNIT_DIR
-    if not os.access(
-        next(folder for folder in (units_folder, *units_folder.parents) if os.path.exists(folder)), os.W_OK
-    ):
+    nearest_existing = next(folder for folder in (units_folder, *units_folder.parents) if os.path.exists(folder))
+    if not os.access(nearest_existing, os.W_OK):
         raise Refused(f"may not write to {units_folder}; run it with sudo, or without --install")
 
 

@@ -40,8 +40,6 @@ def check_providers(configured: Sequence[str] | None) -> str:
         raise ConfigError(f"providers: {failures}; correct that ({DOCS_HINT}), or take it off the list")
     if not error_by_provider:
         return f"cpu; this build of ONNX Runtime has no accelerator ({DOCS_HINT})"
-    return "; ".join(
-        filter(
-            None, [", ".join([*(name for name, reason in error_by_provider.items() if not reason), "cpu"]), failures]
-        )
-    )
+    working = [name for name, reason in error_by_provider.items() if not reason]
+    summary = ", ".join([*working, "cpu"])
+    return f"{summary}; {failures}" if failures else summary

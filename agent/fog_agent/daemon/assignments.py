@@ -77,12 +77,12 @@ class AssignmentTracker:
         `tables` are the message's tables, with deltas expanded. While the agent is `draining`, the coordinator
         withdraws all its jobs, so their tables are kept for the next start.
         """
-        live_jobs = {
-            (table.job, table.submitted_at) for table in tables
-        }  # also after their end, if the journal is an older one
+        # A coordinator with an older journal may assign a job that is recorded here as ended. It counts as live again.
+        live_jobs = {(table.job, table.submitted_at) for table in tables}
         valid_ends = (end for end in self.job_ends if (end.job, end.submitted_at) not in live_jobs)
         ends_by_job = {(end.job, end.submitted_at): end for end in (*valid_ends, *desired.ended_jobs)}
-        if (newest_ends := tuple(ends_by_job.values())[-MAX_JOB_ENDS:]) != self.job_ends:
+        newest_ends = tuple(ends_by_job.values())[-MAX_JOB_ENDS:]
+        if newest_ends != self.job_ends:
             self.job_ends = newest_ends
             self._effects.append(StoreJobEnds(newest_ends))
         self._drop_ended([*((end.job, end.submitted_at) for end in desired.ended_jobs), *desired.removed_jobs.items()])
@@ -94,9 +94,8 @@ class AssignmentTracker:
             [replace(table, devices=devices) for job, table in serving_tables.items() if job in desired.untouched_jobs]
         )
         assigned_jobs = {*(table.job for table in tables), *desired.untouched_jobs}
-        self.drop(
-            job for job in serving_tables if job in desired.paused_jobs and job not in assigned_jobs
-        )  # or it would serve after a restart
+        # Drop the table of a paused serving job, or the node would serve it after a restart.
+        self.drop(job for job in serving_tables if job in desired.paused_jobs and job not in assigned_jobs)
         if not draining:
             self.drop(job for job in self.tables if job not in assigned_jobs and job not in desired.paused_jobs)
 
@@ -111,7 +110,10 @@ class AssignmentTracker:
 
     def on_written(self, job: str, written: bool, now: float) -> None:
         """Record the outcome of a `StoreTable`, or of a `StoreJobEnds` if `job` is empty."""
-        (self._failed_writes.discard if written else self._failed_writes.add)(job)
+        if written:
+            self._failed_writes.discard(job)
+        else:
+            self._failed_writes.add(job)
         self.retry_at = (self.retry_at or now + WRITE_RETRY_S) if self._failed_writes else None
 
     def on_timer(self, now: float) -> None:
@@ -125,12 +127,11 @@ class AssignmentTracker:
     def _store_tables(self, tables: Iterable[DesiredJob]) -> None:
         for received_table in tables:
             self._awaiting_model.pop(received_table.job, None)
-            table, stored_table = received_table, self.tables.get(received_table.job)
+            table = received_table
+            stored_table = self.tables.get(received_table.job)
             if stored_table is not None and self._would_stop_serving(received_table, stored_table):
-                self._awaiting_model[received_table.job], table = (
-                    received_table,
-                    replace(stored_table, devices=received_table.devices),
-                )
+                self._awaiting_model[received_table.job] = received_table
+                table = replace(stored_table, devices=received_table.devices)
             if stored_table is None or _stable_fields(stored_table) != _stable_fields(table):
                 self.tables[table.job] = table
                 self._effects.append(StoreTable(table.job, table))
@@ -147,9 +148,8 @@ class AssignmentTracker:
 
     def _would_stop_serving(self, table: DesiredJob, stored_table: DesiredJob) -> bool:
         """Return whether the new table needs model files that are missing here and that the stored one does not need."""
-        if table.submitted_at != stored_table.submitted_at or not (
-            is_serving_entry(table) and is_serving_entry(stored_table)
-        ):
+        is_same_job = table.submitted_at == stored_table.submitted_at
+        if not (is_same_job and is_serving_entry(table) and is_serving_entry(stored_table)):
             return False
         new, old = table.deployment, stored_table.deployment
         assert new is not None and old is not None
@@ -164,6 +164,7 @@ def _stable_fields(table: DesiredJob) -> tuple[object, ...]:
 
     Of the grant, only the wrapped job key counts, because it changes when the node gets a new key.
     """
-    return replace(
+    stable = replace(
         table, min_incarnation=0, stale_incarnation=0, stored_rounds=0, age_s=0.0, memory_bytes=0, grant=None
-    ), table.grant and table.grant.wrapped
+    )
+    return stable, table.grant and table.grant.wrapped

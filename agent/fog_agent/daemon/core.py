@@ -279,11 +279,10 @@ class AgentCore:
     def link_limits(self) -> LinkLimits:
         """The limits for the node's connections. Training workers and the download get equal shares of the rate limit."""
         max_bytes_per_s = self._supervisor.limits.policy.max_bytes_per_s
-        return LinkLimits(
-            self.metered,
-            max_bytes_per_s
-            and max_bytes_per_s / max(1, self._supervisor.training_worker_count + (self._download is not None)),
-        )
+        if max_bytes_per_s:
+            share_count = self._supervisor.training_worker_count + (self._download is not None)
+            max_bytes_per_s /= max(1, share_count)
+        return LinkLimits(self.metered, max_bytes_per_s)
 
     # -- in ----------------------------------------------------------------------------------
 
@@ -347,12 +346,13 @@ class AgentCore:
     def on_link_stats(self, stats: LinkStats, today: Date, now: float) -> None:
         """Record the statistics of the agent's own connection to the broker."""
         downloads = []
-        if (download := self._download) is not None and (
-            supervised := self._supervisor.first_job_needing(download.file)
-        ) is not None:
-            downloads.append(
-                TransferState(supervised.job, COORDINATOR, False, download.stored_bytes, download.file.size_bytes)
-            )
+        download = self._download
+        if download is not None:
+            supervised = self._supervisor.first_job_needing(download.file)
+            if supervised is not None:
+                downloads.append(
+                    TransferState(supervised.job, COORDINATOR, False, download.stored_bytes, download.file.size_bytes)
+                )
         self.link.traffic_counter.on_date(today)
         self.link.on_stats(now, AGENT_CONNECTION, stats, downloads)
         self._on_link_changed(now)
@@ -388,11 +388,10 @@ class AgentCore:
         """Handle a frame of a file download from the coordinator. Raises WireError if it is malformed."""
         if (file_cache := self._active_file_cache) is not None:
             self._supervisor.enforcer.on_fetched(now, len(payload))
-            if (
-                file_cache.download is not None
-                and (supervised := self._supervisor.first_job_needing(file_cache.download.file)) is not None
-            ):
-                supervised.downloaded_bytes += len(payload)
+            if file_cache.download is not None:
+                supervised = self._supervisor.first_job_needing(file_cache.download.file)
+                if supervised is not None:
+                    supervised.downloaded_bytes += len(payload)
             self._set_download_limits(file_cache)
             if file_cache.on_frame(now, payload):
                 self._on_files_changed(now)
@@ -415,9 +414,9 @@ class AgentCore:
         )
         self._supervisor.on_exited(job, incarnation, exit_code, now, hint)
         self.link.on_worker_ended(job)
-        if (
-            was_serving and (fallback_table := self._assignments.fallback_table(job)) is not None
-        ):  # the next worker would wait for a download
+        fallback_table = self._assignments.fallback_table(job) if was_serving else None
+        if fallback_table is not None:
+            # Restart with the stored version, because the newest one would have to wait for its download.
             self._override_desired(self._desired_jobs | {job: fallback_table}, now)
 
     def on_memory(self, used_bytes: dict[str, int], now: float) -> None:
@@ -496,18 +495,13 @@ class AgentCore:
             self.on_warning("month", refusal, now)
         announced_rate, measured_rate = self.profile.bandwidth_bytes_s, self.link.bandwidth_bytes_per_s
         rate = measured_rate and self._cap_rate(measured_rate)
-        if rate and (
-            not announced_rate
-            or (
-                now >= self._rate_announced_at + MIN_RATE_ANNOUNCE_INTERVAL_S
-                and not announced_rate / 2 < rate < announced_rate * 2
-            )
-        ):
-            self._rate_announced_at = now
-            self._update_profile(now, bandwidth_bytes_s=rate)
-        stuck = min(self.link.longest_stall_s(now), now - self._connected_at) >= TRANSFER_STALL_S or (
-            self._download is not None and self._download.stalled
-        )
+        if rate:
+            may_announce_again = now >= self._rate_announced_at + MIN_RATE_ANNOUNCE_INTERVAL_S
+            if not announced_rate or (may_announce_again and not announced_rate / 2 < rate < announced_rate * 2):
+                self._rate_announced_at = now
+                self._update_profile(now, bandwidth_bytes_s=rate)
+        stall_s = min(self.link.longest_stall_s(now), now - self._connected_at)
+        stuck = stall_s >= TRANSFER_STALL_S or (self._download is not None and self._download.stalled)
         if stuck and self.connected:
             self._link_prober.on_transfer_stalled(now)
 
@@ -520,14 +514,10 @@ class AgentCore:
         if (max_payload_bytes := self._link_prober.max_payload_bytes) != self.profile.payload_bytes:
             self.profile = replace(self.profile, payload_bytes=max_payload_bytes)
             self._heartbeats.schedule_announcement(now + COALESCE_S)
-            self._effects.append(
-                Log(
-                    payload_limit_warning(max_payload_bytes)
-                    if max_payload_bytes
-                    else "the broker no longer drops long messages",
-                    warning=bool(max_payload_bytes),
-                )
-            )
+            if max_payload_bytes:
+                self._effects.append(Log(payload_limit_warning(max_payload_bytes), warning=True))
+            else:
+                self._effects.append(Log("the broker no longer drops long messages"))
 
     def on_stop(self, now: float) -> None:
         """Handle SIGTERM: send a `Goodbye`, wait for the coordinator to move the tasks, and then shut down.
@@ -582,10 +572,8 @@ class AgentCore:
 
     def _set_download_limits(self, file_cache: FileCache) -> None:
         max_bytes_per_s = self._supervisor.limits.policy.max_bytes_per_s
-        file_cache.rtt_s, file_cache.max_bytes_per_s = (
-            self._link_prober.min_rtt_s or 0.0,
-            max_bytes_per_s and max_bytes_per_s / (self._supervisor.training_worker_count + 1),
-        )
+        file_cache.rtt_s = self._link_prober.min_rtt_s or 0.0
+        file_cache.max_bytes_per_s = max_bytes_per_s and max_bytes_per_s / (self._supervisor.training_worker_count + 1)
 
     def _set_link_kind(self, link: LinkKind | UnsetType, now: float) -> None:
         """Apply the coordinator's setting of whether this node's link is metered."""
@@ -622,15 +610,13 @@ class AgentCore:
             self._heartbeats.on_state_changed(now)  # the heartbeat tells every coordinator the current term
             if desired.term < self._term:
                 return
-            self._term, self._superseded_nonces = (
-                desired.term,
-                tuple(nonce for nonce in self._superseded_nonces if nonce != desired.nonce),
-            )
+            self._term = desired.term
+            self._superseded_nonces = tuple(nonce for nonce in self._superseded_nonces if nonce != desired.nonce)
             self._effects.append(StoreTerm(desired.term))
-        if desired.nonce in self._superseded_nonces or (
-            desired.nonce == self._coordinator_nonce and desired.number < self._desired_number
-        ):
-            return  # from a former coordinator process, or older than the last one
+        from_former_coordinator = desired.nonce in self._superseded_nonces
+        out_of_order = desired.nonce == self._coordinator_nonce and desired.number < self._desired_number
+        if from_former_coordinator or out_of_order:
+            return
         if desired.nonce != self._coordinator_nonce:
             if self._coordinator_nonce:
                 self._superseded_nonces = (*self._superseded_nonces[-7:], self._coordinator_nonce)
@@ -650,13 +636,8 @@ class AgentCore:
         except WireError as error:  # an unconfirmed Desired is sent again, with full tables
             self._effects.append(Log(f"requesting the table again why={printable(str(error), 200)!r}", warning=True))
             return
-        desired_jobs = {
-            name: self._with_devices(job)
-            for name, job in (
-                {name: previous_jobs[name] for name in desired.untouched_jobs if name in previous_jobs}
-                | received_tables
-            ).items()
-        }
+        untouched_tables = {name: previous_jobs[name] for name in desired.untouched_jobs if name in previous_jobs}
+        desired_jobs = {name: self._with_devices(job) for name, job in (untouched_tables | received_tables).items()}
         changed = desired.number != self._desired_number
         self._desired_number = desired.number
         if self.draining and (desired.drain_done or not desired_jobs):
@@ -734,9 +715,8 @@ class AgentCore:
 
     def _validate_job(self, job: DesiredJob) -> bool:
         """Return whether the job is valid. An invalid one is logged and counted, and does not affect the others."""
-        if (
-            is_id(job.job) and job.placement.job == job.job and 0 <= job.min_incarnation <= MAX_INCARNATION_FLOOR
-        ):  # the id becomes a file name
+        # The job's name must be a valid id, because it becomes a file name.
+        if is_id(job.job) and job.placement.job == job.job and 0 <= job.min_incarnation <= MAX_INCARNATION_FLOOR:
             return True
         self.rejected_messages += 1
         self._effects.append(
@@ -790,9 +770,8 @@ class AgentCore:
             return
         self._heartbeats.slow_heartbeats = self._can_slow_heartbeats
         final_states = self._supervisor.take_final_states()
-        self._heartbeats.on_heartbeat_sent(
-            now, repeat_soon=bool(final_states)
-        )  # the next heartbeat reports that these workers are gone
+        # After the final states of some workers, a second heartbeat soon reports that they are gone.
+        self._heartbeats.on_heartbeat_sent(now, repeat_soon=bool(final_states))
         gauges, counters = dict(self.sample.gauges), dict(self.sample.counters)
         if self.rtt_s is not None:
             gauges["rtt_seconds"] = self.rtt_s

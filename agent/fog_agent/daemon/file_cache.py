@@ -84,24 +84,26 @@ class FileCache:
 
     def missing_files(self, files: Iterable[StoredFile]) -> tuple[FileState, ...]:
         """Return the states of those `files` that are needed but not present."""
-        missing = (entry for file in files if (entry := self._entries.get(file)) is not None and not entry.present)
-        return tuple(
-            replace(entry.state, reason=self._suspension_reason or entry.state.reason)
-            if entry.fetch is None
-            else replace(entry.state, received_bytes=entry.fetch.stored_bytes)
-            for entry in missing
-        )
+        states: list[FileState] = []
+        for file in files:
+            entry = self._entries.get(file)
+            if entry is None or entry.present:
+                continue
+            if entry.fetch is None:
+                states.append(replace(entry.state, reason=self._suspension_reason or entry.state.reason))
+            else:
+                states.append(replace(entry.state, received_bytes=entry.fetch.stored_bytes))
+        return tuple(states)
 
     def start_blocker(self, job: DesiredJob) -> tuple[str | None, bool]:
         """Return why the job's worker cannot start yet (None if it can), and whether the node refuses the job for it."""
         if missing := self.missing_files(job.files):
             most_failed = max(missing, key=lambda state: state.failures)
-            return (
-                most_failed.text
-                if most_failed.reason
-                else f"fetching file {most_failed.file.digest[:12]} of {most_failed.file.size_bytes / 1000000.0:.1f} MB",
-                most_failed.failures >= MAX_FETCH_FAILURES,
-            )
+            is_refusal = most_failed.failures >= MAX_FETCH_FAILURES
+            if most_failed.reason:
+                return most_failed.text, is_refusal
+            file = most_failed.file
+            return f"fetching file {file.digest[:12]} of {file.size_bytes / 1000000.0:.1f} MB", is_refusal
         is_rechecking = any(
             entry.present and entry.fetch is not None for entry in filter(None, map(self._entries.get, job.all_files))
         )
@@ -137,15 +139,13 @@ class FileCache:
         attempts = {
             job.job: (job.submitted_at, job.deployment.attempt if job.deployment is not None else 0) for job in jobs
         }
-        for file in [
-            file for job in jobs if attempts[job.job] != self._job_attempts.get(job.job) for file in job.all_files
-        ]:
+        new_jobs = [job for job in jobs if attempts[job.job] != self._job_attempts.get(job.job)]
+        for file in [file for job in new_jobs for file in job.all_files]:
             entry = self._entries[file]
-            entry.state, entry.next_attempt_at, entry.corruption_count = (
-                FileState(file),
-                None if entry.next_attempt_at is None else now,
-                0,
-            )
+            entry.state = FileState(file)
+            entry.corruption_count = 0
+            if entry.next_attempt_at is not None:
+                entry.next_attempt_at = now
             self.recheck(now, [file])
         self._job_attempts = attempts
 
@@ -153,15 +153,11 @@ class FileCache:
         """Verify those `files` that should be on disk. A present file counts as present until the check fails."""
         for file in files:
             entry = self._entries.get(file)
-            if (
-                entry is not None
-                and entry.fetch is None
-                and (entry.present or self._store.size(file.digest) is not None)
-            ):
-                entry.fetch, entry.next_attempt_at = (
-                    FileFetch(now, self._store, file, check_first=True, policy=self._chunk_policy),
-                    None,
-                )
+            if entry is None or entry.fetch is not None:
+                continue
+            if entry.present or self._store.size(file.digest) is not None:
+                entry.fetch = FileFetch(now, self._store, file, check_first=True, policy=self._chunk_policy)
+                entry.next_attempt_at = None
 
     def on_connected(self, now: float) -> None:
         """Resume the download. Call this after the announcement, as the coordinator sends nothing to an offline node."""
@@ -203,11 +199,9 @@ class FileCache:
         self._requeue_if_stalled(now)
         for file, entry in self._entries.items():
             if self._can_start_download and entry.next_attempt_at is not None and now >= entry.next_attempt_at:
-                self._active_entry, entry.fetch, entry.next_attempt_at = (
-                    entry,
-                    FileFetch(now, self._store, file, policy=self._chunk_policy),
-                    None,
-                )
+                entry.fetch = FileFetch(now, self._store, file, policy=self._chunk_policy)
+                entry.next_attempt_at = None
+                self._active_entry = entry
             if (fetch := entry.fetch) is not None and self._can_run(fetch):
                 self._apply_link_limits(fetch)
                 fetch.on_timer(now)
@@ -224,11 +218,9 @@ class FileCache:
         return not (self._offline and fetch.awaits_chunk)
 
     def _apply_link_limits(self, fetch: FileFetch) -> None:
-        fetch.max_payload_bytes, fetch.rtt_s, fetch.max_bytes_per_s = (
-            self.max_payload_bytes,
-            self.rtt_s,
-            self.max_bytes_per_s,
-        )
+        fetch.max_payload_bytes = self.max_payload_bytes
+        fetch.rtt_s = self.rtt_s
+        fetch.max_bytes_per_s = self.max_bytes_per_s
 
     def _set_needed_files(self, now: float, files: Iterable[StoredFile]) -> None:
         previous_entries = self._entries
@@ -246,18 +238,11 @@ class FileCache:
 
     def _requeue_if_stalled(self, now: float) -> None:
         entry = self._active_entry
-        stalled = (
-            not self._offline
-            and entry is not None
-            and entry.fetch is not None
-            and now >= entry.fetch.progress_at + REQUEUE_AFTER_STALL_S
-        )
-        if (
-            entry is not None
-            and stalled
-            and any(
-                other.next_attempt_at is not None and now >= other.next_attempt_at for other in self._entries.values()
-            )
+        if self._offline or entry is None or entry.fetch is None:
+            return
+        stalled = now >= entry.fetch.progress_at + REQUEUE_AFTER_STALL_S
+        if stalled and any(
+            other.next_attempt_at is not None and now >= other.next_attempt_at for other in self._entries.values()
         ):
             self._active_entry, entry.fetch, entry.next_attempt_at = None, None, now
             self._entries[entry.state.file] = self._entries.pop(entry.state.file)
@@ -295,17 +280,14 @@ class FileCache:
     def _schedule_retry(self, now: float, entry: _CacheEntry, state: FileState, max_backoff_s: float) -> None:
         if state.reason != entry.state.reason:
             self._effects.append(Log(f"{state.text}; trying again", warning=True))
-        entry.state, entry.next_attempt_at = (
-            state,
-            now + min(max_backoff_s, BACKOFF_S * 2 ** min(state.failures - 1, 16)),
-        )
+        entry.state = state
+        entry.next_attempt_at = now + min(max_backoff_s, BACKOFF_S * 2 ** min(state.failures - 1, 16))
 
     def _delete_unused(self, keep_count: int) -> bool:
         """Delete all but the newest `keep_count` unused files, and return whether any was deleted."""
         needed_digests = {file.digest for file in self._entries}
-        surplus = [name for name in reversed(self._store.names()) if digest_from_name(name) not in needed_digests][
-            keep_count:
-        ]
+        unused = [name for name in reversed(self._store.names()) if digest_from_name(name) not in needed_digests]
+        surplus = unused[keep_count:]
         for name in surplus:
             self._store.delete(name)
         return any(self._store.size(name) is None for name in surplus)

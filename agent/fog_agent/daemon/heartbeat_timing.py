@@ -62,7 +62,8 @@ class HeartbeatScheduler:
         waiting for the announcement and the link may not last.
         """
         self.connected = True
-        jitter_s = min(URGENT_JITTER_S if urgent else 2.0, self._heartbeat_s / 2) if self.has_connected else 0.05
+        reconnect_jitter_s = min(URGENT_JITTER_S if urgent else 2.0, self._heartbeat_s / 2)
+        jitter_s = reconnect_jitter_s if self.has_connected else 0.05
         self.has_connected = True
         self.schedule_announcement(now + self._rng.uniform(0.0, jitter_s))
 
@@ -127,9 +128,8 @@ class HeartbeatScheduler:
     def publish_presence(self, now: float) -> None:
         self._effects.append(PublishPresence(Presence(self.node, self.nonce, online=True, site=self.site)))
         self._presence_sent_at = now
-        self._presence_refresh_at = now + (
-            SLOW_PRESENCE_REFRESH_S if self.slow_heartbeats else PRESENCE_REFRESH_S
-        ) * self._rng.uniform(0.9, 1.1)
+        interval_s = SLOW_PRESENCE_REFRESH_S if self.slow_heartbeats else PRESENCE_REFRESH_S
+        self._presence_refresh_at = now + interval_s * self._rng.uniform(0.9, 1.1)
 
     def on_heartbeat_sent(self, now: float, repeat_soon: bool) -> None:
         """Schedule the next heartbeat: almost at once with `repeat_soon`, and otherwise after the usual interval."""

@@ -28,9 +28,8 @@ class JobFileCleanup:
         to the `submitted_at` of the job whose files are here.
         """
         self.incarnations = incarnations
-        self._submission_times = dict.fromkeys(incarnations, 0.0) | dict(
-            submission_times
-        )  # 0: unknown, written by an earlier version
+        # A time of 0 means that it is unknown, because an earlier version of the agent wrote the files.
+        self._submission_times = dict.fromkeys(incarnations, 0.0) | dict(submission_times)
         self._effects = effects
         self._unassigned_since: dict[str, float] = {}
         """For each job, the time since which the coordinator has not assigned it to this node."""

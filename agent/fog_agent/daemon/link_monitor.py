@@ -34,7 +34,8 @@ class LinkMonitor:
 
     def on_stats(self, now: float, source: str, stats: LinkStats, transfers: Iterable[TransferState]) -> None:
         """Record the current statistics of a connection. `source` is a job's name or `AGENT_CONNECTION`."""
-        previous, self._stats[source] = self._stats.get(source, LinkStats()), stats
+        previous = self._stats.get(source, LinkStats())
+        self._stats[source] = stats
         self.traffic_counter.add(
             max(0, stats.sent_bytes + stats.received_bytes - previous.sent_bytes - previous.received_bytes)
         )
@@ -77,7 +78,8 @@ class LinkMonitor:
         """Return the report for a heartbeat, or None before the first statistics of the agent's connection."""
         if (agent_stats := self._stats.get(AGENT_CONNECTION)) is None:
             return None
-        traffic, has_byte_counts = self.traffic_counter.traffic, agent_stats.sent_bytes > 0  # only Linux counts
+        traffic = self.traffic_counter.traffic
+        has_byte_counts = agent_stats.sent_bytes > 0  # only Linux counts a connection's bytes
         return LinkReport(
             metered=metered,
             day_bytes=traffic.day_bytes if has_byte_counts else None,

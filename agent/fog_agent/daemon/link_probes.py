@@ -119,12 +119,10 @@ class LinkProber:
             return
         if not self._interrupted:
             self._smallest_dropped_bytes = self._lost_once_bytes = 0
-        self._connection_unprobed, self._largest_echoed_bytes, self._has_probed, self._interrupted = (
-            False,
-            0,
-            True,
-            False,
-        )
+        self._connection_unprobed = False
+        self._largest_echoed_bytes = 0
+        self._has_probed = True
+        self._interrupted = False
         self._overtaken_probes.clear()
         self._send_probe(RTT_PROBE_BYTES, now)
 
@@ -140,46 +138,38 @@ class LinkProber:
             self._record_lost_probe()
             self._send_next_or_finish(now, self._target_bytes())
             return None
-        if (late_probe := self._overtaken_probes.pop(probe.number, None)) is not None and late_probe[
-            1
-        ] > self._largest_echoed_bytes:
+        late_probe = self._overtaken_probes.pop(probe.number, None)
+        if late_probe is not None and late_probe[1] > self._largest_echoed_bytes:
+            # The probe was only overtaken, so the broker does deliver messages up to its size.
             sent_at, size_bytes = late_probe
-            self._smallest_dropped_bytes, self._lost_once_bytes = (
-                length if length > size_bytes else 0 for length in (self._smallest_dropped_bytes, self._lost_once_bytes)
-            )
+            if self._smallest_dropped_bytes <= size_bytes:
+                self._smallest_dropped_bytes = 0
+            if self._lost_once_bytes <= size_bytes:
+                self._lost_once_bytes = 0
         elif not size_bytes or probe.number != probe_number:
             return None
         if size_bytes == RTT_PROBE_BYTES:
             self.record_rtt(now - sent_at)
-            self._send_probe(
-                RTT_PROBE_BYTES
-                if len(self._rtt_samples) < MAX_RTT_SAMPLES // 2
-                else min(self._first_probe_bytes, self._target_bytes()),
-                now,
-            )
+            if len(self._rtt_samples) < MAX_RTT_SAMPLES // 2:
+                self._send_probe(RTT_PROBE_BYTES, now)
+            else:
+                self._send_probe(min(self._first_probe_bytes, self._target_bytes()), now)
             return None
         self._largest_echoed_bytes = max(self._largest_echoed_bytes, size_bytes)
         transfer_s = now - sent_at - min(self._rtt_samples)
         rate = 2 * size_bytes / max(transfer_s, MIN_TRANSFER_S)
         target_bytes = self._target_bytes()
-        too_fast_to_measure = (
-            transfer_s < MIN_MEASURABLE_S and size_bytes < target_bytes
-        )  # too short to distinguish from the round trip
-        self._send_next_or_finish(
-            now,
-            target_bytes
-            if too_fast_to_measure or (self._chunk_bytes and target_bytes / rate < MAX_CHUNK_TRANSFER_S)
-            else 0,
-        )
+        # A very short transfer cannot be told apart from the round trip.
+        too_fast_to_measure = transfer_s < MIN_MEASURABLE_S and size_bytes < target_bytes
+        try_larger = too_fast_to_measure or (self._chunk_bytes and target_bytes / rate < MAX_CHUNK_TRANSFER_S)
+        self._send_next_or_finish(now, target_bytes if try_larger else 0)
         return None if too_fast_to_measure else rate
 
     def _target_bytes(self) -> int:
         """Return the size of the largest message that the broker might still deliver."""
-        return (
-            min(self._max_probe_bytes, self._smallest_dropped_bytes // 2)
-            if self._smallest_dropped_bytes
-            else self._max_probe_bytes
-        )
+        if self._smallest_dropped_bytes:
+            return min(self._max_probe_bytes, self._smallest_dropped_bytes // 2)
+        return self._max_probe_bytes
 
     def _send_next_or_finish(self, now: float, size_bytes: int) -> None:
         """Probe with this size if it is usable and exceeds all that have returned. Otherwise end the measurement."""

@@ -89,9 +89,8 @@ class AgentMessaging:
             case SendFileFrame(payload):
                 return [OutgoingMessage(self._files_topic, payload, 0, False)]
             case ProbeLink(probe):
-                return [
-                    OutgoingMessage(self._probe_topic, messages.encode(probe), 0, False)
-                ]  # in one piece, because its length matters
+                # A probe is never fragmented, because its length is what it tests.
+                return [OutgoingMessage(self._probe_topic, messages.encode(probe), 0, False)]
 
     def on_bus_event(self, now: float, event: BusEvent) -> None:
         """Pass a bus event to the core. Raises WireError, with a `reason`, if a message is dropped."""
@@ -112,10 +111,8 @@ class AgentMessaging:
     def _receive(self, now: float, route: topics.Route, payload: bytes, retain: bool) -> None:
         if not payload:
             return  # someone cleared a retained message
-        if route.sender not in (
-            COORDINATOR,
-            self._core.node,
-        ):  # nothing of it is read: decoding can take much more memory than the message
+        if route.sender not in (COORDINATOR, self._core.node):
+            # Reject it unread, because decoding can take much more memory than the message itself.
             self._core.rejected_messages += 1
             return
         if route.kind == topics.FILES and route.sender == COORDINATOR:

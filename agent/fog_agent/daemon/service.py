@@ -78,19 +78,15 @@ class Daemon:
         measure_profile: Callable[[], Profile],
     ) -> None:
         self._config, self._core, self._messaging, self._inbox, self._bus = config, core, messaging, inbox, bus
-        self._state_dir, self._workers, self._sampler, self._measure_profile = (
-            state_dir,
-            workers,
-            sampler,
-            measure_profile,
-        )
+        self._state_dir = state_dir
+        self._workers = workers
+        self._sampler = sampler
+        self._measure_profile = measure_profile
         self._assignment_files = AssignmentFiles(state_dir.folder, config.fleet, config.node)
         self._privacy_ledgers = PrivacyLedgerReader(config, state_dir.folder)
         self._traffic_file = TrafficFile(state_dir.folder)
-        core.link.traffic_counter.traffic, core.link.absence_reason = (
-            self._traffic_file.traffic,
-            self._traffic_file.absence_reason,
-        )
+        core.link.traffic_counter.traffic = self._traffic_file.traffic
+        core.link.absence_reason = self._traffic_file.absence_reason
         self._link_limits = LinkLimits()
         self._exit_requested = False
         self._next_sample_at = self._last_sample_at = self._next_expiry_at = 0.0
@@ -220,15 +216,15 @@ class Daemon:
             self._core.on_memory(rss_by_job, now)
             self._core.privacy_ledgers = self._privacy_ledgers.states()
             self._core.on_warning("disk", self._state_dir.disk_full_warning(), now)
-            local_time, gauges = time.localtime(), self._core.sample.gauges
-            self._workers.throttle(
-                self._throttler.decide_throttle(now, 60 * local_time.tm_hour + local_time.tm_min, gauges)
-            )
+            local_time = time.localtime()
+            minute_of_day = 60 * local_time.tm_hour + local_time.tm_min
+            gauges = self._core.sample.gauges
+            self._workers.throttle(self._throttler.decide_throttle(now, minute_of_day, gauges))
             self._core.on_warning("training", self._throttler.missing_sensor_warning(gauges), now)
             interval_s = 1.0 if rss_by_job and has_memory_limit else self._config.heartbeat_s
-            self._next_sample_at = now + (
-                min(interval_s, self._sampler.meter.period_s) if metrics_enabled else interval_s
-            )
+            if metrics_enabled:
+                interval_s = min(interval_s, self._sampler.meter.period_s)
+            self._next_sample_at = now + interval_s
         if now >= self._next_expiry_at:
             self._next_expiry_at = now + CAPTURE_EXPIRY_INTERVAL_S
             if stored_models(self._state_dir.folder):
@@ -304,15 +300,10 @@ class Daemon:
                     case do.UnsealChunks(digest) if self._config.identity is not None:
                         unseal_in_background(self._config.identity, self._state_dir.folder, digest, self._inbox.put)
                     case do.SendLog(query, running):
-                        log_file, share_private = (
-                            LogFile(self._state_dir.folder, query.job),
-                            bool(self._config.policy.logs),
-                        )
-                        self._publish(
-                            do.SendControl(
-                                log_file.read_chunk(self._config.node, query, running, share_private=share_private)
-                            )
-                        )
+                        log_file = LogFile(self._state_dir.folder, query.job)
+                        share_private = bool(self._config.policy.logs)
+                        chunk = log_file.read_chunk(self._config.node, query, running, share_private=share_private)
+                        self._publish(do.SendControl(chunk))
                     case do.MeasureDataset(stats_query):
                         measure_in_background(self._config, stats_query, self._inbox.put)
                     case do.RenewCertificate(certificate):
@@ -332,10 +323,10 @@ class Daemon:
         serving_jobs = [
             name for name, deployment in deployments.items() if deployment is not None and not deployment.is_helper
         ]
+        if job not in serving_jobs:
+            return None
         http = self._config.http
-        return (
-            replace(http, port=self._state_dir.port_for(job, http.port, serving_jobs)) if job in serving_jobs else None
-        )
+        return replace(http, port=self._state_dir.port_for(job, http.port, serving_jobs))
 
     def _save_incarnations(self, effect: do.SaveIncarnation | None = None) -> str | None:
         """Store the incarnations, and return the reason if that fails."""

@@ -79,11 +79,9 @@ class SupervisedJob(Struct):
 
 
 def with_downloaded_bytes(state: WorkerState, supervised: SupervisedJob) -> WorkerState:
-    return (
-        replace(state, counters=state.counters | {DOWNLOADED_COUNTER: float(supervised.downloaded_bytes)})
-        if supervised.downloaded_bytes
-        else state
-    )
+    if not supervised.downloaded_bytes:
+        return state
+    return replace(state, counters=state.counters | {DOWNLOADED_COUNTER: float(supervised.downloaded_bytes)})
 
 
 def worker_state(supervised: SupervisedJob, now: float, fetching: tuple[FileState, ...] = ()) -> WorkerState:
@@ -102,23 +100,18 @@ def worker_state(supervised: SupervisedJob, now: float, fetching: tuple[FileStat
         fetching=fetching,
     )
     state = with_downloaded_bytes(state, supervised)
-    if (
-        supervised.is_serving_job and supervised.desired is not None and not state.view
-    ):  # a coordinator with an older journal must not take the node back
+    if supervised.is_serving_job and supervised.desired is not None and not state.view:
+        # Report the placement's version, so that a coordinator with an older journal does not roll the node back.
         state = replace(state, view=supervised.desired.placement.view)
-    if (
-        all(len(problem) <= MAX_PROBLEM_CHARS and problem.isprintable() for problem in state.problems[:MAX_PROBLEMS])
-        and len(state.problems) <= MAX_PROBLEMS
-    ):
+    kept_problems = state.problems[:MAX_PROBLEMS]
+    dropped_count = len(state.problems) - len(kept_problems)
+    all_fit = all(len(problem) <= MAX_PROBLEM_CHARS and problem.isprintable() for problem in kept_problems)
+    if all_fit and not dropped_count:
         return state
-    overflow_note = (f"and {len(state.problems) - MAX_PROBLEMS} more",) if len(state.problems) > MAX_PROBLEMS else ()
-    return replace(
-        state,
-        problems=(
-            *(printable(problem, MAX_PROBLEM_CHARS) for problem in state.problems[:MAX_PROBLEMS]),
-            *overflow_note,
-        ),
-    )
+    problems = [printable(problem, MAX_PROBLEM_CHARS) for problem in kept_problems]
+    if dropped_count:
+        problems.append(f"and {dropped_count} more")
+    return replace(state, problems=tuple(problems))
 
 
 def _base_state(supervised: SupervisedJob, now: float) -> WorkerState:
@@ -214,9 +207,9 @@ def exit_reason(exit_code: int, hint: str = "") -> str:
 
     `exit_code` is the exit status, or the negated signal number.
     """
-    text = (
-        f"killed by {SIGNAL_NAMES.get(-exit_code, f'signal {-exit_code}')}"
-        if exit_code < 0
-        else f"exit code {exit_code}"
-    )
+    if exit_code < 0:
+        signal_name = SIGNAL_NAMES.get(-exit_code, f"signal {-exit_code}")
+        text = f"killed by {signal_name}"
+    else:
+        text = f"exit code {exit_code}"
     return f"{text}: {hint}" if hint else text

@@ -67,7 +67,8 @@ class PolicyEnforcer:
             self._day_ends_at = now + DAY_S
 
     def on_worker_state(self, state: WorkerState) -> None:
-        worker, total_bytes = (state.job, state.incarnation), state.sent.payload + state.received.payload
+        worker = (state.job, state.incarnation)
+        total_bytes = state.sent.payload + state.received.payload
         self._daily_usage["bytes"] += max(0, total_bytes - self._last_bytes_by_worker.pop(worker, 0))
         self._last_bytes_by_worker[worker] = total_bytes
         if len(self._last_bytes_by_worker) > MAX_TRACKED_WORKERS:
@@ -102,11 +103,9 @@ class PolicyEnforcer:
     def next_timer(self) -> float | None:
         """Return when the daily hours run out if the workers keep running, or None if that is not pending."""
         max_hours = self._policy.day.hours
-        return (
-            None
-            if max_hours is None or self._hours_counted_until is None or self.daily_limit_refusal()
-            else self._hours_counted_until + 3600 * max(0.0, max_hours - self._daily_usage["hours"])
-        )
+        if max_hours is None or self._hours_counted_until is None or self.daily_limit_refusal():
+            return None
+        return self._hours_counted_until + 3600 * max(0.0, max_hours - self._daily_usage["hours"])
 
 
 BACKOFF_S: Final = 1.0
@@ -247,14 +246,10 @@ class Supervisor:
 
     def first_job_needing(self, file: StoredFile) -> SupervisedJob | None:
         """Return the first job that needs this file."""
-        return next(
-            (
-                supervised
-                for supervised in self.jobs.values()
-                if supervised.desired is not None and file in supervised.desired.all_files
-            ),
-            None,
-        )
+        for supervised in self.jobs.values():
+            if supervised.desired is not None and file in supervised.desired.all_files:
+                return supervised
+        return None
 
     def take_final_states(self) -> tuple[WorkerState, ...]:
         """Return the last states of the workers whose jobs were withdrawn, and forget them."""
@@ -300,41 +295,25 @@ class Supervisor:
             if supervised.desired == job:
                 continue
             changed = True
-            is_different_job = supervised.desired is not None and (
-                supervised.desired.spec,
-                supervised.desired.submitted_at,
-            ) != (
-                job.spec,
-                job.submitted_at,
-            )
+            previous = supervised.desired
+            submission = (job.spec, job.submitted_at)
+            is_different_job = previous is not None and (previous.spec, previous.submitted_at) != submission
             # A new placement alone must not reset the backoff of a crash loop. Withdrawing a model version does,
             # because that version may have caused the crashes.
             resets_backoff = (
-                supervised.desired is None
-                or is_different_job
-                or bool(model_versions(supervised.desired) - model_versions(job))
+                previous is None or is_different_job or bool(model_versions(previous) - model_versions(job))
             )
+            # A running worker would ignore a placement with a lower view number than its own.
             has_older_view = (
-                supervised.is_serving_job
-                and supervised.desired is not None
-                and job.placement.view < supervised.desired.placement.view
-            )  # its worker would ignore it
+                supervised.is_serving_job and previous is not None and job.placement.view < previous.placement.view
+            )
             needs_new_worker = is_different_job or has_older_view or supervised.incarnation <= job.stale_incarnation
-            supervised.desired, supervised.is_serving_job = job, job.deployment is not None
+            supervised.desired = job
+            supervised.is_serving_job = job.deployment is not None
             if resets_backoff and not supervised.running:
-                (
-                    supervised.retry_at,
-                    supervised.failures,
-                    supervised.refused,
-                    supervised.crashes_without_progress,
-                    supervised.given_up,
-                ) = (
-                    0.0,
-                    0,
-                    False,
-                    0,
-                    False,
-                )
+                supervised.retry_at = 0.0
+                supervised.failures = supervised.crashes_without_progress = 0
+                supervised.refused = supervised.given_up = False
             elif supervised.denied_by_policy and not supervised.running:  # its new placement may be allowed
                 supervised.retry_at = 0.0
             if supervised.running and supervised.stop_deadline is None:
@@ -361,11 +340,10 @@ class Supervisor:
     def on_files_changed(self, now: float) -> None:
         """Update the jobs after a file has arrived, has failed to download or was found damaged."""
         for supervised in self.jobs.values():
-            if (
-                self.file_cache is not None
-                and supervised.desired is not None
-                and (job := self.file_cache.with_file_presence(supervised.desired)) != supervised.desired
-            ):
+            if self.file_cache is None or supervised.desired is None:
+                continue
+            job = self.file_cache.with_file_presence(supervised.desired)
+            if job != supervised.desired:
                 supervised.desired = job
                 if supervised.running and supervised.stop_deadline is None:
                     self._effects.append(AssignWorker(supervised.job, job))
@@ -383,11 +361,10 @@ class Supervisor:
         previous_phase = supervised.state.phase if supervised.state is not None else ""
         if failed_versions(state) - failed_versions(supervised.state):
             self._recheck_files(supervised, now)
-        supervised.state = (
-            state
-            if supervised.state is None
-            else replace(state, usage=state.usage.merge_earlier(supervised.state.usage))
-        )
+        if supervised.state is None:
+            supervised.state = state
+        else:
+            supervised.state = replace(state, usage=state.usage.merge_earlier(supervised.state.usage))
         supervised.state_received_at = now
         self.enforcer.on_worker_state(state)
         supervised.refused = state.phase == "refused"
@@ -417,12 +394,10 @@ class Supervisor:
         if supervised is None or not supervised.running or supervised.incarnation != incarnation:
             return
         stop_requested = supervised.stop_deadline is not None
-        supervised.running, supervised.stop_deadline, supervised.idle_since, supervised.connecting_since = (
-            False,
-            None,
-            now,
-            None,
-        )
+        supervised.running = False
+        supervised.stop_deadline = None
+        supervised.idle_since = now
+        supervised.connecting_since = None
         if supervised.desired is None:
             del self.jobs[job]
             if supervised.state is not None:
@@ -444,7 +419,8 @@ class Supervisor:
         self._recheck_files(supervised, now)
         supervised.failures += 1
         supervised.failed_to_start = exit_code == EXIT_CANNOT_START
-        supervised.crashes_without_progress += not supervised.failed_to_start
+        if not supervised.failed_to_start:
+            supervised.crashes_without_progress += 1
         if supervised.refused and supervised.state is not None:
             supervised.reason = "; ".join(supervised.state.problems)
         elif not supervised.killed:
@@ -519,17 +495,14 @@ class Supervisor:
                 and supervised.connecting_since is not None
                 and now >= supervised.connecting_since + CONNECT_TIMEOUT_S
             ):
-                if (
-                    now > supervised.connecting_since + CONNECT_TIMEOUT_S + LATE_TIMER_GRACE_S
-                ):  # this daemon stood still: newer reports of the worker may wait
+                if now > supervised.connecting_since + CONNECT_TIMEOUT_S + LATE_TIMER_GRACE_S:
+                    # The daemon itself was paused, so newer reports from the worker may still be in its inbox.
                     supervised.connecting_since = now - CONNECT_TIMEOUT_S + LATE_TIMER_GRACE_S
                     continue
                 supervised.connecting_since = None
-                problem_suffix = (
-                    f" ({'; '.join(supervised.state.problems)})"
-                    if supervised.state is not None and supervised.state.problems
-                    else ""
-                )
+                problem_suffix = ""
+                if supervised.state is not None and supervised.state.problems:
+                    problem_suffix = f" ({'; '.join(supervised.state.problems)})"
                 self._kill_worker(
                     supervised,
                     f"did not reach the broker within {CONNECT_TIMEOUT_S:.0f} s, although its agent did{problem_suffix}",
@@ -543,24 +516,19 @@ class Supervisor:
 
     def _reconcile(self, now: float) -> None:
         """Stop the workers that must not run, and start those that can, in order of arrival."""
-        for name in [
+        withdrawn_jobs = [
             name for name, supervised in self.jobs.items() if supervised.desired is None and not supervised.running
-        ]:
+        ]
+        for name in withdrawn_jobs:
             del self.jobs[name]
         self._cleanup.delete_removed([name for name, supervised in self.jobs.items() if supervised.running])
         self.enforcer.on_time(now, any(supervised.running for supervised in self.jobs.values()))
         daily_refusal = self.enforcer.daily_limit_refusal()
         for supervised in self.jobs.values():
-            if (
-                supervised.running
-                and supervised.stop_deadline is None
-                and (
-                    supervised.desired is None
-                    or self.shutting_down
-                    or daily_refusal
-                    or self._monthly_limit_refusal_for(supervised)
-                )
-            ):
+            if not supervised.running or supervised.stop_deadline is not None:
+                continue
+            unwanted = supervised.desired is None or self.shutting_down
+            if unwanted or daily_refusal or self._monthly_limit_refusal_for(supervised):
                 supervised.stop_deadline = now + self.limits.stop_s
                 self._effects.append(StopWorker(supervised.job))
         if self.shutting_down:
@@ -577,23 +545,22 @@ class Supervisor:
                 if supervised.reason != daily_refusal:
                     self._notify_changed(now)
                 # Refusing lets the coordinator move the tasks, and keeps a new job from waiting for a day.
-                supervised.retry_at, supervised.reason, supervised.refused, supervised.state = (
-                    self.enforcer.resets_at,
-                    daily_refusal,
-                    True,
-                    None,
-                )
+                supervised.retry_at = self.enforcer.resets_at
+                supervised.reason = daily_refusal
+                supervised.refused = True
+                supervised.state = None
                 continue
             policy_refusal = self.enforcer.refusal(supervised.desired) or self._monthly_limit_refusal_for(supervised)
             supervised.denied_by_policy = bool(policy_refusal)
             blocker, is_refusal = (policy_refusal, True) if policy_refusal else self._start_blocker(supervised, now)
             if blocker:
                 if supervised.reason != blocker or supervised.refused != is_refusal:
-                    supervised.reason, supervised.refused, supervised.state = blocker, is_refusal, None
+                    supervised.reason = blocker
+                    supervised.refused = is_refusal
+                    supervised.state = None
                     self._notify_changed(now)
-                supervised.retry_at = (
-                    now + BACKOFF_MAX_S if is_refusal else 0.0
-                )  # a job that waits is tried again when another worker ends
+                # A job that only waits needs no timer, because it is tried again when another worker exits.
+                supervised.retry_at = now + BACKOFF_MAX_S if is_refusal else 0.0
                 continue
             self._start_worker(supervised, supervised.desired, now)
 
@@ -607,7 +574,8 @@ class Supervisor:
             for other in self.jobs.values()
             if other is not supervised and (other.running or self._keeps_priority(other, now))
         ]
-        needed_mb, limit_mb = memory_need_mb(supervised.desired), self.limits.memory_mb
+        needed_mb = memory_need_mb(supervised.desired)
+        limit_mb = self.limits.memory_mb
         if limit_mb and needed_mb > limit_mb:
             return (
                 f"needs {needed_mb} MB, this node's workers may use {limit_mb} MB (memory_mb in the agent's configuration)",
@@ -621,27 +589,21 @@ class Supervisor:
                 False,
             )
         use_estimates = bool(others) and any(each.is_serving_job for each in (supervised, *others))
-        needed_mb, used_mb = (
-            memory_need_mb(supervised.desired, use_estimates),
-            sum(memory_need_mb(other.desired, use_estimates) for other in others),
-        )
+        needed_mb = memory_need_mb(supervised.desired, use_estimates)
+        used_mb = sum(memory_need_mb(other.desired, use_estimates) for other in others)
         if limit_mb and used_mb + needed_mb > limit_mb:
             return (
                 f"waits for memory: needs {needed_mb} MB, {max(0, limit_mb - used_mb)} of {limit_mb} MB are free (memory_mb)",
                 False,
             )
-        return (
-            self.file_cache.start_blocker(supervised.desired)
-            if self.file_cache is not None and supervised.desired is not None
-            else (None, False)
-        )
+        if self.file_cache is None or supervised.desired is None:
+            return None, False
+        return self.file_cache.start_blocker(supervised.desired)
 
     def _missing_files(self, supervised: SupervisedJob) -> tuple[FileState, ...]:
-        return (
-            self.file_cache.missing_files(supervised.desired.all_files)
-            if self.file_cache is not None and supervised.desired is not None
-            else ()
-        )
+        if self.file_cache is None or supervised.desired is None:
+            return ()
+        return self.file_cache.missing_files(supervised.desired.all_files)
 
     def _recheck_files(self, supervised: SupervisedJob, now: float) -> None:
         """Verify the job's files again, because a damaged file may have made its worker fail."""
@@ -661,18 +623,23 @@ class Supervisor:
         supervised.incarnation = (
             max(self.incarnations.get(supervised.job, 0), supervised.incarnation, desired.min_incarnation) + 1
         )
-        jumps_incarnation, supervised.failed_to_start = supervised.is_serving_job and supervised.failed_to_start, False
+        jumps_incarnation = supervised.is_serving_job and supervised.failed_to_start
+        supervised.failed_to_start = False
         if jumps_incarnation:
             supervised.incarnation += self._rng.randrange(MAX_INCARNATION_JUMP)
         supervised.submitted_at = desired.submitted_at
-        supervised.downloaded_bytes, supervised.reported_bytes = (
-            supervised.downloaded_bytes - supervised.reported_bytes,
-            0,
-        )  # each incarnation counts from 0
+        # Each incarnation counts from 0, so only the bytes that were not reported yet carry over.
+        supervised.downloaded_bytes -= supervised.reported_bytes
+        supervised.reported_bytes = 0
         self._cleanup.prepare_worker_start(desired, supervised.incarnation, required=not jumps_incarnation)
         self.enforcer.on_time(now, running=True)
-        supervised.running, supervised.started_at, supervised.startup_s, supervised.state = True, now, None, None
-        supervised.reason, supervised.refused, supervised.killed, supervised.retry_at = "", False, False, 0.0
+        supervised.running = True
+        supervised.started_at = now
+        supervised.startup_s = None
+        supervised.state = None
+        supervised.reason = ""
+        supervised.refused = supervised.killed = False
+        supervised.retry_at = 0.0
         self._effects += [
             Log(f"worker starts job={supervised.job}"),
             StartWorker(supervised.job, supervised.incarnation, desired.torch_free),

@@ -55,14 +55,10 @@ class TransferTracker:
             state, elapsed_s = tracked.state, now - tracked.first_seen_at
             if elapsed_s >= MIN_REPORTED_DURATION_S:
                 transferred_bytes = state.done_bytes - tracked.initial_done_bytes
-                states.append(
-                    replace(
-                        state,
-                        left_s=round(_remaining_bytes(state) * elapsed_s / transferred_bytes, 0)
-                        if transferred_bytes
-                        else None,
-                    )
-                )
+                left_s: float | None = None
+                if transferred_bytes:
+                    left_s = round(_remaining_bytes(state) * elapsed_s / transferred_bytes, 0)
+                states.append(replace(state, left_s=left_s))
         return states
 
 

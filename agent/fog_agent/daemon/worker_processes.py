@@ -338,11 +338,10 @@ class _WorkerProcess:
             exit_code, hint = EXIT_CANNOT_START, f"cannot start: {error}"
         self._writer_wakeups.put(False)
         self._daemon_socket.close()
-        level, outcome = (
-            ("INFO", "stopped as asked")
-            if self._stop_requested and not exit_code
-            else ("WARNING", f"ended: {exit_reason(exit_code, hint)}")
-        )
+        if self._stop_requested and not exit_code:
+            level, outcome = "INFO", "stopped as asked"
+        else:
+            level, outcome = "WARNING", f"ended: {exit_reason(exit_code, hint)}"
         self._log.append(f"{level} agent {setup.node}: the worker {outcome}")
         self._on_event(WorkerExited(setup.job, setup.incarnation, exit_code, hint))
 
@@ -394,9 +393,8 @@ class _WorkerProcess:
         exit_code = process.wait()
         self.pid = 0
         self._exited.set()
-        with contextlib.suppress(
-            OSError
-        ):  # ends `read` and a blocked `write`, even if a grandchild holds the other end
+        # The shutdown ends the `read` thread and a blocked `write` thread, even if a grandchild holds the other end.
+        with contextlib.suppress(OSError):
             self._daemon_socket.shutdown(socket.SHUT_RDWR)
         reader.join()
         return exit_code
@@ -466,7 +464,9 @@ def _exit_hint(exit_code: int, last_lines: list[str], oom_kills_before: int | No
         if oom_kills_now is None or oom_kills_before is None:
             return "perhaps out of memory"
         return "out of memory (the kernel killed a process)" if oom_kills_now > oom_kills_before else ""
-    return " | ".join(last_lines if exit_code < 0 else last_lines[-1:]) if exit_code else ""
+    if not exit_code:
+        return ""
+    return " | ".join(last_lines if exit_code < 0 else last_lines[-1:])
 
 
 def _has_user_code(spec: Mapping[str, Any]) -> bool:

@@ -131,10 +131,10 @@ class CaptureStore:
     def add_labels(self, feedback: Iterable[Feedback], sender: str = "") -> list[LabelOutcome]:
         """Durably store the valid labels, and return an outcome for each. `sender` is the device that sent them."""
         with self._open() as database:
-            classes = signature.classes if (signature := _read_signature(database)) else ()
-            class_by_spelling = {normalise_label(name).casefold(): name for name in classes} | {
-                name: name for name in classes
-            }
+            signature = _read_signature(database)
+            classes = signature.classes if signature else ()
+            class_by_spelling = {normalise_label(name).casefold(): name for name in classes}
+            class_by_spelling |= {name: name for name in classes}
             return [_apply_label(database, item, sender, classes, class_by_spelling) for item in feedback]
 
     def signature(self) -> Signature | None:
@@ -288,9 +288,9 @@ def _evict_oldest(database: sqlite3.Connection, max_bytes: int) -> None:
             "SELECT (SELECT count(*) FROM rows), count(*) FROM rows WHERE label IS NOT NULL"
         ).fetchone()
         oldest_query = "SELECT seq FROM rows WHERE (label IS NOT NULL) = ? ORDER BY seq LIMIT ?"
-        if not database.execute(
-            f"DELETE FROM rows WHERE seq IN ({oldest_query})", (labelled > MAX_LABELLED_SHARE * rows, 1 + rows // 100)
-        ).rowcount:
+        evict_labelled = labelled > MAX_LABELLED_SHARE * rows
+        deleted = database.execute(f"DELETE FROM rows WHERE seq IN ({oldest_query})", (evict_labelled, 1 + rows // 100))
+        if not deleted.rowcount:
             return
 
 
@@ -301,9 +301,8 @@ def _apply_label(
     classes: Sequence[str],
     class_by_spelling: Mapping[str, str],
 ) -> LabelOutcome:
-    label = class_by_spelling.get(str(feedback.label)) or class_by_spelling.get(
-        normalise_label(str(feedback.label)).casefold()
-    )
+    spelling = str(feedback.label)
+    label = class_by_spelling.get(spelling) or class_by_spelling.get(normalise_label(spelling).casefold())
     if classes and label is None:
         return LabelOutcome.of(
             feedback,

@@ -137,11 +137,10 @@ def memory_bytes(root: Path = Path("/")) -> tuple[int, int]:
         return _memory_from_psutil() if root == Path("/") and sys.platform != "linux" else (0, 0)
     for line in lines.splitlines():
         key, _, rest = line.partition(":")
-        if (
-            key in {"MemTotal", "MemAvailable"}
-            and 0 <= (size := (parse_int(rest.removesuffix("kB")) or 0) * 1024) <= MAX_SAFE_INTEGER
-        ):
-            sizes[key] = size
+        if key in {"MemTotal", "MemAvailable"}:
+            size = (parse_int(rest.removesuffix("kB")) or 0) * 1024
+            if 0 <= size <= MAX_SAFE_INTEGER:
+                sizes[key] = size
     total = sizes.get("MemTotal", 0)
     free = min(total, sizes.get("MemAvailable", 0))
     cgroup = _cgroup_folder(root)
@@ -178,9 +177,9 @@ def battery_level(root: Path = Path("/")) -> float | None:
     """Return the battery's charge from 0 to 1, or None without a battery. This call may block."""
     folder = battery_folder(root)
     percent = None if folder is None else read_int(folder / "capacity")
-    return (
-        min(1.0, percent / 100) if percent is not None and 0 <= percent <= 110 else None
-    )  # a worn gauge shows a little over 100
+    if percent is None or not 0 <= percent <= 110:  # a worn gauge shows a little over 100
+        return None
+    return min(1.0, percent / 100)
 
 
 def temperature_c(root: Path = Path("/")) -> float | None:
@@ -195,9 +194,10 @@ def temperature_c(root: Path = Path("/")) -> float | None:
         if reading is None or not -40_000 < reading < 150_000:
             continue
         zone_type = (read_string(zone / "type") or "").lower()
-        (cpu_readings if any(word in zone_type for word in ("cpu", "pkg", "soc", "core")) else other_readings).append(
-            reading / 1000
-        )
+        if any(word in zone_type for word in ("cpu", "pkg", "soc", "core")):
+            cpu_readings.append(reading / 1000)
+        else:
+            other_readings.append(reading / 1000)
     return max(cpu_readings or other_readings, default=None)
 
 
@@ -210,11 +210,13 @@ def cpu_ratio(before: tuple[float, float] | None, after: tuple[float, float] | N
 
 def cpu_times(root: Path = Path("/")) -> tuple[float, float] | None:
     """Return the busy and the total clock ticks of all cores since boot, or None if they are unknown."""
-    parts = (
-        (read_string(root / "proc/stat") or "").partition("\n")[0].split()[1:9]
-    )  # user … steal; guest is within user
+    first_line = (read_string(root / "proc/stat") or "").partition("\n")[0]
+    parts = first_line.split()[1:9]  # the columns from user to steal; guest time is included in user
     ticks = [tick for tick in map(parse_int, parts) if tick is not None]
-    return (sum(ticks) - ticks[3] - ticks[4], sum(ticks)) if len(ticks) == 8 else None  # idle, iowait
+    if len(ticks) != 8:
+        return None
+    idle, iowait = ticks[3:5]
+    return sum(ticks) - idle - iowait, sum(ticks)
 
 
 def _cgroup_folder(root: Path) -> Path:

@@ -148,17 +148,16 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         """Return the first reason why the job may not run on this node as it is placed now, or None if it may."""
         if reason := self._name_refusal(desired.user, desired.job, _section(desired.spec, "method").get("name")):
             return reason
-        if (
-            reason := self._module_refusal(node, desired)
+        reason = (
+            self._module_refusal(node, desired)
             or self._chain_refusal(node, desired)
             or self._privacy_refusal(node, desired)
-        ):
-            return reason
-        return (
-            self._row_refusal(node, desired)
-            if self.rows != RowPolicies() and _section(desired.spec, "privacy").get("share_samples")
-            else None
         )
+        if reason:
+            return reason
+        if self.rows != RowPolicies() and _section(desired.spec, "privacy").get("share_samples"):
+            return self._row_refusal(node, desired)
+        return None
 
     def stats_refusal(self, user: str, data: str = "") -> str | None:
         """Return why the user may not query statistics of the data set `data`, or None if the query is allowed.
@@ -167,11 +166,9 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         """
         if data in self.privacy_budgets:
             return f"data set {data} has a privacy budget, and statistics would get no noise ({CONFIG_HINT})"
-        return (
-            f"this node withholds data_stats ({CONFIG_HINT})"
-            if "data_stats" in self.withhold
-            else self._name_refusal(user, "stats", "stats")
-        )
+        if "data_stats" in self.withhold:
+            return f"this node withholds data_stats ({CONFIG_HINT})"
+        return self._name_refusal(user, "stats", "stats")
 
     def _name_refusal(self, user: str, job: str, method: object) -> str | None:
         if self.operators is not None and user not in self.operators:
@@ -192,19 +189,18 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             project = code.shipped if code.is_needed_by(roles_on(desired, node)) else None
             if project is not None and (reason := self.modules.project_refusal(project, verify=False)):
                 return f"{STRATEGY_NOT_ALLOWED}: {reason}" if section == "strategy" else reason
-        needed_modules = (
-            modules[group] for group in model_groups_on(desired.placement.tasks, node) if group in modules
-        )
-        return next(
-            (reason for module in needed_modules if (reason := self.modules.refusal(module, verify=False))), None
-        )
+        for group in model_groups_on(desired.placement.tasks, node):
+            if group in modules and (reason := self.modules.refusal(modules[group], verify=False)):
+                return reason
+        return None
 
     def _privacy_refusal(self, node: str, desired: DesiredJob) -> str | None:
         """Return why the job violates the node's demand for secure aggregation or a privacy budget, or None.
 
         Whether enough of a budget is left is checked by the worker, once it knows the number of rows.
         """
-        spec, tasks = desired.spec, [peer for peer in desired.placement.tasks if peer.node == node]
+        spec = desired.spec
+        tasks = [peer for peer in desired.placement.tasks if peer.node == node]
         privacy, data, model = (_section(spec, name) for name in ("privacy", "data", "model"))
         trains = "registry" not in model and any(peer.slot >= 0 for peer in tasks)
         if self.secure_aggregation and trains and privacy.get("secure_aggregation", False) is False:
@@ -220,11 +216,12 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         runs_learner = "learner" in spec or _section(model, "card").get("learner")
         if trains and "retrain" in spec and not runs_learner and dataset_names[0] not in self.privacy_budgets:
             return f"captured examples count against a privacy budget here; set data.name to one of {_format_names((*self.privacy_budgets,))} ({CONFIG_HINT})"
-        if (
-            name := next((name for name in self.privacy_budgets if runs_learner or name in dataset_names), None)
-        ) is None:
+        # A Learner is user code that could read any data set, so every budget applies to it.
+        name = next((name for name in self.privacy_budgets if runs_learner or name in dataset_names), None)
+        if name is None:
             return None
         evaluation, remedy = _section(spec, "evaluation"), None
+        # "rater" is the role of a task that evaluates the model.
         evaluates = any(
             peer.role == "rater" or (peer.task == desired.placement.root and evaluation.get("by", "root") == "root")
             for peer in tasks
@@ -261,19 +258,13 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         local_entry = next(
             (peer.task for peer in desired.placement.tasks if peer.node == node and peer.role != "segment"), ""
         )
-        for chain, hop in [
-            (each, hop) for each in chains for hop in each.hops
-        ]:  # an entry takes any chain that it is told, whatever its name
-            entry, receiver = (
-                sharing_nodes.get(local_entry or chain.entry, SharingNode("", "")),
-                sharing_nodes.get(hop.task, SharingNode("", "")),
-            )
-            if reason := request_refusal(
-                entry,
-                self.rows if entry.node == node else RowPolicies(),
-                receiver,
-                sends_raw_inputs=hop.first_block == 0,
-            ):
+        # An entry node follows any chain that it is given, whichever entry that chain names.
+        hops = [(chain, hop) for chain in chains for hop in chain.hops]
+        for chain, hop in hops:
+            entry = sharing_nodes.get(local_entry or chain.entry, SharingNode("", ""))
+            receiver = sharing_nodes.get(hop.task, SharingNode("", ""))
+            entry_policy = self.rows if entry.node == node else RowPolicies()
+            if reason := request_refusal(entry, entry_policy, receiver, sends_raw_inputs=hop.first_block == 0):
                 return f"{'activations' if hop.first_block else 'inputs'} of {entry.node or chain.entry} may not go to {receiver.node or hop.task}: {reason}"
         return None
 
@@ -296,14 +287,12 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             )
 
         data_nodes = dict.fromkeys(peer.node for peer in desired.placement.tasks if peer.slot >= 0)
-        for sender, receiver in (
-            (sender, receiver)
-            for receiver in _row_receivers(desired)
-            for sender in data_nodes
-            if node in (sender, receiver)
-        ):
-            if reason := row_refusal(True, sharing_node(sender), sharing_node(receiver)):
-                return f"samples of {sender} may not go to {receiver}: {reason}"
+        for receiver in _row_receivers(desired):
+            for sender in data_nodes:
+                if node not in (sender, receiver):
+                    continue
+                if reason := row_refusal(True, sharing_node(sender), sharing_node(receiver)):
+                    return f"samples of {sender} may not go to {receiver}: {reason}"
         return None
 
     @property
@@ -327,27 +316,29 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             for name in ("operators", "jobs", "methods")
             if (value := getattr(self, name)) is not None
         ]
-        parts += [
-            *_describe_allow_lists(self),
-            *(
-                f"{text} for {name}"
-                for name, dataset_policy in self.datasets.items()
-                for text in _describe_allow_lists(dataset_policy)
-            ),
-        ]
+        parts += _describe_allow_lists(self)
+        for name, dataset_policy in self.datasets.items():
+            parts += [f"{text} for {name}" for text in _describe_allow_lists(dataset_policy)]
         parts += [
             f"{value:g} {name} a day"
             for name in DayLimits.__struct_fields__
             if (value := getattr(self.day, name)) is not None
         ]
-        parts += [f"{self.month.bytes / 1e6:g} MB a month"] if self.month.bytes else []
-        parts += [f"{self.max_kbit:g} kbit/s for training and downloads"] if self.max_kbit else []
-        parts += [f"withholds {_format_names(self.withhold)}"] if self.withhold else []
-        parts += ["trains only with secure aggregation"] if self.secure_aggregation else []
-        parts += [f"at most {100 * self.max_row_share:g}% of a sum's rows"] if self.max_row_share else []
+        if self.month.bytes:
+            parts.append(f"{self.month.bytes / 1e6:g} MB a month")
+        if self.max_kbit:
+            parts.append(f"{self.max_kbit:g} kbit/s for training and downloads")
+        if self.withhold:
+            parts.append(f"withholds {_format_names(self.withhold)}")
+        if self.secure_aggregation:
+            parts.append("trains only with secure aggregation")
+        if self.max_row_share:
+            parts.append(f"at most {100 * self.max_row_share:g}% of a sum's rows")
         parts += [f"a budget of ε {budget.epsilon:g} for {name}" for name, budget in self.privacy_budgets.items()]
-        parts += [f"captures requests to {_format_names(self.capture.models)}"] if self.capture.models else []
-        parts += ["training yields"] * (self.training != TrainingPolicy())
+        if self.capture.models:
+            parts.append(f"captures requests to {_format_names(self.capture.models)}")
+        if self.training != TrainingPolicy():
+            parts.append("training yields")
         keys, digests = len(self.modules.keys), len(self.modules.digests)
         trusted = [f"modules of {keys} key(s) and {digests} digest(s)"] if keys or digests else []
         return "; ".join([*(parts or ["all jobs of the coordinator"]), *trusted])
@@ -373,13 +364,12 @@ def with_needed_files(desired: DesiredJob, node: str) -> DesiredJob:
     The policy must already have accepted the job.
     """
     projects, roles = job_projects(desired.spec).values(), roles_on(desired, node)
-    needed = {
-        file for code in projects if code.is_needed_by(roles) for file in code.files
-    }  # a Learner and a Strategy may share an archive
+    # A file stays if any code needs it, because a Learner and a Strategy may share an archive.
+    needed = {file for code in projects if code.is_needed_by(roles) for file in code.files}
     unneeded = {file for code in projects for file in code.files} - needed
-    return (
-        replace(desired, files=tuple(file for file in desired.files if file not in unneeded)) if unneeded else desired
-    )
+    if not unneeded:
+        return desired
+    return replace(desired, files=tuple(file for file in desired.files if file not in unneeded))
 
 
 def _describe_allow_lists(policy: RowPolicy) -> list[str]:
@@ -403,14 +393,8 @@ def _row_receivers(desired: DesiredJob) -> tuple[str, ...]:
     """
     table = desired.placement
     slotless_tasks = {peer.task: peer.node for peer in table.tasks if peer.slot < 0}
-    return tuple(
-        dict.fromkeys(
-            [
-                *slotless_tasks.values(),
-                *(replica_holder for task, replica_holder in table.buddies.items() if task in slotless_tasks),
-            ]
-        )
-    )
+    replica_holders = [holder for task, holder in table.buddies.items() if task in slotless_tasks]
+    return tuple(dict.fromkeys([*slotless_tasks.values(), *replica_holders]))
 
 
 def _node_sites(desired: DesiredJob) -> Iterator[tuple[str, str]]:

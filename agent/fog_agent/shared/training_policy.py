@@ -74,13 +74,11 @@ class TrainingThrottler:
         """Compare a serving worker's recent mean latency with the limit."""
         if not self._policy.max_serving_ms or SECONDS_COUNTERS["compute"] not in state.counters:
             return
-        request_count, total_s = (
-            sum(state.counters.get(name, 0.0) for name in names)
-            for names in (BUCKET_COUNTERS["compute"], SECONDS_COUNTERS.values())
-        )
-        previous_count, previous_s = (
-            last if (last := self._last_request_totals.get(state.job, (0.0, 0.0)))[0] <= request_count else (0.0, 0.0)
-        )
+        request_count = sum(state.counters.get(name, 0.0) for name in BUCKET_COUNTERS["compute"])
+        total_s = sum(state.counters.get(name, 0.0) for name in SECONDS_COUNTERS.values())
+        last_totals = self._last_request_totals.get(state.job, (0.0, 0.0))
+        # The counters of a restarted worker begin at 0 again.
+        previous_count, previous_s = last_totals if last_totals[0] <= request_count else (0.0, 0.0)
         if request_count - previous_count >= MIN_LATENCY_SAMPLES:
             self._last_request_totals[state.job] = request_count, total_s
             if 1000 * (total_s - previous_s) / (request_count - previous_count) > self._policy.max_serving_ms:
@@ -89,21 +87,18 @@ class TrainingThrottler:
     def decide_throttle(self, now: float, minute_of_day: int, gauges: Mapping[str, float]) -> Throttle:
         """Return the throttle that applies now. Its reason quotes no measurement, so it changes only with the decision."""
         policy = self._policy
-        self._too_hot = (
-            bool(policy.max_celsius)
-            and gauges.get("temperature_celsius", -math.inf)
-            > policy.max_celsius - TEMPERATURE_HYSTERESIS_C * self._too_hot
-        )
-        self._battery_low = (
-            gauges.get("battery_ratio", math.inf) < policy.min_battery + BATTERY_HYSTERESIS * self._battery_low
-        )
+        max_celsius = policy.max_celsius - TEMPERATURE_HYSTERESIS_C if self._too_hot else policy.max_celsius
+        self._too_hot = bool(policy.max_celsius) and gauges.get("temperature_celsius", -math.inf) > max_celsius
+        min_battery = policy.min_battery + BATTERY_HYSTERESIS if self._battery_low else policy.min_battery
+        self._battery_low = gauges.get("battery_ratio", math.inf) < min_battery
         reasons = {
             f"the node got hotter than {policy.max_celsius:g} °C": self._too_hot,
             f"its battery fell below {policy.min_battery:.0%}": self._battery_low,
             f"its hours are {policy.hours}": not policy.is_within_hours(minute_of_day),
             f"requests took longer than {policy.max_serving_ms:g} ms": now < self._high_latency_until,
         }
-        if not (reason := " and ".join(text for text, applies in reasons.items() if applies)):
+        reason = " and ".join(text for text, applies in reasons.items() if applies)
+        if not reason:
             return Throttle()
         action = f"slowed to {policy.duty:.0%}" if policy.duty else "paused"
         return Throttle(
@@ -115,8 +110,6 @@ class TrainingThrottler:
         keys_without_sensor = [
             key for key, gauge in sensors.items() if getattr(self._policy, key) and gauge not in gauges
         ]
-        return (
-            f"policy.training cannot apply {' and '.join(keys_without_sensor)}, because the node has no such sensor"
-            if keys_without_sensor
-            else None
-        )
+        if not keys_without_sensor:
+            return None
+        return f"policy.training cannot apply {' and '.join(keys_without_sensor)}, because the node has no such sensor"

@@ -36,11 +36,10 @@ def with_renewed_certificate(config: AgentConfig, state_dir: Path) -> AgentConfi
 
     Raises ConfigError if the configured certificate cannot be read.
     """
-    if (
-        config.identity is None
-        or not os.path.isfile(path := _stored_certificate_path(config.identity, state_dir))
-        or _stored_certificate_problem(config.identity, path)
-    ):
+    if config.identity is None:
+        return config
+    path = _stored_certificate_path(config.identity, state_dir)
+    if not os.path.isfile(path) or _stored_certificate_problem(config.identity, path):
         return config
     return _with_certificate_path(config, config.identity, path)
 
@@ -115,7 +114,9 @@ class CertificateRenewer:
         self._thread: threading.Thread | None = None
 
     def start_renewal(self, certificate: bytes) -> None:
-        if (identity := self._identity) is not None and not (self._thread is not None and self._thread.is_alive()):
+        identity = self._identity
+        busy = self._thread is not None and self._thread.is_alive()
+        if identity is not None and not busy:
             self._thread = threading.Thread(
                 target=self._store, args=(identity, certificate), name="renewal", daemon=True
             )

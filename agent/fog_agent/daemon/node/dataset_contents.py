@@ -43,7 +43,8 @@ def inspect_datasets(dataset_paths: Mapping[str, str], headers_only: bool = Fals
 
 def _inspect_dataset(name: str, path: str, headers_only: bool) -> DatasetContents:
     """Inspect one data set in its own process, so that running out of memory affects no other."""
-    output, failure = run_module("fog_learning.data.contents", name, path, *["headers"] * headers_only)
+    options = ["headers"] if headers_only else []
+    output, failure = run_module("fog_learning.data.contents", name, path, *options)
     if not failure:
         return msgspec.json.decode(output, type=DatasetContents)
     return DatasetContents(name, problem=f"{path} cannot be opened: {failure.unsealed if headers_only else failure}")

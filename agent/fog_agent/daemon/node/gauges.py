@@ -101,10 +101,8 @@ class NodeSampler:
             state.counters.get(DISK_WRITTEN_COUNTER, 0.0),
         ]
         self._live_worker_totals[state.job] = (state.incarnation, current_totals)
-        previous_preparing_j, self._preparing_j[state.job] = (
-            self._preparing_j.get(state.job, 0.0),
-            state.usage.preparing_j,
-        )
+        previous_preparing_j = self._preparing_j.get(state.job, 0.0)
+        self._preparing_j[state.job] = state.usage.preparing_j
         return previous_preparing_j != state.usage.preparing_j
 
     def sample(self, now: float, rss_by_job: dict[str, int]) -> NodeSample:
@@ -118,15 +116,8 @@ class NodeSampler:
             self._counters.get("ctl_sent_bytes", 0.0),
             self._counters.get("ctl_received_bytes", 0.0),
         )
-        data_counters = {
-            name: value
-            for name, value in (
-                ("data_sent_bytes", sent),
-                ("data_received_bytes", received),
-                (DISK_WRITTEN_COUNTER, written),
-            )
-            if value
-        }
+        byte_totals = {"data_sent_bytes": sent, "data_received_bytes": received, DISK_WRITTEN_COUNTER: written}
+        data_counters = {name: value for name, value in byte_totals.items() if value}
         self._temperature.start()
         self._battery.start()
         joules_by_source = self.meter.sample(now, cpu_s, sent, received, daemon_usage)

@@ -50,10 +50,10 @@ def assign_port(
     used_ports = {
         job_port.port for name, job_port in ports.items() if name in serving_jobs and job_port.configured == base_port
     }
-    port = next(port for port in (count(base_port) if base_port else iter(free_port, 0)) if port not in used_ports)
-    return {name: job_port for name, job_port in ports.items() if job_port.port != port} | {
-        job: JobPort(port, base_port)
-    }
+    candidates = count(base_port) if base_port else iter(free_port, 0)
+    port = next(port for port in candidates if port not in used_ports)
+    other_ports = {name: job_port for name, job_port in ports.items() if job_port.port != port}
+    return other_ports | {job: JobPort(port, base_port)}
 
 
 class StateDir:
@@ -147,12 +147,8 @@ class StateDir:
 
     def port_for(self, job: str, base_port: int, serving_jobs: Collection[str]) -> int:
         """Return the HTTP port of a serving job, and store it for the next start unless the disk is full."""
-        self._ports = assign_port(
-            {name: job_port for name, job_port in self._ports.items() if name in self.submission_times},
-            job,
-            base_port,
-            serving_jobs,
-        )
+        known_ports = {name: job_port for name, job_port in self._ports.items() if name in self.submission_times}
+        self._ports = assign_port(known_ports, job, base_port, serving_jobs)
         with contextlib.suppress(OSError):
             self._write(self.folder / PORTS_FILE, self._ports)
         return self._ports[job].port

@@ -51,23 +51,18 @@ class LogFile:
 
         A log that may quote private data is refused, unless the node's owner allows it with `share_private`.
         """
-        chunk = self._read_chunk(
-            node, query, running
-        )  # first, because the mark is written before any line that needs it
-        return (
-            chunk
-            if share_private or not os.path.exists(self._private_marker_path)
-            else LogChunk(node, query.request_id, refusal=PRIVATE_LOG_REFUSAL)
-        )
+        # Read before looking for the marker, which is written before any line that needs it.
+        chunk = self._read_chunk(node, query, running)
+        if share_private or not os.path.exists(self._private_marker_path):
+            return chunk
+        return LogChunk(node, query.request_id, refusal=PRIVATE_LOG_REFUSAL)
 
     def _read_chunk(self, node: str, query: LogQuery, running: bool) -> LogChunk:
         try:
             with contextlib.ExitStack() as stack:
                 files: dict[int, BinaryIO] = {}
-                for path in (
-                    self._path,
-                    self._rotated_path,
-                ):  # in this order a rotation in between shows one file twice, and skips none
+                # In this order, a rotation between the two opens shows one file twice instead of skipping one.
+                for path in (self._path, self._rotated_path):
                     with contextlib.suppress(FileNotFoundError):
                         file = stack.enter_context(open(path, "rb"))
                         if first_line := _complete_lines(file.readline(MAX_LOG_CHUNK_BYTES)):
@@ -113,11 +108,8 @@ def _read_after(files: dict[int, BinaryIO], cursor: LogCursor) -> tuple[bytes, L
     text = _complete_lines(data)
     if not text and cursor.file != newest:
         return _read_after(files, LogCursor(newest))
-    return (
-        text,
-        LogCursor(cursor.file, cursor.offset + len(text)),
-        cursor.file != newest or len(data) == MAX_LOG_CHUNK_BYTES,
-    )
+    has_more = cursor.file != newest or len(data) == MAX_LOG_CHUNK_BYTES
+    return text, LogCursor(cursor.file, cursor.offset + len(text)), has_more
 
 
 def _complete_lines(data: bytes) -> bytes:
