@@ -180,7 +180,7 @@ def _check_policy(config: AgentConfig, sampler: NodeSampler) -> str:
 
 
 def _check_http(config: AgentConfig) -> str:
-    """Check the HTTP settings. A port in use is no error: this node's worker may hold it, or the node may never serve."""
+    """Check the HTTP settings. A port in use is no error: our worker may hold it, or the node may never serve."""
     http = config.http
     if reason := disabled_reason(http):
         return f"models answer over the broker only: {reason}"

@@ -119,7 +119,7 @@ def _check_installable(existing_config: AgentConfig, path: Path, prefix: Path) -
 
 
 def _load_or_create_key(pending_key_path: Path) -> PrivateKey:
-    """Return the private key for this token. It is stored before the token is used, so that a retry has the same key."""
+    """Return the private key, which is stored before the token is used so that a retry has the same key."""
     with _translate_file_errors(pending_key_path):
         if not pending_key_path.exists():
             pending_key_path.parent.mkdir(parents=True, exist_ok=True)

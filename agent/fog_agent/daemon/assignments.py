@@ -147,7 +147,7 @@ class AssignmentTracker:
         )
 
     def _would_stop_serving(self, table: DesiredJob, stored_table: DesiredJob) -> bool:
-        """Return whether the new table needs model files that are missing here and that the stored one does not need."""
+        """Return whether the new table needs missing model files that the stored one does not need."""
         is_same_job = table.submitted_at == stored_table.submitted_at
         if not (is_same_job and is_serving_entry(table) and is_serving_entry(stored_table)):
             return False

@@ -77,7 +77,7 @@ class StatsQueryHandler:
         self._cached_answers: dict[str, StatsAnswer] = {}
 
     def on_query(self, query: StatsQuery, refusal: str | None) -> None:
-        """Answer a query, and start measuring if necessary. `refusal` is the reason to refuse it, or None to accept it."""
+        """Answer a query, and start measuring if necessary. `refusal` is the reason to refuse it, if any."""
         request_id = query.request.ticket
         if not (refusal or self._measuring or request_id in self._cached_answers):
             self._measuring = True
@@ -277,7 +277,7 @@ class AgentCore:
 
     @property
     def link_limits(self) -> LinkLimits:
-        """The limits for the node's connections. Training workers and the download get equal shares of the rate limit."""
+        """The limits for the node's connections. Training workers and the download share the rate limit equally."""
         max_bytes_per_s = self._supervisor.limits.policy.max_bytes_per_s
         if max_bytes_per_s:
             share_count = self._supervisor.training_worker_count + (self._download is not None)
@@ -362,7 +362,7 @@ class AgentCore:
         self._on_link_changed(now)
 
     def on_message(self, message: ControlMessage, sender: str, now: float) -> None:
-        """Handle a control message. `sender` is the user named in the topic, which the broker's access list enforces."""
+        """Handle a control message. `sender` is the user in the topic, which the broker's access list enforces."""
         if isinstance(message, Presence):
             if sender == self.node and message.node == self.node:
                 self._on_own_presence(message, now)

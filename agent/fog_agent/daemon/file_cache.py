@@ -96,7 +96,7 @@ class FileCache:
         return tuple(states)
 
     def start_blocker(self, job: DesiredJob) -> tuple[str | None, bool]:
-        """Return why the job's worker cannot start yet (None if it can), and whether the node refuses the job for it."""
+        """Return why the job's worker cannot start yet (None if it can), and whether the node refuses the job."""
         if missing := self.missing_files(job.files):
             most_failed = max(missing, key=lambda state: state.failures)
             is_refusal = most_failed.failures >= MAX_FETCH_FAILURES
@@ -160,7 +160,7 @@ class FileCache:
                 entry.next_attempt_at = None
 
     def on_connected(self, now: float) -> None:
-        """Resume the download. Call this after the announcement, as the coordinator sends nothing to an offline node."""
+        """Resume the download. Call this after announcing, as the coordinator sends nothing to an offline node."""
         if self._offline and (download := self.download) is not None:
             download.on_connected(now)
         self._offline = False
@@ -176,7 +176,7 @@ class FileCache:
             self._active_entry, entry.fetch, entry.next_attempt_at = None, None, now
 
     def on_frame(self, now: float, payload: bytes) -> bool:
-        """Handle a frame from the coordinator, and return whether an attempt has ended. Raises WireError if malformed."""
+        """Handle a downloaded frame, and return whether an attempt has ended. Raises WireError if malformed."""
         if (entry := self._active_entry) is None or entry.fetch is None:
             return False
         self._apply_link_limits(entry.fetch)

@@ -122,7 +122,7 @@ class HeartbeatScheduler:
         return self.connected and self._heartbeat_at is not None and now >= self._heartbeat_at
 
     def can_send_empty_heartbeat(self, heartbeats_per_report: int) -> bool:
-        """Return whether the next heartbeat may be empty. Each change is reported twice, in case a heartbeat is lost."""
+        """Return whether the next heartbeat may be empty. Each change is reported twice, in case one is lost."""
         return self._heartbeats_since_change > 1 and (self._heartbeats_since_change - 1) % heartbeats_per_report != 0
 
     def publish_presence(self, now: float) -> None:

@@ -251,7 +251,7 @@ class Daemon:
             core.on_sample(sampler.sample(now, rss_by_job))
         except Exception:  # a fault in measuring must not end the daemon, and its workers with it
             if self._sample_error_log_throttle.add()[1]:
-                log.exception("the node cannot be measured; heartbeats repeat the last figures")
+                log.exception("the node cannot be measured; heartbeats repeat the last measurements")
         for subject, text in sampler.warnings.items():
             core.on_warning(subject, text, now)
         if (source := sampler.meter.source) != core.profile.energy_source:

@@ -57,7 +57,7 @@ class PolicyEnforcer:
         return self._policy.refusal(self._node, job)
 
     def on_time(self, now: float, running: bool) -> None:
-        """Count the hours up to `now`, and begin a new day if due. `running` says whether any worker runs from now on."""
+        """Count the hours up to `now`, and begin a new day if due. `running` says whether any worker is running."""
         if self._hours_counted_until is not None:
             self._daily_usage["hours"] += (now - self._hours_counted_until) / 3600
         self._hours_counted_until = now if running else None
@@ -455,7 +455,7 @@ class Supervisor:
         )
 
     def on_disconnected(self) -> None:
-        """Reset the timeouts for connecting workers and unassigned jobs, which run only while the broker is reachable."""
+        """Reset the timeouts for connecting workers and unassigned jobs, which run only while connected."""
         self._cleanup.on_disconnected()
         for supervised in self.jobs.values():
             supervised.connecting_since = None

@@ -400,7 +400,7 @@ class _WorkerProcess:
         return exit_code
 
     def _read_reports(self, process: Process) -> None:
-        """Forward reports until the socket closes, and then kill the process if it lingers. This is the `read` thread."""
+        """Forward reports until the socket closes, then kill a process that lingers. This is the `read` thread."""
         while True:
             try:
                 frame = pipe.receive(self._daemon_socket)

@@ -219,7 +219,7 @@ class CaptureStore:
             raise StoreError(f"{error.filename} cannot be deleted: {error.strerror}") from None
 
     def training_snapshot_path(self, job: str) -> Path:
-        """Return where a job keeps its copy of the rows that it trains on. The file's mtime is that of its oldest row."""
+        """Return where a job keeps its copy of the training rows. The file's mtime is that of its oldest row."""
         return self.state_dir / "jobs" / job / f"captured-{self.model}.npz"
 
     def _training_snapshots(self) -> list[Path]:

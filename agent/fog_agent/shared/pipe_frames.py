@@ -23,7 +23,7 @@ EXIT_NEEDS_FULL_WORKER: Final = 4
 
 
 class WorkerSetup(Struct, frozen=True, tag="setup"):
-    """The daemon's first frame to a worker, with the node's facts and configuration. Most fields mirror `AgentConfig`."""
+    """The first frame to a worker, with the node's facts and configuration. Most fields mirror `AgentConfig`."""
 
     node: str
     site: str

@@ -58,7 +58,7 @@ class ForkedProcess:
             self._connection.close()
 
     def kill(self) -> None:
-        """Kill the worker by closing our side of the connection. A signal is unsafe, as its pid may have been reused."""
+        """Kill the worker by closing the connection. A signal is unsafe, as its pid may have been reused."""
         self._connection.shutdown(socket.SHUT_WR)
 
     def _read_reply(self) -> tuple[bytes, int]:

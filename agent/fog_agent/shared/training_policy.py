@@ -85,7 +85,7 @@ class TrainingThrottler:
                 self._high_latency_until = now + LATENCY_COOLDOWN_S
 
     def decide_throttle(self, now: float, minute_of_day: int, gauges: Mapping[str, float]) -> Throttle:
-        """Return the throttle that applies now. Its reason quotes no measurement, so it changes only with the decision."""
+        """Return the current throttle. Its reason quotes no measurement, so it changes only with the decision."""
         policy = self._policy
         max_celsius = policy.max_celsius - TEMPERATURE_HYSTERESIS_C if self._too_hot else policy.max_celsius
         self._too_hot = bool(policy.max_celsius) and gauges.get("temperature_celsius", -math.inf) > max_celsius

@@ -77,7 +77,7 @@ class StateDir:
                 ) from None
         try:
             self.submission_times = read_state(folder / SUBMISSION_TIMES_FILE, dict[str, float]) or {}
-            """Job -> time of submission of the one whose files are here."""
+            """For each job name, the submission time of the job whose files are here."""
             self._ports = read_state(folder / PORTS_FILE, dict[str, JobPort]) or {}
             self.read_incarnations()
         except FormatError:
