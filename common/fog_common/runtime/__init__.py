@@ -1,1 +1,4 @@
-"""The task runtime: a host runs state machines, and checkpoints and replicates them. Read `machine.py` first, then `host/host.py`."""
+"""The task runtime, in which a host runs state machines, checkpoints them and replicates the checkpoints.
+
+Read `machine.py` first, then `host/host.py`.
+"""

@@ -1,4 +1,8 @@
-"""Effects that a host asks of its shell, and the letters between hosts."""
+"""The effects that a host asks its shell to perform, and the messages that hosts exchange.
+
+The host does no I/O. Its shell, which is the live worker or the simulator, does it on the host's behalf. The `tag=` and
+`name=` strings are the names on the wire.
+"""
 
 from __future__ import annotations
 
@@ -24,18 +28,21 @@ from fog_common.wire.types import (
 )
 
 HOST_ADDRESSEE: Final = "@host"
-"""Addressee of letters between hosts (replicas of Saves)."""
+"""The addressee of messages that are meant for a host rather than for a task, such as replicas of checkpoints."""
 RESULT_ADDRESSEE: Final = "@coordinator"
-"""Addressee of a job's result."""
+"""The addressee of a job's result."""
 
 # -- effects -------------------------------------------------------------------------------
 
 
 class Compute(Struct, frozen=True):
-    """Run `op` for a task. epoch: that of the task; the op's end carries it, and is ignored if the task was rewound meanwhile."""
+    """Run an op (a named tensor computation) for a task.
+
+    `epoch` identifies the instance of the task. The op's result is ignored if the task has rolled back in the meantime.
+    """
 
     serial: int
-    """Unique among all Computes of a host; a tag may come again after a Cancel."""
+    """Unique among all ops of a host. The tag is not, because it may be used again after a `Cancel`."""
     task: str
     epoch: int
     tag: Tag
@@ -45,18 +52,21 @@ class Compute(Struct, frozen=True):
     into: dict[str, Handle]
     argument: Any = None
     concurrent: bool = field(default=False, name="aside")
-    """Both as in RunOpOnMessage."""
+    """This field and `argument` are those of `RunOpOnMessage`."""
 
 
 class WithdrawCompute(Struct, frozen=True):
-    """Drop a Compute that has not begun and report it by `on_withdrawn`; one that has begun ends as usual."""
+    """Drop an op that has not begun, and call `Host.on_op_withdrawn`. An op that has begun ends as usual."""
 
     serial: int
 
 
 class Persist(Struct, frozen=True):
-    """Write a Save to the disk. replica: the record belongs to a task of another node and is only kept here. again: a task went back to it, so that
-    it is no new work."""
+    """Write a checkpoint to the disk.
+
+    `replica` means that the checkpoint belongs to a task on another node. `is_rewrite` means that a task has rolled
+    back to this checkpoint, so that it represents no new work.
+    """
 
     record: CheckpointRecord
     replica: bool = False
@@ -64,19 +74,22 @@ class Persist(Struct, frozen=True):
 
 
 class SubscribeBroadcasts(Struct, frozen=True):
-    """Receive these casts of the job, and no others: (role to which they go, node that publishes them; '' = any node)."""
+    """Subscribe to exactly these broadcasts of the job.
+
+    Each is a pair of the receiving role and the publishing node. An empty node name stands for any node.
+    """
 
     broadcasts: tuple[tuple[str, str], ...]
 
 
 class ReportChanged(Struct, frozen=True):
-    """The worker's report changed. urgent: send it now, rather than with the next one that is due."""
+    """The worker's status report has changed. If `urgent`, it should be sent now rather than when it is next due."""
 
     urgent: bool
 
 
 class LogError(Struct, frozen=True):
-    """An error in this program, for the log. It cost what `where` names, and nothing else."""
+    """Log an unexpected exception. It has affected only the message or event that `where` names."""
 
     where: str
     error: Exception
@@ -85,53 +98,68 @@ class LogError(Struct, frozen=True):
 Effect = PublishFrame | Compute | WithdrawCompute | Persist | SubscribeBroadcasts | ReportChanged | LogError | Respond
 
 
-# -- letters between hosts -----------------------------------------------------------------
+# -- messages between hosts ----------------------------------------------------------------
 
 
 class Replica(Struct, frozen=True, tag="Replica", omit_defaults=True):
-    """A Save for a buddy to keep, or the answer to a Fetch. more: the sender has newer ones."""
+    """A checkpoint, sent to its replica holder or in answer to a `Fetch`.
+
+    `more` means that the sender has newer checkpoints of the task.
+    """
 
     record: CheckpointRecord
     more: bool = False
     base_label: CheckpointLabel = field(default=-1, name="base")
     delta: bytes = field(default=b"", name="packed")
-    """The Save as its difference to the receiver's copy with the label `base_label` (fog_common.runtime.replicas.deltas); `record` only names it then."""
+    """The checkpoint, compressed against the receiver's replica with the label `base_label` (see `replicas.deltas`). If
+    this is set, `record` is a stub that only identifies the checkpoint.
+    """
 
 
 class Fetch(Struct, frozen=True, tag="Fetch", omit_defaults=True):
-    """Request for the receiver's newest Save of a task. after: for the oldest above this label, if there is one."""
+    """A request for the receiver's newest checkpoint of a task.
+
+    With `after`, it asks for the oldest checkpoint above that label instead, if there is one.
+    """
 
     task: Task
     after: CheckpointLabel | None = None
 
 
 class Missing(Struct, frozen=True, tag="Missing"):
-    """Answer to a Fetch: the sender has no Save of that task."""
+    """The answer to a `Fetch` from a node that has no checkpoint of the task."""
 
     task: Task
 
 
 class SafeLabelNotice(Struct, frozen=True, tag="Tidings"):
-    """To a node that has had no other letter for long: every letter carries the root's newest safe Save. task: that root."""
+    """An otherwise empty message to a node that has had no other message for a long time.
+
+    Every message header carries the label of the root task's newest safe (replicated) checkpoint, which the receiver
+    needs to discard messages that it keeps for resending. `task` is the root.
+    """
 
     task: Task
 
 
 class Result(Struct, frozen=True, tag="Result"):
-    """Root's host -> coordinator: the job is done. refs: the result's blobs by name, which travel with the letter."""
+    """The outcome of a job, which the root's host sends to the coordinator.
+
+    `refs` names the blobs of the result, which travel with the message.
+    """
 
     job: ShortStr
     task: Task
     metrics: Metrics = field(name="numbers")
     refs: Annotated[dict[ShortStr, Blob], Meta(max_length=MAX_ITEMS)]
     history: Annotated[tuple[RoundRecord, ...], Meta(max_length=1 << 20)] = ()
-    """Rounds that the coordinator has not acknowledged."""
+    """The closed rounds that the coordinator has not acknowledged."""
     reason: Text = field(default="", name="why")
-    """Reason of a failed job; '' if it succeeded."""
+    """Why the job failed. It is empty if the job succeeded."""
     personalised_models: (
         Annotated[dict[SlotNumber, Blob | MissingModelReason], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType
     ) = field(default=UNSET, name="own")
-    """Slot -> its node's own model, which travels with the letter too, or why it has none."""
+    """For each slot, its personalised model, which also travels with the message, or the reason why it is missing."""
 
 
 HostMessage = Replica | Fetch | Missing | SafeLabelNotice
@@ -140,7 +168,7 @@ _result_decoder = msgspec.msgpack.Decoder(Result)
 
 
 def decode_host_message(body: bytes) -> HostMessage:
-    """WireError if the body is not a letter between hosts."""
+    """Decode a message between hosts. Raises `WireError` if the body is not one."""
     message = decode_checked(_decoder, body, "message between hosts")
     if isinstance(message, Replica):
         check_blob_names(message.record)
@@ -148,5 +176,5 @@ def decode_host_message(body: bytes) -> HostMessage:
 
 
 def decode_result(body: bytes) -> Result:
-    """WireError if the body is not a Result."""
+    """Decode a job's result. Raises `WireError` if the body is not one."""
     return decode_checked(_result_decoder, body, "result of a job")

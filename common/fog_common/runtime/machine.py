@@ -1,23 +1,44 @@
-"""A task is a pure state machine: events come in, commands go out.
+"""The contract between a task's state machine and the host that runs it.
 
-    class Server(Machine):                      # the fields are the whole state
+A task is one instance of a role in a job, such as the server or a trainer. Its logic is a pure state machine, which
+receives events and returns commands:
+
+    class Server(Machine):  # the fields are the entire state
         def step(self, event: Event, now: float) -> list[Command]: ...
 
-A machine sees refs and numbers, never tensors (but see RunOpOnMessage), sockets, clocks, threads or logs. `now` is seconds of job time, which is
-stored in `SaveCheckpoint` and continues from there. Randomness is a function of (seed, slot, step). The same machines run live
-and simulated. Contract of the host (fog_common.runtime.host.host):
+A machine never touches sockets, clocks, threads or logs, so the same machine runs live and in the simulator. It does
+not see tensors either, except through `RunOpOnMessage`. It holds refs to them, and asks the host to run ops (named
+tensor computations) on those refs. `now` is job time in seconds, which is stored in each checkpoint and continues from
+there after a restore. All randomness is a function of (seed, slot, step), where a slot is a numbered share of the
+training data.
 
-- events of one task come one at a time; commands are performed in the order they are returned;
-- the ops of one task run in the order of their `RunOp` commands, each ends as `OpCompleted` or `OpFailed` with its tag;
-- `SaveCheckpoint(label)` is a barrier: the state after this step *and every command behind the Save in the same list* become
-  durable; messages sent after it leave only then. After a crash the task continues there: `Restored(label)` is delivered
-  after the commands behind the Save were performed again. Nothing else is replayed;
-- a sent message reaches a live receiver at least once, in any order; receivers deduplicate by (task, round or step);
-- `Send(keep=label)` stays in the sender's spool, over crashes, and is sent again to every new placement of its receiver,
-  until the *root* task's Save(label) or a later one is announced; of a type that fades (`ExpiringMessage`), only the newest stay there;
-- `Send(defer_s=seconds)` says whose word counts, and leaves it to other tasks to carry the bytes; the sender pushes them itself after that time;
-- `RollBack(label)` takes the task back to an older Save: see the command. No other task follows by itself;
-- refs live while they are reachable from the state, the Saves that stay (checkpoints.index.kept), kept and unacknowledged sends, waiting Runs.
+Terms:
+
+- The *root* is the task whose checkpoints make a round final, such as the server of FedAvg.
+- A *label* is the round or step number of a checkpoint.
+- A checkpoint of the root is *safe* once its replica is on another node's disk, or at once if no replica is kept.
+- The *spool* is a task's durable queue of sent messages that may have to be sent again.
+- The *placement table* is the coordinator's assignment of tasks to nodes. Its version number is the *view*.
+
+The host (`fog_common.runtime.host.host`) guarantees the following:
+
+- A task receives one event at a time, and its commands are performed in the order in which it returns them.
+- A task's ops run in the order of their `RunOp` commands. Each ends with `OpCompleted` or `OpFailed`, which carries the
+  tag of the command.
+- `SaveCheckpoint(label)` is a barrier. The state after this step becomes durable together with *every command that
+  follows in the same list*, and later messages leave only then. After a crash the host restores that state, performs
+  those commands again and delivers `Restored(label)`. Nothing else is replayed.
+- A message reaches a live receiver at least once, in any order. Receivers deduplicate by task and round or step.
+- A `Send(keep=label)` stays in the sender's spool, even across crashes, until the root's checkpoint with that label or
+  a later one is known to be safe. Until then it is sent again to every new instance of its receiver. Of an
+  `ExpiringMessage` type, the spool keeps only the newest messages.
+- A `Send(defer_s=seconds)` names its blobs by digest, and leaves it to other tasks to carry their bytes. The sender
+  pushes the bytes itself once that time has passed.
+- `RollBack(label)` takes the task back to an older checkpoint. No other task follows automatically.
+- A ref stays valid while it is reachable from the state, a retained checkpoint (see
+  `checkpoints.index.labels_to_keep`), a spooled or unacknowledged message, or a pending op.
+
+The `tag=` and `name=` strings below are stored names, which is why some differ from the names in the code.
 """
 
 from __future__ import annotations
@@ -30,7 +51,7 @@ from fog_common.compat.backports import Self
 from fog_common.compat.deprecation import keep_old_members, keep_old_names
 from fog_common.runtime.serving_events import Deployed, RequestReceived, Respond, ServedVersions, ShuttingDown
 from fog_common.telemetry.metrics import RefusalReason
-from fog_common.wire.control.peers import Peer as Peer  # noqa: PLC0414 - machines import all from here
+from fog_common.wire.control.peers import Peer as Peer  # noqa: PLC0414 - re-exported for machines
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.control.task_progress import RoundRecord as RoundRecord  # noqa: PLC0414
 from fog_common.wire.control.task_progress import Waiting as Waiting  # noqa: PLC0414
@@ -50,28 +71,40 @@ from fog_common.wire.types import (
 )
 
 MAX_SPOOLED_PER_TYPE: Final = 4
-"""Messages with `keep` that a spool holds of a type that fades."""
+"""How many messages of one `ExpiringMessage` type a spool holds by default."""
 
 # -- refs ----------------------------------------------------------------------------------
 
 
 class Blob(Struct, frozen=True, tag="blob", array_like=True, gc=False):
-    """Immutable bytes. digest: BLAKE3 in 64 hex digits, or `~...` for bytes that are sent once and only crc-checked."""
+    """A reference to immutable bytes.
+
+    `digest` is their BLAKE3 hash in 64 hex digits. One-time bytes, which are sent once and checked only by CRC, have a
+    name that starts with `~` instead.
+    """
 
     digest: Digest
     size: NonNegativeInt
-    """Bytes."""
+    """The size in bytes."""
 
 
 class Handle(Struct, frozen=True, tag="handle", array_like=True, gc=False):
-    """A value in this process only. An op that consumes it may update it in place; a Save or Send turns it into a Blob."""
+    """A reference to a value that exists only in this process.
+
+    An op that consumes the value may update it in place. The host turns a handle into a `Blob` when it checkpoints or
+    sends it.
+    """
 
     name: ShortStr
 
     @property
     def transient(self) -> bool:
-        """Whether the name begins with `~`. The value is then any object but a dict, and is never encoded or sent. A Save keeps only the name: after
-        a crash, a move or a Rewind an op gets None for it. Until then it lives, whether the state names it or not (ADR 50)."""
+        """Whether the value is never encoded or sent, which a name that starts with `~` declares.
+
+        A transient value may be any object except a dict. A checkpoint keeps only its name, so an op gets None for it
+        after a crash, a move or a rollback. Until then the value lives on, whether or not the state refers to it (ADR
+        50).
+        """
         return self.name.startswith("~")
 
 
@@ -82,11 +115,17 @@ Ref = Blob | Handle
 
 
 class RowMessage(Struct, frozen=True):
-    """Base of messages that carry rows of a node's data. Hosts pass them on only with consent (fog_common.wire.data.consent)."""
+    """Base class of messages that carry raw rows of a node's data.
+
+    Hosts pass them on only if the nodes consent (see `fog_common.wire.data.consent`).
+    """
 
 
 class ForwardedRowMessage(RowMessage, frozen=True):
-    """Base of those that carry rows of others than the sender, to a task with data. Each owner must consent to the receiver as well."""
+    """Base class of messages that forward other nodes' rows to a task with data.
+
+    `owners` are the slots that the rows came from. Each of them must consent to the receiver as well.
+    """
 
     owners: Slots
 
@@ -99,51 +138,65 @@ OpParams = Annotated[dict[ShortStr, AnyFloat | Integer | Text], Meta(max_length=
 
 
 class Started(Struct, frozen=True, tag="Started"):
-    """The first event of a new task. roster: the live tasks of its node's table: this one, the root, those that it talks to, perhaps others."""
+    """The first event of a new task.
+
+    `roster` lists the live tasks in this node's placement table: this task, the root, the tasks that it talks to, and
+    perhaps others.
+    """
 
     roster: tuple[Peer, ...] = ()
 
 
 class Delivered(Struct, frozen=True, tag="Delivered"):
-    """A message whose blobs are all local."""
+    """A message has arrived, and all its blobs are on this node."""
 
     sender: str
-    """A task, or an ingress peer (Placement.ingress)."""
+    """A task, or an ingress peer, which is a client that may send requests to tasks (see `Placement.ingress`)."""
     message: Any
 
 
 class OpCompleted(Struct, frozen=True, tag="Ran"):
-    """An op ended: the `tag` of its Run, its outputs by name, its measured numbers."""
+    """An op has succeeded.
+
+    `tag` is the tag of its `RunOp`, `refs` are its outputs by name, and `numbers` are the metrics that it measured.
+    """
 
     tag: Tag
     refs: dict[str, Ref] = {}
     numbers: Metrics = {}
     seconds: NonNegativeFloat = 0.0
-    """For which the op kept this node busy."""
+    """How long the op kept this node busy."""
     result: Any = None
-    """Of a RunOpOnMessage."""
+    """The output `result` of a `RunOpOnMessage`."""
 
 
 class OpFailed(Struct, frozen=True, tag="Failed"):
-    """An op failed. tag: that of its Run; why: the reason, for a person."""
+    """An op has failed. `tag` is the tag of its `RunOp`, and `why` is a human-readable reason."""
 
     tag: Tag
     why: str
 
 
 class TimerFired(Struct, frozen=True, tag="Woke"):
-    """The time of the last `SetTimer` has come."""
+    """The time that the last `SetTimer` asked for has come."""
 
 
 class Joined(Struct, frozen=True, tag="Joined"):
-    """A task went live, or is live again as a new instance (on another node or worker). view: that of the new table."""
+    """A task has become live, either for the first time or as a new instance on another node or worker.
+
+    `view` is the version of the placement table that brought the change.
+    """
 
     peer: Peer
     view: int = 0
 
 
 class Left(Struct, frozen=True, tag="Left"):
-    """A task instance is gone. in_order: a new instance is live already and its `Joined` follows. view: that of the new table."""
+    """An instance of a task is gone.
+
+    `in_order` is true if a new instance is already live, in which case its `Joined` follows. `view` is the version of
+    the placement table that brought the change.
+    """
 
     peer: Peer
     in_order: bool = False
@@ -151,18 +204,22 @@ class Left(Struct, frozen=True, tag="Left"):
 
 
 class Restored(Struct, frozen=True, tag="Rewound"):
-    """The state is that of `SaveCheckpoint(label)`, after a crash, a move or a Rewind. roster: as in Started."""
+    """The state was restored from the checkpoint `label`, after a crash, a move to another node or a rollback.
+
+    `roster` lists the live tasks, as in `Started`.
+    """
 
     label: int
     roster: tuple[Peer, ...] = ()
     why: str = ""
-    """That of the Rewind, which the state does not know; '' after a crash or a move."""
+    """The reason given in the `RollBack`, which the restored state cannot know. It is empty after a crash or a move."""
 
 
 class TreeChanged(Struct, frozen=True, tag="Regrouped"):
-    """Only in a job whose tree may change: the tasks have these parents from now on. It also follows each Started and Rewound.
+    """The tasks have new parents in the aggregation tree.
 
-    tree: rises with each change. tasks: all that the table names, live or not.
+    Only a job whose tree may change gets this event, and there it also follows each `Started` and `Restored`. `tree` is
+    a version number that rises with each change. `tasks` lists every task in the placement table, live or not.
     """
 
     tree: int
@@ -170,14 +227,17 @@ class TreeChanged(Struct, frozen=True, tag="Regrouped"):
 
 
 class Nearby(Struct, frozen=True, tag="Nearby"):
-    """Only on nodes that move, in a method with `contacts`: the tasks that this node reaches directly now."""
+    """Lists the tasks that this node can reach directly at the moment.
+
+    Only mobile nodes get this event, and only in a method with `contacts`.
+    """
 
     seconds: dict[str, float]
-    """Task -> how long the contact is expected to last."""
+    """How long the contact with each task is expected to last."""
     at: float = 0.0
-    """Job time."""
+    """The job time of the observation."""
     link: NodeLink = NodeLink()
-    """The node's interface to them."""
+    """The network interface through which this node reaches them."""
 
 
 Event = (
@@ -200,32 +260,47 @@ Event = (
 
 
 class Send(Struct, frozen=True, tag="Send"):
-    """A message to one task, or to an ingress peer that the table names. keep: see the module text. latest: a newer message of its type to
-    that task makes it obsolete."""
+    """Send a message to one task, or to an ingress peer that the placement table names.
+
+    With `keep`, the message stays in the spool until the root's checkpoint with that label is safe. With `latest`, a
+    newer message of the same type to the same task makes it obsolete.
+    """
 
     to: ShortStr
     message: Any
     keep: CheckpointLabel | None = None
     latest: bool = False
     once: bool = False
-    """Send the message's refs as one-time bytes: crc only, no hash, never stored (activations, gradients)."""
+    """Whether the refs travel as one-time bytes, which have a CRC but no hash and are never stored. This suits
+    activations and gradients.
+    """
     defer_s: NonNegativeFloat = 0.0
-    """Seconds for which the refs' bytes stay here, because another task brings them. The message arrives as soon as the receiver has them, from
-    wherever; their digests are in this message, so no other task can change them."""
+    """How many seconds the bytes of the refs are held back, because another task is expected to bring them. The message
+    is delivered as soon as the receiver has the bytes from any source. It carries their digests, so no other task can
+    alter them.
+    """
     newest: NonNegativeInt = 0
-    """Not 0: of the unacknowledged messages of its type to that task only so many stay, so that a silent receiver costs bounded memory."""
+    """If not 0, only this many unacknowledged messages of this type to that task are kept. This bounds the memory that
+    an unresponsive receiver costs.
+    """
 
 
 class FrequentMessage(Struct, frozen=True, gc=False):
-    """Base of messages that come with each request. Their acknowledgement waits a little, so that several share one (ADR 33)."""
+    """Base class of messages that are sent for every inference request.
+
+    Their acknowledgements are delayed a little, so that several messages can share one (ADR 33).
+    """
 
 
 class InlineTensorMessage(Struct, frozen=True, gc=False):
-    """Base of messages whose fields of bytes hold tensors, which count as those of refs do."""
+    """Base class of messages whose `bytes` fields hold tensors, which count as traffic just as blobs do."""
 
 
 class CatchUpMessage(Struct, frozen=True):
-    """Base of messages that may bring a full model to a task that has joined or fallen behind. Such bytes are counted apart."""
+    """Base class of messages that may bring a full model to a task that has just joined or has fallen behind.
+
+    Their bytes are counted separately.
+    """
 
     @property
     def is_catch_up(self) -> bool:
@@ -233,18 +308,24 @@ class CatchUpMessage(Struct, frozen=True):
 
 
 class ExpiringMessage(Struct, frozen=True):
-    """Base of messages of which a spool need not keep all as they are."""
+    """Base class of messages that a spool may shrink or drop once it holds newer ones of the same type."""
 
     def expired_form(self, newer_count: int, keep: int) -> Self | None:
-        """What stays of a message in a spool that has so many newer ones of its type. keep: that of its Send.
+        """Return what the spool should keep of this message.
 
-        None: nothing, because a root that has lost its newest Saves asks for these rounds again.
+        Args:
+            newer_count: How many newer messages of this type the spool holds.
+            keep: The `keep` label of the message's `Send`.
+
+        Returns:
+            The message to keep, or None to drop it. Dropping is safe because a root that has lost its newest
+                checkpoints asks for those rounds again.
         """
         return self if newer_count < MAX_SPOOLED_PER_TYPE else None
 
 
 class Broadcast(Struct, frozen=True, tag="Cast"):
-    """A message to all live tasks of a role but the sender, published once. latest: as in Send."""
+    """Publish a message once for all live tasks of a role, except the sender. `latest` works as in `Send`."""
 
     role: ShortStr
     message: Any
@@ -252,7 +333,12 @@ class Broadcast(Struct, frozen=True, tag="Cast"):
 
 
 class RunOp(Struct, frozen=True, tag="Run"):
-    """A named tensor computation. into: handles for outputs, otherwise new ones; an input's handle is updated in place."""
+    """Run a named tensor computation.
+
+    `refs` are its inputs and `numbers` its scalar parameters. `tag` comes back in the event that ends the op. `into`
+    names the handles that receive outputs, and other outputs get new handles. Naming an input's handle there updates it
+    in place.
+    """
 
     op: ShortStr
     refs: dict[ShortStr, Ref]
@@ -262,65 +348,82 @@ class RunOp(Struct, frozen=True, tag="Run"):
 
 
 class RunOpOnMessage(RunOp, frozen=True, tag="RunOn"):
-    """A Run with a message as its input `argument`; its output `result` comes back in Ran (ADR 32). It must not stand behind a Save."""
+    """Run an op that takes a message as its input `argument` (ADR 32).
+
+    Its output `result` comes back in `OpCompleted`. This command must not follow a `SaveCheckpoint` in the same step.
+    """
 
     argument: Any = None
     concurrent: bool = field(default=False, name="aside")
-    """It runs in order with others of this kind, and at the same time as the ordinary ops."""
+    """Whether the op runs in parallel with ordinary ops. Concurrent ops still run in order among themselves."""
 
 
 class Cancel(Struct, frozen=True, tag="Cancel"):
-    """Forget a Run that has not begun; the event of one that has begun is not delivered."""
+    """Cancel the ops with this tag. An op that has already begun runs on, but its event is not delivered."""
 
     tag: Tag
 
 
 class SetTimer(Struct, frozen=True, tag="WakeAt"):
-    """Deliver `TimerFired` at job time `when`, in seconds; replaces the last SetTimer."""
+    """Deliver `TimerFired` at the job time `when`, in seconds. A task has one timer, so this replaces the last one."""
 
     when: Finite
 
 
 class SaveCheckpoint(Struct, frozen=True, tag="Save"):
-    """Make the state durable; see the module text. label: the round or step that all tasks of the job agree on."""
+    """Make the state durable, and hold back later messages until it is (see the module docstring).
+
+    `label` is the round or step number, on which all tasks of the job agree.
+    """
 
     label: CheckpointLabel
 
 
 class RollBack(Struct, frozen=True, tag="Rewind"):
-    """Go on from the task's newest Save at or below `label`: `Restored` follows, or `Started` if there is none. Commands behind it are dropped.
+    """Continue from the task's newest checkpoint at or below `label`.
 
-    It waits for nothing. What the task did since that Save is undone here: its ops, alarms, waiting events and messages that have not arrived, its
-    newer Saves, finished or not. Messages leave again once the disk has forgotten those Saves. Until then a crash, and until the next copy a move,
-    begins at an undone Save, as if there had been no Rewind: compare the label of `Restored` with the one that was agreed on.
+    `Restored` follows, or `Started` if there is no such checkpoint. Later commands of the same step are dropped.
+
+    The rollback takes effect at once. It undoes what the task has done on this node since that checkpoint: its ops,
+    timers, queued events, messages that have not arrived, and newer checkpoints, whether or not they were fully
+    written. Messages leave again once the disk has dropped those checkpoints.
+
+    A crash before that moment, or a move before the next replica has arrived, restores an undone checkpoint as if there
+    had been no rollback. A machine should therefore compare the label of `Restored` with the one agreed on.
     """
 
     label: CheckpointLabel
     why: Text = ""
-    """The reason, for the machine that goes on: see Rewound."""
+    """The reason, which the restored machine receives as `Restored.why`."""
 
 
 class CloseRound(Struct, frozen=True, tag="Close"):
-    """Root task only: a round is closed. Rounds close in order; a round closed again after a Rewind replaces the older record.
+    """Record that a round is complete. Only the root task may return this command.
 
-    The host reports the round to the coordinator once the root's Save of it is safe (ADR 8).
+    Rounds close in order, and a round that closes again after a rollback replaces the older record. The host reports a
+    round to the coordinator once the root's checkpoint of it is safe (ADR 8).
     """
 
     record: RoundRecord
 
 
 class ReportMetric(Struct, frozen=True, tag="Measure", omit_defaults=True):
-    """A number for the metrics, by its field's standard name (loss, accuracy, staleness_rounds …)."""
+    """Report the value of a metric under its standard name, such as loss, accuracy or staleness_rounds."""
 
     name: ShortStr
     value: AnyFloat
     reason: Literal[RefusalReason, ""] = ""
-    """Reason for which `value` things called `name` (updates, rows …) do not count: such values add up, all others replace the last one."""
+    """If set, `value` is a count of items of the kind `name` (updates, rows …) that were refused for this reason. These
+    counts add up, whereas any other value replaces the previous one.
+    """
 
 
 class Finish(Struct, frozen=True, tag="Finish"):
-    """The task's work is done; from the root task: the job is done. refs: the result (`weights`; the host adds Machine.kept_models, by the round's number);
-    why: the reason of a failure, or ''."""
+    """End the task. If the root task returns this command, it ends the job.
+
+    `refs` holds the result, with the model under `weights`. The host adds `Machine.kept_models` under their round
+    numbers. `numbers` are the final metrics. `why` is the reason for a failure, and is empty on success.
+    """
 
     refs: dict[ShortStr, Ref] = {}
     numbers: Metrics = {}
@@ -344,25 +447,46 @@ Command = (
 
 
 class Machine(Struct, kw_only=True):
-    """Base of all machines: a mutable struct whose fields are the whole state."""
+    """Base class of all task state machines: a mutable struct whose fields are the entire state.
+
+    A subclass must define `step`. The other methods are optional hooks, and those marked as pure must not change the
+    state. The module docstring describes what the host guarantees.
+    """
 
     def step(self, event: Event, now: float) -> list[Command]:
-        """Take an event and return commands. now: seconds of job time."""
+        """Handle one event.
+
+        Args:
+            event: What has happened.
+            now: The job time in seconds.
+
+        Returns:
+            The commands for the host to perform, in order.
+        """
         raise TypeError(f"{type(self).__name__} does not define step()")
 
     def waiting(self, now: float) -> Waiting | None:
-        """The reason for which this task waits now, or None. Pure."""
+        """Return what this task is waiting for, or None if it is not waiting. Pure."""
         return None
 
     def status_note(self) -> str:
-        """A remark for a person, e.g. a choice that the task made and its reason; '' = none. Pure."""
+        """Return a remark for the user, such as a choice that the task made and why, or an empty string. Pure."""
         return ""
 
     def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
-        """Root task only: commands that lead to a Finish, because the job must end (a budget is used up) with the model of this state.
+        """Begin to end the job early with the model in this state, for example because a budget is used up.
 
-        The state is that of its newest Save; its alarm is off, and events come until the Finish. By default the result is the state's
-        `weights`, the newest whole model; a method that keeps its model in parts, or elsewhere, overrides this. roster: as in Rewound.
+        The host calls this only on the root, after restoring its newest checkpoint and clearing its timer. Events keep
+        arriving until the machine returns `Finish`. By default the result is the state's `weights`, the newest full
+        model. A method that keeps its model in parts, or elsewhere, must override this.
+
+        Args:
+            reason: Why the job must end.
+            roster: The live tasks, as in `Restored`.
+            now: The job time in seconds.
+
+        Returns:
+            Commands that lead to a `Finish`.
         """
         weights: Ref | None = getattr(self, "weights", None)
         if weights is None:
@@ -370,43 +494,69 @@ class Machine(Struct, kw_only=True):
         return [Finish({"weights": weights}, self.latest_metrics())]
 
     def kept_models(self) -> dict[int, Ref]:
-        """Root task only: models of earlier rounds that go with the result; by default those of the state's `round_log`. Pure."""
+        """Return the models of earlier rounds that belong to the job's result, by round. Pure.
+
+        Only the root is asked. By default the models come from the state's `round_log`.
+        """
         models: dict[int, Ref] = getattr(self._round_log(), "kept", {})
         return models
 
     def personalised_model(self, shared: Ref | None) -> Ref | RunOp | None:
-        """Task with data only: its model for the job's result, whole or the blocks that replace shared ones; or the op that gives it as `own` or
-        `weights`; None before it has one. shared: the result's weights, if the method derives models from them. Pure (ADR 44)."""
+        """Return this task's personalised model for the job's result (ADR 44). Pure.
+
+        Only tasks with data are asked.
+
+        Args:
+            shared: The weights of the job's result, if the method derives personalised models from them.
+
+        Returns:
+            A ref to the full model or to the blocks that replace shared ones, or an op that produces the model as its
+                output `own` or `weights`. None if the task has no model yet.
+        """
         return None
 
     def state_for_replica(self) -> Self | None:
-        """The state for the copy of a Save, if that leaves out values; the task must be able to go on from it (ADR 40). Pure."""
+        """Return a smaller state for the replica of a checkpoint, or None to replicate the full state. Pure.
+
+        The task must be able to continue from the smaller state (ADR 40).
+        """
         return None
 
     def state_for_checkpoint(self) -> Self | None:
-        """The state for a Save, if that leaves out an update which the task makes again when it is called (ADR 27). Such a Save holds neither the
-        spool nor the commands behind it. Pure."""
+        """Return a smaller state for the checkpoint, or None to store the full state. Pure.
+
+        The smaller state leaves out an update that the task computes again when it is asked for it (ADR 27). Its
+        checkpoint holds neither the spool nor the commands that follow the `SaveCheckpoint`.
+        """
         return None
 
     def latest_metrics(self) -> Metrics:
-        """Root task only: numbers of the newest closed round, by default those of the state's `round_log`; {} before the first. Pure."""
+        """Return the metrics of the newest closed round, or an empty dict before the first. Pure.
+
+        Only the root is asked. By default the metrics come from the state's `round_log`.
+        """
         return dict(getattr(self._round_log(), "latest_metrics", {}))
 
     def serving(self) -> ServingState | None:
-        """None unless the task serves; only then it gets the events of fog_common.runtime.serving_events. Pure."""
+        """Return the task's serving state, or None if it does not serve a model. Pure.
+
+        Only a task that serves gets the events of `fog_common.runtime.serving_events`.
+        """
         return None
 
     def take_request_sample(self, max_requests: int) -> Any:
-        """A task that serves: hand over a sample of the requests since the last call, and keep at most so many for the next. No step depends
-        on them."""
+        """Hand over a sample of the requests that were served since the last call.
+
+        The task keeps at most `max_requests` requests for the next call. No step may depend on the sample.
+        """
         return None
 
     def serving_counters(self) -> dict[str, float]:
-        """A task that serves: its counters for the metrics, which only grow. Pure."""
+        """Return the metric counters of a task that serves. They never decrease. Pure."""
         return {}
 
     def progress(self) -> int:
-        """The round that the task works on, for which its bytes and joules count; 0: none. Pure."""
+        """Return the round that the task is working on, or 0 if none. Its traffic and energy count towards it. Pure."""
         return 0
 
     def _round_log(self) -> Any:

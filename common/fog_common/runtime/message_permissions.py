@@ -1,9 +1,15 @@
-"""Who may say what to whom, and what comes of it: one row for each message of the wire. docs/design/security.md names this command:
+"""The table of who may send each wire message to whom, and what the message can cause.
+
+docs/design/security.md refers to this command, which prints the table:
 
     python -m fog_common.runtime.message_permissions
 
-A sender is the user that the broker authenticated; what a message says of itself counts only if it agrees. Tests hold the rows against the
-unions of messages, and against what coordinator and agent do with a message of each sender.
+The sender of a message is the user that the broker authenticated. What a message claims about its origin counts only if
+it agrees with that. Tests check the rows against the unions of message types, and against what the coordinator and the
+agent do with a message from each kind of sender.
+
+In the rows, a job's "table" is its placement of tasks on nodes, its "root" is the task whose checkpoints make a round
+final, and a "verb" is the command of an API request. To "seal" means to protect cryptographically.
 """
 
 from __future__ import annotations
@@ -33,11 +39,11 @@ from fog_common.wire.files.chunks import ChunkQuery, ChunkRefusal
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest, Renewal
 
 Party = Literal["node", "coordinator", "operator", "host"]
-"""A node: its agent. A host: the worker of a job on a node."""
+"""Who sends or receives. "node" is a node's agent, and "host" is the worker process of one job on a node."""
 
 
 class MessageRule(NamedTuple):
-    """speaker, hearer: parties, or `all`; who: the condition on the speaker; effect: all that the message can do."""
+    """One row of the table. `condition` restricts the sender, and `effect` is everything that the message can do."""
 
     message: type[Any]
     sender: Party | Literal["all"]
@@ -174,7 +180,7 @@ RULES: Final = (
 
 
 def markdown_lines() -> Iterator[str]:
-    """The table in Markdown."""
+    """Yield the lines of the table in Markdown."""
     yield "| message | who may send it | to | effect |"
     yield "|---|---|---|---|"
     for rule in RULES:

@@ -1,7 +1,11 @@
-"""The end of a job whose nodes have models of their own. Pure (ADR 44).
+"""Collects the nodes' personalised models at the end of a job (ADR 44). Does no I/O.
 
-The root's host holds its machine's Finish back, and gives the task's events to a Collector. The host of each slot answers in place of its
-machine. Nothing of this is in a Save: a root that falls back finishes again, and so asks again.
+When the machine of the root task (the server) returns `Finish`, its host holds the command back and passes the task's
+events to a `ModelCollector`. On each node with data, a `ModelProvider` answers on behalf of the machine. None of this
+is checkpointed: a root that is restored finishes again, and so asks again.
+
+A slot is one node's numbered share of the training data. In op names, op inputs and wire tags, "own" means
+personalised, and "shared" is the global model.
 """
 
 from __future__ import annotations
@@ -37,73 +41,88 @@ from fog_common.transfer.frames import is_hash
 from fog_common.wire.control.personalised_models import MissingModelReason
 
 RESTART_GRACE_S: Final = 10.0
-"""Wait for a task that is not live, since a worker that restarts is back within this time."""
+"""How long to wait for a task that is not live. A worker that restarts is back within this time."""
 KEEP_MODEL_OP: Final = "keep_own_model"
-"""The op, of no method, that writes `own` over `shared` to the node's disk."""
+"""The built-in op that lays the personalised weights over the shared ones and writes the model to the node's disk."""
 _OP_TAG: Final = "own model"
 
 
 class CollectionPolicy(Struct, frozen=True):
-    """How a job collects. Each host has them from the job's spec, so that no root can fetch a model that is to stay."""
+    """How a job collects personalised models.
+
+    Each host derives the policy from the job's spec itself, so that a root cannot fetch a model that must stay on its
+    node.
+    """
 
     role: str
-    """Of the tasks that have the models."""
+    """The role of the tasks that have the models."""
     derived_from_shared: bool
-    """A task makes its model of the result's weights."""
+    """Whether a task derives its model from the weights of the job's result."""
     overlays_shared: bool
-    """The result's weights are a model, and give the tensors that an own one lacks."""
+    """Whether the result's weights are a model, which supplies the tensors that a personalised model lacks."""
     stays_on_node: bool
     wait_s: float
     max_total_bytes: int
-    """Of all models together."""
+    """The limit on the size of all collected models together."""
     withheld: bool = False
-    """The model of this host's node stays, whatever the job says."""
+    """Whether this node keeps its model, whatever the job asks for."""
 
 
 class CollectionMessage(Struct, frozen=True):
-    """Base of messages whose bytes count as the job's result."""
+    """Base class of the collection's messages. Their traffic is counted as part of the job's result."""
 
 
 class PersonalisedModelRequest(CollectionMessage, frozen=True, tag="OwnWanted"):
-    """Root -> tasks with data, at least once. shared: the result's weights, if a node needs them."""
+    """The root's request for a task's model, sent at least once.
+
+    `shared` holds the weights of the job's result, if the node needs them.
+    """
 
     shared: Ref | None = None
 
 
 class PersonalisedModelReply(CollectionMessage, frozen=True, tag="OwnModel"):
-    """The answer: a model, or why it does not come. The first one of a slot counts."""
+    """A task's model, or the reason why it sends none. Only the first answer of a slot counts."""
 
     model: Ref | Literal["stays", "untrained", "failed", "lacks_shared"]
-    """lacks_shared: the node's owner keeps the model at home, and the question is to come again with the shared weights."""
+    """With "lacks_shared", the node keeps its model, and asks the root to repeat the request with the shared weights.
+    """
 
 
 COLLECTION_MESSAGES: Final = (PersonalisedModelRequest, PersonalisedModelReply)
 
 
 class ModelCollector(Struct):
+    """The root's side of the collection, a state machine that takes over once the root's machine has finished.
+
+    It broadcasts a request, and repeats it to each task that rejoins. It returns the withheld `Finish` when every task
+    has answered or the deadline has passed. A slot without an answer is then recorded as "away" if its task is offline,
+    and as "silent" otherwise.
+    """
+
     policy: CollectionPolicy
     finish: Finish
-    """Of the root's machine."""
+    """The command that the root's machine returned."""
     started_at: float
     pending_slots: dict[str, int]
-    """Task -> slot, of those that have not answered."""
+    """The slot of each task that has not answered."""
     offline_tasks: set[str]
-    """Those of them that are not live."""
+    """The pending tasks that are not live."""
     left_at: float
-    """Time at which the last of these left."""
+    """When the last of the offline tasks left."""
     models: dict[int, Blob | MissingModelReason] = field(default_factory=dict)
-    """By slot; of all slots once the Finish is returned."""
+    """Each slot's model, or why it is missing. It covers all slots once `Finish` has been returned."""
     size_heap: list[tuple[int, int]] = field(default_factory=list)
-    """Heap of (-bytes, slot) of the models that are held."""
+    """A heap of (-bytes, slot) of the collected models, so that the largest comes first."""
     collected_bytes: int = 0
     sent_shared_to: set[str] = field(default_factory=set)
-    """Tasks that have got the shared weights at their request."""
+    """The tasks that asked for the shared weights and were sent them."""
     timer_at: float | None = None
     finished: bool = False
 
     @classmethod
     def of(cls, policy: CollectionPolicy, finish: Finish, peers: Iterable[Peer], now: float) -> ModelCollector:
-        """peers: of the table, live or not. The first event must be Started."""
+        """Create a collector for the tasks in `peers`, live or not. Its first event must be `Started`."""
         owners = [peer for peer in peers if peer.role == policy.role]
         return cls(
             policy,
@@ -169,6 +188,7 @@ class ModelCollector(Struct):
         return PersonalisedModelRequest(self.finish.refs.get("weights") if needs_shared else None)
 
     def _deadline(self) -> float:
+        """Return when to give up, which is earlier if all pending tasks are offline."""
         latest = self.started_at + self.policy.wait_s
         return (
             min(latest, self.left_at + RESTART_GRACE_S)
@@ -177,7 +197,10 @@ class ModelCollector(Struct):
         )
 
     def _add_model(self, slot: int, model: Ref | MissingModelReason) -> None:
-        """The largest models go first, so that no node can push out those of the others."""
+        """Record a slot's answer.
+
+        If the models exceed the size limit, the largest are dropped first, so that no node can push out the others'.
+        """
         if isinstance(model, str):
             self.models[slot] = model
         elif self.policy.stays_on_node or not (isinstance(model, Blob) and is_hash(model.digest)):
@@ -192,15 +215,15 @@ class ModelCollector(Struct):
 
 
 class ModelProvider(Struct):
-    """The part of a task with data. It makes one model at a time, for the newest question."""
+    """A data-holding task's side of the collection. It prepares one model at a time, for the newest request."""
 
     policy: CollectionPolicy
     request: PersonalisedModelRequest | None = None
     request_count: int = 0
-    """Questions so far, of which the number is in the tags."""
+    """The number of requests so far. Op tags carry it, so that an op for an outdated request can be recognised."""
 
     def step(self, machine: Machine, root: str, event: Event) -> list[Command] | None:
-        """None for an event that is the machine's."""
+        """Handle an event of the collection. Return None for any other event, which is then the machine's to handle."""
         match event:
             case Delivered(sender, PersonalisedModelRequest() as request) if sender == root:
                 busy, self.request, self.request_count = self.request is not None, request, self.request_count + 1
@@ -239,6 +262,7 @@ class ModelProvider(Struct):
         )
 
     def _send_or_keep(self, root: str, model: Ref | None) -> list[Command]:
+        """Send the model to the root, or write it to this node's disk if it must stay here."""
         assert self.request is not None
         if model is None or not self._stays_on_node:
             return self._reply(root, PersonalisedModelReply(model or "untrained"))

@@ -1,4 +1,10 @@
-"""A placement of the coordinator as the host of one node reads it: the node of each task, the tasks of this node, the buddies."""
+"""One node's view of where the tasks of a job run and which nodes hold the replicas of their checkpoints.
+
+The coordinator sends each node a `Placement`, whose version number is the *view*. The *root* is the task whose
+checkpoints make a round final. An *incarnation* numbers the successive worker processes of a job on a node. An *ingress
+peer* is a client that has no task but may send requests to tasks. `Placement.buddies` maps each task to its replica
+holder.
+"""
 
 from __future__ import annotations
 
@@ -12,19 +18,23 @@ from fog_common.wire.control.messages import Placement
 from fog_common.wire.topics import BULK, SESSION_SEPARATOR
 
 MAX_NAMED_BROADCASTERS: Final = 8
-"""Nodes by whose names a host subscribes to casts. Where more may cast to one role, it subscribes to those of any node: filters by name would
-grow with the square of the nodes."""
+"""The most nodes whose broadcasts to one role a host subscribes to by name. With more, it subscribes to those of any
+node, because the number of topic filters would otherwise grow with the square of the number of nodes.
+"""
 MAX_LIKELY_SENDERS: Final = 16
 
 
 class PlacementTable:
-    """Immutable: a newer view is a new table. A host begins with an empty table of view 0."""
+    """An immutable placement with the look-ups that a host needs.
+
+    A newer view is a new table. A host starts with an empty table of view 0.
+    """
 
     def __init__(self, me: Address, incarnation: int, placement: Placement | None = None) -> None:
-        """me, incarnation: address and incarnation of this node's worker of the job."""
+        """Index a placement for the worker that has the address `me` and this incarnation."""
         self.placement = placement if placement is not None else Placement("", 0, "", ())
         self.peers = {peer.task: peer for peer in self.placement.tasks}
-        """The tasks that this node is told of by name, including those whose node is gone."""
+        """The tasks that the placement names, including those whose node is gone."""
         self._me = me
         self._incarnation = incarnation
         self._local_peers = [peer for peer in self.peers.values() if peer.node == me.node]
@@ -36,12 +46,15 @@ class PlacementTable:
         return self.placement.view
 
     def view_of(self, node: str) -> int:
-        """View from which that node's table agrees with this one on the rows that both have; '': the view that all nodes are told."""
+        """Return the view from which that node's table agrees with this one on the entries that both have.
+
+        For an empty node name, return the view that all nodes are sent.
+        """
         placement = self.placement
         return placement.views.get(node, placement.view if placement.base_view is None else placement.base_view)
 
     def lag_of(self, node: str) -> int:
-        """Views by which that node's table may be older than this one."""
+        """Return by how many views that node's table may be older than this one."""
         return max(0, self.view - self.view_of(node))
 
     @property
@@ -50,7 +63,7 @@ class PlacementTable:
 
     @property
     def root_since(self) -> int:
-        """View in which the present instance of the root was placed; 0 without one."""
+        """The view in which the current instance of the root was placed, or 0 if there is none."""
         root = self.peers.get(self.root)
         return 0 if root is None else root.since
 
@@ -58,6 +71,7 @@ class PlacementTable:
         return tuple(peer for peer in self.peers.values() if peer.live)
 
     def is_local(self, task: str) -> bool:
+        """Whether the task is placed on this worker, and not on another node or another incarnation of it."""
         peer = self.peers.get(task)
         return peer is not None and peer.node == self._me.node and peer.incarnation == self._incarnation
 
@@ -66,35 +80,36 @@ class PlacementTable:
         return node in self._peer_by_node
 
     def tier_of(self, node: str) -> str:
-        """Tier of a node with a task; `cloud` for any other."""
+        """Return the tier of a node that has a task, and `cloud` for any other node."""
         return self._peer_by_node[node].tier if node in self._peer_by_node else "cloud"
 
     def is_silent(self, task: Peer) -> bool:
-        """Whether the table counts a task of this node as gone; the task goes on, and may be live again unchanged."""
+        """Whether the table lists a task of this node as not live, but has not moved it.
+
+        The task keeps running, and may become live again unchanged.
+        """
         peer = self.peers.get(task.task)
         return peer is not None and not peer.live and (peer.node, peer.since) == (self._me.node, task.since)
 
     def keeps_running(self, task: Peer) -> bool:
-        """Whether a task that runs here goes on under this table."""
+        """Whether a task that runs here continues under this table."""
         return self.is_local(task.task) or self.is_silent(task)
 
     def local_tasks_of_role(self, role: str) -> list[str]:
-        """Tasks of that role on this node."""
         return [peer.task for peer in self._local_peers if peer.role == role]
 
     def local_roles(self) -> set[str]:
-        """Roles of this node's tasks."""
         return {peer.role for peer in self._local_peers}
 
     def incarnation(self, node: str) -> int:
-        """Incarnation of the node's live worker; 0 if it has none."""
+        """Return the incarnation of the node's live worker, or 0 if it has none."""
         return self._incarnations.get(node, 0)
 
     @cached_property
     def upstream_nodes(self) -> dict[str, int]:
-        """Node -> incarnation of those whose word on the root's Saves counts here: the root's, and those of the tasks above this node's.
+        """The nodes, with their incarnations, that this node trusts to say which checkpoint of the root is safe.
 
-        None on the root's own node, which knows best.
+        They are the nodes of the root and of the parents of this node's tasks. The root's node needs none.
         """
         if self.is_local(self.root):
             return {}
@@ -104,7 +119,7 @@ class PlacementTable:
 
     @cached_property
     def downstream_peers(self) -> tuple[Peer, ...]:
-        """Live tasks of other nodes that hear of the root's Saves from this one; one a node."""
+        """One live task of each other node that learns from this node which checkpoint of the root is safe."""
         nodes = {
             peer.node: peer
             for peer in self.peers.values()
@@ -113,9 +128,10 @@ class PlacementTable:
         return tuple(nodes.values())
 
     def broadcaster_nodes(self, role: str, may_broadcast: Callable[[str, str], bool]) -> set[str]:
-        """Other nodes that may cast to the role: those of its casters, and those with copies, where a caster goes on if its node is lost.
+        """Return the other nodes that may broadcast to the role.
 
-        {''}: any node; see CASTERS.
+        They are the nodes of the tasks that may broadcast, and those tasks' replica holders, where a task continues if
+        its node is lost. Above `MAX_NAMED_BROADCASTERS` nodes the result is `{""}`, which stands for any node.
         """
         tasks = [peer for peer in self.peers.values() if may_broadcast(peer.role, role)]
         nodes = {node for peer in tasks for node in (peer.node, self.placement.buddies.get(peer.task, "")) if node} - {
@@ -124,7 +140,7 @@ class PlacementTable:
         return nodes if len(nodes) <= MAX_NAMED_BROADCASTERS else {""}
 
     def likely_senders(self) -> list[Address]:
-        """The other live nodes if they are few, otherwise those above this one."""
+        """Return the addresses of the other live nodes if they are few, and otherwise those of the upstream nodes."""
         nodes = [node for node in self._incarnations if node != self._me.node]
         return [
             address
@@ -133,25 +149,25 @@ class PlacementTable:
         ]
 
     def holds_replicas_of(self, task: str) -> bool:
-        """Whether this node keeps copies of the task's Saves."""
+        """Whether this node is the task's replica holder."""
         return self.placement.buddies.get(task) == self._me.node
 
     def replica_holder(self, task: str) -> str:
-        """The other node that keeps copies of the task's Saves; '' if none does."""
+        """Return the other node that holds the replicas of the task's checkpoints, or an empty string if none does."""
         replica_holder = self.placement.buddies.get(task, "")
         return "" if replica_holder == self._me.node else replica_holder
 
     def checkpoint_source(self, task: str) -> str:
-        """The other node that may have the task's newest Save; '' if there is none."""
+        """Return the other node that may have the task's newest checkpoint, or an empty string if there is none."""
         source = self.placement.fetch.get(task, "")
         return "" if source == self._me.node else source
 
     def is_ingress(self, name: str) -> bool:
-        """A peer without a task in the table that may ask tasks, or a session of it. A task's name is the task's."""
+        """Whether the name is an ingress peer or one of its sessions. A task with the same name takes precedence."""
         return name.partition(SESSION_SEPARATOR)[0] in self.placement.ingress and name not in self.peers
 
     def may_send_request(self, ingress: str, to: str) -> bool:
-        """Whether the ingress peer may ask that task, or all tasks of that role."""
+        """Whether the ingress peer may send requests to `to`, which is a task or a role."""
         peer = self.peers.get(to)
         return (
             self.is_ingress(ingress)
@@ -162,7 +178,10 @@ class PlacementTable:
         return Address(peer.node, peer.site, peer.tier, self._me.kind)
 
     def address_of(self, node: str) -> Address | None:
-        """Address of that node's host, or of a session of an ingress peer; None if the table does not name it, or without a site."""
+        """Return the address of a node's host, or of a session of an ingress peer.
+
+        Return None if the table does not name it or gives no site for it.
+        """
         if (peer := self._peer_by_node.get(node)) is not None:
             return self.address(peer) if peer.site else None
         user, _, session = node.partition(SESSION_SEPARATOR)

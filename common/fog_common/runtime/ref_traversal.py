@@ -1,4 +1,8 @@
-"""Walks over the refs in a value: a machine's state, a command, a message. Pure."""
+"""Finds and replaces the refs in a machine's state, a command or a message.
+
+A ref stands for a value such as a model's weights. It is either a `Blob` (bytes named by their digest) or a `Handle` (a
+value in this process).
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ T = TypeVar("T")
 
 
 _REF_FREE_TYPES = frozenset({int, float, str, bytes, bool, type(None), Slots, Peer, NodeLink, RoundRecord, Waiting})
-"""Types that hold no refs: most parts of a machine's state."""
+"""Types that cannot hold refs, and so need not be searched. They make up most of a machine's state."""
 
 
 def _holds_refs(annotation: Any) -> bool:
@@ -33,7 +37,7 @@ def _holds_refs(annotation: Any) -> bool:
 
 @cache
 def _ref_fields(kind: type) -> tuple[str, ...]:
-    """Fields of a struct that may hold refs, by their declared types; () for any other class."""
+    """Return the fields of a struct whose declared types may hold refs. Any other class has none."""
     if not issubclass(kind, Struct) or kind in _REF_FREE_TYPES:
         return ()
     try:
@@ -43,7 +47,7 @@ def _ref_fields(kind: type) -> tuple[str, ...]:
 
 
 def refs_in(value: Any) -> list[Ref]:
-    """Every Blob and Handle reachable from a struct, mapping or sequence."""
+    """Return every `Blob` and `Handle` that is reachable from a struct, dict, list or tuple."""
     refs, stack = [], [value]
     while stack:
         part = stack.pop()
@@ -63,7 +67,7 @@ def refs_in(value: Any) -> list[Ref]:
 
 
 def map_refs(value: T, change: Callable[[Ref], Ref]) -> T:
-    """A copy of `value` with every ref replaced by change(ref). Parts without refs are shared, not copied."""
+    """Return a copy of `value` with every ref replaced by `change(ref)`. Unchanged parts are shared, not copied."""
     result: Any = value
     kind: type = type(value)
     if kind in _REF_FREE_TYPES:

@@ -1,4 +1,9 @@
-"""Values and bytes behind the refs of one process: values by handle, bytes by digest; a sweep drops those that no task needs."""
+"""Stores the values and bytes that the refs of one process point to.
+
+State machines refer to tensors only by refs. A `Handle` names a live value of one task, and a `Blob` names encoded
+bytes by their digest. A transient handle names a value that is never encoded, checkpointed or sent. Garbage collection
+drops whatever no task refers to any more.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +18,7 @@ from fog_common.transfer.frames import is_hash
 
 
 class Codec(Protocol):
-    """Encodes values as bytes and decodes them; chosen by the op backend."""
+    """Converts between values and bytes. The backend that runs the ops (tensor computations) chooses the codec."""
 
     def encode(self, value: Any) -> bytes | bytearray | memoryview: ...
 
@@ -22,15 +27,18 @@ class Codec(Protocol):
 
 @runtime_checkable
 class CompletingCodec(Protocol):
-    """A codec whose weights differ from the job's result: they lack a frozen base that all nodes have, or carry a strategy's arrays."""
+    """A codec whose weights are not exactly the model that the job must deliver.
+
+    They may lack a frozen base that all nodes have, or carry extra arrays of an aggregation strategy.
+    """
 
     def complete(self, content: bytes | bytearray | memoryview) -> bytearray | memoryview | None:
-        """Return the whole model and nothing else, encoded; None if the weights are just that."""
+        """Return the encoded full model without any extras, or None if `content` already is exactly that."""
         ...
 
 
 class Disk(Protocol):
-    """Blobs that a Save made durable."""
+    """Read access to the blobs that checkpoints have made durable."""
 
     def read(self, digest: str) -> memoryview | None: ...
 
@@ -41,13 +49,13 @@ class NoDisk:
 
 
 class BlobTable(Blobs):
-    """Bytes by digest, in memory and on the disk; durable bytes may leave the memory and are read again."""
+    """Bytes by digest, in memory and on the disk. Durable bytes may be dropped from memory and read again later."""
 
     def __init__(self, disk: Disk | None = None) -> None:
         self._memory: dict[str, memoryview] = {}
         self._disk: Disk = disk or NoDisk()
         self.size_bytes = 0
-        """Bytes in memory."""
+        """The total size of the blobs in memory."""
 
     def get(self, digest: str) -> memoryview | None:
         in_memory = self._memory.get(digest)
@@ -59,7 +67,10 @@ class BlobTable(Blobs):
             self.size_bytes += len(content)
 
     def pin(self, blobs: Iterable[Blob]) -> bool:
-        """Map blobs into memory until the next keep_only, so that they outlive their files; False if one is missing."""
+        """Map blobs into memory until the next `keep_only`, so that they outlive their files.
+
+        Return False if one of them is missing.
+        """
         for blob in blobs:
             content = self.get(blob.digest)
             if content is None:
@@ -68,7 +79,10 @@ class BlobTable(Blobs):
         return True
 
     def page_out(self, digest: str) -> memoryview | None:
-        """Hold a durable blob as its mapped file in place of its bytes, and return that; None if it is not in both places."""
+        """Replace a durable blob's bytes in memory by a mapping of its file, and return the mapping.
+
+        Return None unless the blob is both in memory and on the disk.
+        """
         if digest not in self._memory or (mapped := self._disk.read(digest)) is None:
             return None
         self._memory[digest] = mapped
@@ -90,7 +104,7 @@ def is_transient(ref: Ref) -> bool:
 
 
 def refuse_transient(refs: Iterable[Ref], task: str) -> None:
-    """OpError if one of these refs, which are to leave the task, is transient."""
+    """Raise `OpError` if any of these refs, which are about to leave the task, is transient."""
     for ref in refs:
         if isinstance(ref, Handle) and ref.transient:
             raise OpError(
@@ -99,30 +113,33 @@ def refuse_transient(refs: Iterable[Ref], task: str) -> None:
 
 
 class RefStore:
-    """The refs of one host. A handle belongs to one task. Op threads call `store`, the host's thread everything else."""
+    """Resolves the refs of one host, and encodes values as blobs on demand.
+
+    Each handle belongs to one task. The threads that run ops call `store`, and the host's thread calls everything else.
+    """
 
     def __init__(self, codec: Codec, blobs: BlobTable, one_time_prefix: str) -> None:
         self.blobs = blobs
         self._codec = codec
         self._values: dict[tuple[str, str], Any] = {}
         self._encoded: dict[tuple[str, str], Blob] = {}
-        self._transient: dict[tuple[str, str], tuple[int, Any]] = {}  # -> (epoch of the task, value)
+        self._transient: dict[tuple[str, str], tuple[int, Any]] = {}  # holds (epoch of the task, value)
         self._prefix = one_time_prefix
         self._one_time_count = 0
         self._handle_count = 0
-        self._size_after_gc = (0, 0)  # entries and bytes left by the last sweep
-        self._garbage_estimate_bytes = 0  # of blobs that were made, or that ops have read, since then
+        self._size_after_gc = (0, 0)  # entries and bytes left by the last garbage collection
+        self._garbage_estimate_bytes = 0  # size of the blobs that were encoded, or read by ops, since then
 
     @property
     def needs_gc(self) -> bool:
-        """Whether enough entries or bytes arrived or were used up since the last sweep to be worth a walk over all tasks."""
+        """Whether enough has been added or consumed since the last garbage collection to justify another."""
         entries, size = self._size_after_gc
         if self._garbage_estimate_bytes > (2 << 20) + (32 << 10) * entries:
             return True
         return len(self._values) + len(self.blobs) > 2 * entries + 8 or self.blobs.size_bytes > 1.5 * size + (8 << 20)
 
     def record_consumed(self, refs: Iterable[Ref]) -> None:
-        """An op on these refs has ended, so their bytes may be needed no more."""
+        """Record that an op on these refs has ended, so that their bytes may now be garbage."""
         self._garbage_estimate_bytes += sum(ref.size for ref in refs if isinstance(ref, Blob))
 
     def new_handle(self) -> Handle:
@@ -130,9 +147,10 @@ class RefStore:
         return Handle(f"h{self._handle_count}")
 
     def store(self, task: str, handle: Handle, value: Any, epoch: int = 0) -> None:
-        """Keep an op's output. A handle that is stored again (updated in place) loses its encoded bytes.
+        """Store an op's output. Storing a handle again (an update in place) invalidates its encoded bytes.
 
-        epoch: of the op. A transient value counts only in it, since an op may end after its task has gone back.
+        `epoch` identifies the instance of the task that began the op. A transient value is valid only in that epoch,
+        because an op may end after its task has rolled back.
         """
         if handle.transient:
             self._transient[task, handle.name] = epoch, value
@@ -141,7 +159,11 @@ class RefStore:
         self._values[task, handle.name] = value
 
     def value(self, task: str, ref: Ref, epoch: int = 0) -> Any:
-        """Value of a ref for an op; None for a handle without a value yet. OpError if the blob's bytes are missing."""
+        """Return the value of a ref as input for an op, or None for a handle that has no value yet.
+
+        Raises:
+            OpError: The blob's bytes are missing.
+        """
         if isinstance(ref, Handle):
             if ref.transient:
                 stored_epoch, value = self._transient.get((task, ref.name), (epoch, None))
@@ -153,7 +175,13 @@ class RefStore:
         return self._codec.decode(content)
 
     def blob(self, task: str, ref: Ref, once: bool = False) -> Blob:
-        """The ref as immutable bytes, encoded at most once. once: named by a number instead of a hash. OpError for a handle without a value."""
+        """Return the ref as a blob, reusing an earlier encoding if there is one.
+
+        With `once`, the bytes will be sent only once, so they are named by a counter instead of being hashed.
+
+        Raises:
+            OpError: The handle is transient or has no value yet.
+        """
         if isinstance(ref, Blob):
             return ref if once or is_hash(ref.digest) else self._to_hashed_blob(ref)
         key = (task, ref.name)
@@ -176,7 +204,7 @@ class RefStore:
         return blob
 
     def full_model_blob(self, task: str, ref: Ref) -> Blob:
-        """As `blob`, for a model of the job's result: see `CompletingCodec`."""
+        """Return a model of the job's result as a blob, completed if the codec is a `CompletingCodec`."""
         blob = self.blob(task, ref)
         if not isinstance(self._codec, CompletingCodec):
             return blob
@@ -187,7 +215,7 @@ class RefStore:
         return blob
 
     def _to_hashed_blob(self, one_time_blob: Blob) -> Blob:
-        """Bytes that another host sent once, under the name by which they may be stored and passed on."""
+        """Name one-time bytes from another host by their hash, so that they can be stored and passed on."""
         content = self.blobs.get(one_time_blob.digest)
         if content is None:
             raise OpError(f"blob {one_time_blob.digest[:40]} ({one_time_blob.size} B) is not here")
@@ -196,7 +224,10 @@ class RefStore:
         return blob
 
     def page_out(self, blob: Blob, busy: Container[tuple[str, str]]) -> None:
-        """Free the memory of a blob that is on the disk, and of the read-only values that lie in it. busy: (task, handle) that ops may store."""
+        """Free the memory of a blob that is on the disk, and of the read-only values that it encodes.
+
+        `busy` holds the (task, handle name) pairs that running ops may write to. Their values are left alone.
+        """
         if (mapped := self.blobs.page_out(blob.digest)) is not None:
             for key, encoded in list(self._encoded.items()):
                 if encoded == blob and key not in busy and getattr(self._values.get(key), "frozen", False):
@@ -210,11 +241,16 @@ class RefStore:
             self._encoded.pop(key, None)
 
     def drop_unreachable(self, handles: set[tuple[str, str]], digests: set[str], peer_count: int = 0) -> None:
-        """Drop all values but those of `handles`, (task, name), and all blobs in memory but those of `digests` and `handles`.
+        """Drop every value and every blob in memory that is not listed.
 
-        peers: tasks of the host's table. A walk takes longer with each, so that the next one waits for more entries.
+        Args:
+            handles: The (task, handle name) pairs whose values, and their encodings, are still needed.
+            digests: The further blobs that are still needed.
+            peer_count: The number of tasks in the placement table. More tasks make a collection slower, so the next one
+                waits for more new entries.
         """
-        for key in [key for key in list(self._values) if key not in handles]:  # a copy: op threads store meanwhile
+        # Iterate over a copy, because op threads may store values meanwhile.
+        for key in [key for key in list(self._values) if key not in handles]:
             self._values.pop(key, None)
             self._encoded.pop(key, None)
         live = digests | {self._encoded[key].digest for key in handles if key in self._encoded}

@@ -1,4 +1,7 @@
-"""The further events and commands of a machine that serves (ADR 32). Such a machine makes no Saves."""
+"""The additional events and commands of a state machine that serves a model (ADR 32).
+
+A serving machine takes no checkpoints. The `tag=` and `name=` strings are the names in the encoded form.
+"""
 
 from __future__ import annotations
 
@@ -10,40 +13,46 @@ from fog_common.wire.serving.deployment import Deployment, Signature
 
 
 class Deployed(Struct, frozen=True, tag="Deployed"):
-    """Event: the node is to serve this. It comes after Started, and with every change."""
+    """Event that tells the task what to serve. It follows `Started`, and comes again with every change."""
 
     deployment: Deployment
 
 
 class RequestReceived(Struct, frozen=True, tag="Requested", gc=False):
-    """Event: a request from this node itself, which needs exactly one Respond with its ticket."""
+    """Event for a request that entered at this node. It needs exactly one `Respond` with the same `request_id`."""
 
     request_id: int = field(name="ticket")
     message: Any
     user: str = ""
-    """The device that has sent it; '' for a client of HTTP."""
+    """The device that sent the request. It is empty for an HTTP client."""
 
 
 class ShuttingDown(Struct, frozen=True, tag="Dismissed"):
-    """Event: the task leaves the node, or its worker stops. This is its last chance to reply."""
+    """Event that the task is leaving the node or its worker is stopping. This is its last chance to reply."""
 
 
 class Respond(Struct, frozen=True, tag="Respond", gc=False):
-    """Command, and effect of the host: the end of a Requested. message: None if no task could reply."""
+    """Command that answers a `RequestReceived`. The host passes it on to the worker as an effect.
+
+    `message` is None if no task could reply.
+    """
 
     request_id: int = field(name="ticket")
     message: Any
 
 
 class ServedVersions(Struct, frozen=True, tag="Offering"):
-    """Command: these versions take requests from now on. The worker reports at once, and frees values that the state has dropped."""
+    """Command that announces which model versions accept requests from now on.
+
+    The worker reports them at once, and frees the values that the machine's state no longer refers to.
+    """
 
     model: str = ""
     default_version: int = field(default=0, name="answering")
-    """Version for requests that name none; 0: not ready."""
+    """The version for requests that name none, or 0 if the task is not ready."""
     signatures: dict[int, Signature] = {}
-    """Of each loaded version."""
+    """The signature of each loaded version."""
     max_request_bytes: int = field(default=0, name="request_bytes")
-    """Of the tensors of the largest request that is taken."""
+    """The limit on the size of a request's tensors."""
     loading_finished: bool = field(default=False, name="settled")
-    """Each version of the Deployment is loaded or has failed."""
+    """Whether every version of the deployment has either loaded or failed."""

@@ -1,4 +1,7 @@
-"""What a task stores: its checkpoints, the messages and closed rounds in them, and its log. Read `record.py` first."""
+"""What a task stores: its checkpoints, the messages and closed rounds in them, and its log.
+
+Read `record.py` first.
+"""
 
 from fog_common.compat.deprecation import keep_old_names
 

@@ -1,16 +1,20 @@
-"""Closed rounds that the coordinator has not acknowledged, the part of a job's history that its root's node keeps. Pure.
+"""The records of closed (completed) rounds that the coordinator has not yet acknowledged. Does no I/O.
+
+The job's root task, such as the server of FedAvg, keeps this part of the job's history in its checkpoints.
 
 Guarantees:
 
-- rounds are reported in order, oldest first, until the coordinator acknowledges them; then they are forgotten;
-- a Save of the root carries all rounds that were closed by then and are not acknowledged, so a root that is restarted, or moved to the
-  node with the copy, reports them too;
-- the size of a Save follows from its round, and not from the moment at which an acknowledgement came: acknowledged rounds leave it `PRUNE_STEP_ROUNDS` at a
-  time, so that a simulated run moves the same bytes as a live one as long as the coordinator is at most `MAX_ACK_LAG_ROUNDS` rounds behind;
-- a Save stays small: of the rounds only the newest (fewer than `ROUNDS_PER_PAGE`) lie in the record. Every `ROUNDS_PER_PAGE` older ones are a page: an
-  immutable blob beside the Saves, which becomes durable with the first Save that names it, travels with copies as any other
-  blob, and is removed from the disk once no Save names it. Every `PAGE_FAN_IN` pages of one size become one larger page, so that a
-  record names few: fewer than `PAGE_FAN_IN` of each size, with about 75 bytes each.
+- Rounds are reported oldest first until the coordinator acknowledges them, and are then forgotten.
+- A checkpoint of the root carries all unacknowledged rounds that were closed by then. A root that restarts, or moves to
+  its replica holder, therefore still reports them.
+- The size of a checkpoint depends on its round, and not on when an acknowledgement arrived. Acknowledged rounds are
+  pruned `PRUNE_STEP_ROUNDS` at a time, so a simulated run moves the same bytes as a live one as long as the coordinator
+  is at most `MAX_ACK_LAG_ROUNDS` rounds behind.
+- A checkpoint stays small, because its record holds fewer than `ROUNDS_PER_PAGE` rounds. Older rounds are packed into
+  *pages*. A page is an immutable blob that becomes durable with the first checkpoint that refers to it, is replicated
+  like any other blob, and is deleted once no checkpoint refers to it.
+- Every `PAGE_FAN_IN` pages of one level are merged into one page of the next level. A record therefore lists fewer than
+  `PAGE_FAN_IN` pages of each level, at about 75 bytes each.
 """
 
 from __future__ import annotations
@@ -36,25 +40,25 @@ from fog_common.wire.types import (
 )
 
 ROUNDS_PER_PAGE: Final = 64
-"""Rounds of the smallest page."""
+"""The number of rounds in a page of level 0."""
 PAGE_FAN_IN: Final = 16
-"""Pages of one size that become one."""
+"""How many pages of one level are merged into one."""
 PRUNE_STEP_ROUNDS: Final = 16
 MAX_ACK_LAG_ROUNDS: Final = 8
 MAX_REPORT_ROUNDS: Final = 100
 MAX_REPORT_BYTES: Final = 16 * 1024
-"""Limits of one report, which always holds at least one round; a round has the size as in a page."""
+"""This and `MAX_REPORT_ROUNDS` limit one report, which may always hold one round. Rounds count at their packed size."""
 
 
 class _Row(Struct, frozen=True, array_like=True):
-    """A RoundRecord without the names of its numbers."""
+    """A `RoundRecord` without the names of its metrics (`RoundRecord.numbers`), which rows share."""
 
     round: NonNegativeInt
     closed_at: NonNegativeFloat
     updates: NonNegativeInt
     examples: NonNegativeInt
     names_index: NonNegativeInt
-    """Index into _Rows.names."""
+    """The index of the row's metric names in `_Rows.names`."""
     values: Annotated[tuple[AnyFloat, ...], Meta(max_length=MAX_ITEMS)]
     slots: Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)] = b""
     unchosen: Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)] = b""
@@ -66,13 +70,13 @@ class _Rows(Struct, frozen=True, array_like=True):
 
 
 class _RowsWithOrders(_Rows, frozen=True):
-    """With the order of each row. Pages of synchronous rounds have no bytes for it."""
+    """Rows with each round's order of arrival. Synchronous rounds have none, so their pages omit the field."""
 
     orders: Annotated[tuple[ArrivalOrder, ...], Meta(max_length=1 << 20)] = ()
 
 
 class _RowsWithPairs(_RowsWithOrders, frozen=True):
-    """With the pairs of each row, if one has any."""
+    """Rows with each round's `RoundRecord.pairs`. This form is used only if some round has any."""
 
     pairs: Annotated[tuple[PackedPairs, ...], Meta(max_length=1 << 20)] = ()
 
@@ -82,11 +86,11 @@ class _Page(Struct, frozen=True, array_like=True):
     """The newest round of the page."""
     blob: Blob
     level: NonNegativeInt = 0
-    """The page holds PAGE x FAN^size rounds."""
+    """The page holds `ROUNDS_PER_PAGE * PAGE_FAN_IN**level` rounds."""
 
 
 class _StoredRounds(Struct, frozen=True, array_like=True):
-    """The rounds of a Save's record."""
+    """The form in which a checkpoint record holds the rounds."""
 
     pages: Annotated[tuple[_Page, ...], Meta(max_length=MAX_FLEET_ITEMS)]
     recent: bytes
@@ -98,10 +102,13 @@ _stored_rounds_decoder = msgspec.msgpack.Decoder(_StoredRounds)
 
 
 class ClosedRounds:
-    """Closed rounds of one root. blobs: table of the pages."""
+    """The unacknowledged rounds of one root task: the recent ones in memory, and the older ones in pages."""
 
     def __init__(self, blobs: Blobs, encoded: bytes = b"") -> None:
-        """saved: bytes from `to_checkpoint`, of the Save with which the root begins. WireError if they cannot be read."""
+        """Load the rounds that `to_checkpoint` has encoded, or start without any.
+
+        `blobs` stores the bytes of the pages. Raises `WireError` if `encoded` cannot be read.
+        """
         self._blobs = blobs
         self._pages: tuple[_Page, ...] = ()
         self._recent: list[RoundRecord] = []
@@ -114,18 +121,18 @@ class ClosedRounds:
             self._pages, self._recent = stored.pages, _unpack_records(stored.recent)
 
     def add(self, record: RoundRecord) -> None:
-        """Add a closed round; a round that is closed again replaces the older record."""
+        """Add a closed round. A round that is closed again replaces the older record."""
         while self._recent and self._recent[-1].round >= record.round:
             self._recent.pop()
         self._recent.append(record)
 
     def acknowledge(self, acked_round: int) -> None:
-        """The coordinator has all rounds up to `acked_round` durably."""
+        """Record that the coordinator has durably stored all rounds up to `acked_round`."""
         self._acked_round = max(self._acked_round, acked_round)
         self._pages = tuple(page for page in self._pages if page.last_round > self._acked_round)
 
     def to_checkpoint(self) -> tuple[bytes, tuple[Blob, ...]]:
-        """(bytes for the Save's record, the pages that they name); the pages' bytes are in `blobs`."""
+        """Return the bytes for a checkpoint record and the pages that they refer to, whose content is in `blobs`."""
         if self._recent:
             prune_up_to = min(
                 self._acked_round,
@@ -147,12 +154,12 @@ class ClosedRounds:
         return _Page(records[-1].round, blob, level)
 
     def _merge_pages(self) -> None:
-        """Merge the newest FAN pages into one while they have the same size."""
+        """Merge the newest `PAGE_FAN_IN` pages into one for as long as they have the same level."""
         while len(newest := self._pages[-PAGE_FAN_IN:]) == PAGE_FAN_IN and newest[0].level == newest[-1].level:
             parts = [self._read_page(page) for page in newest]
             records = [record for part in parts for record in part or ()]
             if None in parts:
-                return  # a page cannot be read now: all stay unmerged
+                return  # one page is unavailable at the moment, so none is merged
             self._pages = (*self._pages[:-PAGE_FAN_IN], self._write_page(records, newest[0].level + 1))
 
     @property
@@ -160,7 +167,7 @@ class ClosedRounds:
         return tuple(page.blob for page in self._pages)
 
     def next_report(self, safe_round: int) -> tuple[tuple[RoundRecord, ...], bool]:
-        """(the oldest unacknowledged rounds up to `safe_round`, whether there are more than one report holds)."""
+        """Return the oldest unacknowledged rounds up to `safe_round`, and whether more are left for another report."""
         records: list[RoundRecord] = []
         size = 0
         parts: list[_Page | list[RoundRecord]] = [*self._pages, self._recent]
@@ -180,27 +187,31 @@ class ClosedRounds:
         return tuple(records), False
 
     def all_unacknowledged(self) -> tuple[RoundRecord, ...]:
-        """All unacknowledged rounds."""
         paged_records = [record for page in self._pages for record in self._read_page(page) or ()]
         return tuple(record for record in (*paged_records, *self._recent) if record.round > self._acked_round)
 
     def _read_page(self, page: _Page) -> list[RoundRecord] | None:
-        """Rounds of a page; None if its bytes cannot be read now, so that later rounds wait. A page that is none holds up nothing."""
+        """Return the rounds of a page.
+
+        Return None if its bytes are unavailable at the moment, in which case later rounds must wait. A malformed page
+        counts as empty, so that it blocks nothing.
+        """
         content = self._blobs.get(page.blob.digest)
         if content is None:
             return None
         try:
             return _unpack_records(bytes(content))
-        except WireError:  # of a host that had the root before
+        except WireError:  # written by a host that ran the root earlier
             return []
 
 
 def encode_rounds(records: list[RoundRecord]) -> bytes:
-    """Return the bytes that a checkpoint keeps of these rounds, without pages. The root's next checkpoint moves them into pages."""
+    """Encode rounds for a checkpoint record, without pages. The root's next checkpoint moves them into pages."""
     return _encoder.encode(_StoredRounds((), _pack_records(records))) if records else b""
 
 
 def _record_bytes(record: RoundRecord) -> int:
+    """Estimate the packed size of a round."""
     bitmap_bytes = len(record.slots) + len(record.unchosen) + len(record.pairs)
     return 24 + bitmap_bytes + 10 * len(record.order) + sum(9 + len(name) for name in record.numbers)
 
@@ -228,7 +239,7 @@ def _pack_records(records: list[RoundRecord]) -> bytes:
 
 
 def _unpack_records(content: bytes) -> list[RoundRecord]:
-    """WireError if it cannot be read."""
+    """Decode packed rounds. Raises `WireError` if they are malformed."""
     try:
         table = _rows_decoder.decode(content)
         return [

@@ -1,4 +1,9 @@
-"""Saves on this node's disk: those of its own tasks, and replicas of tasks of other nodes."""
+"""An in-memory index of the checkpoints on this node's disk, and the rule for which of them are retained.
+
+The index covers the checkpoints of local tasks and the replicas of tasks on other nodes. A checkpoint is identified by
+its task and its *label*, which is a round or step number. In a *lockstep* method, all tasks must resume from the same
+label, so they retain more checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +13,21 @@ from typing import Final
 from fog_common.runtime.checkpoints.record import CheckpointRecord
 
 KEPT_CHECKPOINTS: Final = 2
-"""Labels kept per task: other tasks may be one label behind."""
+"""How many checkpoints a task normally retains. Other tasks may be one label behind."""
 MAX_LOCKSTEP_CHECKPOINTS: Final = 16
-"""Labels kept per task of a lockstep method, at most."""
+"""The most checkpoints that a task of a lockstep method retains."""
 
 
 def labels_to_keep(labels: Iterable[int], written_label: int, root_safe_label: int | None = None) -> tuple[int, ...]:
-    """Labels of a task that stay after `written_label`, oldest first. Labels above it are from before a Rewind.
+    """Return the labels that a task retains after writing a checkpoint, oldest first.
 
-    covered: as in the written Record. With it, those since the label before the newest one that it covers stay, too: the root may begin again at
-    the covered one, and ask all others back by one more, because a task may lack it. If these are more than MOST, the two oldest and the newest stay.
+    Args:
+        labels: The labels on the disk. Those above `written_label` were undone by a rollback, and are dropped.
+        written_label: The label of the new checkpoint.
+        root_safe_label: For a lockstep method, the label of the root task's newest replicated checkpoint. The root may
+            restart from there, and take all tasks back one checkpoint further because one of them may lack it.
+            Everything from that earlier checkpoint on is therefore retained. If that exceeds
+            `MAX_LOCKSTEP_CHECKPOINTS`, the two oldest and the newest ones stay.
     """
     retained = tuple(sorted({label for label in labels if label <= written_label} | {written_label}))
     if root_safe_label is None:
@@ -32,7 +42,10 @@ def labels_to_keep(labels: Iterable[int], written_label: int, root_safe_label: i
 
 
 class CheckpointIndex:
-    """The newest labels of every task, as `labels_to_keep` says. The store fills it at start, oldest first; the host keeps it up to date."""
+    """The retained checkpoint records of every task, as chosen by `labels_to_keep`.
+
+    The checkpoint store fills the index at start-up, oldest first, and the host keeps it up to date.
+    """
 
     def __init__(self) -> None:
         self._records: dict[str, dict[int, CheckpointRecord]] = {}
@@ -50,7 +63,7 @@ class CheckpointIndex:
             self._replica_tasks.discard(record.task)
 
     def convert(self, transform: Callable[[CheckpointRecord], CheckpointRecord]) -> None:
-        """Replace every record by one of the same task and label."""
+        """Replace every record by `transform(record)`, which must have the same task and label."""
         self._records = {
             task: {label: transform(record) for label, record in labels.items()}
             for task, labels in self._records.items()
@@ -61,12 +74,12 @@ class CheckpointIndex:
         return self._records[task][max(labels)] if labels else None
 
     def oldest_between(self, task: str, after: int, before: int) -> CheckpointRecord | None:
-        """The oldest Save of the task between two labels; None without one."""
+        """Return the task's oldest checkpoint strictly between two labels, or None."""
         labels = [label for label in self._records.get(task, {}) if after < label < before]
         return self._records[task][min(labels)] if labels else None
 
     def drop_above(self, task: str, above: int) -> None:
-        """Forget labels above `above`, to which the task has gone back."""
+        """Forget the checkpoints above the label to which the task has rolled back."""
         for label in [label for label in self._records.get(task, {}) if label > above]:
             del self._records[task][label]
 
@@ -78,7 +91,7 @@ class CheckpointIndex:
             yield task, self.labels(task)
 
     def total_bytes_with(self, record: CheckpointRecord, tasks: set[str]) -> int:
-        """Bytes of the copies of these tasks' Saves, once this one is among them."""
+        """Return the total size of the distinct blobs in these tasks' checkpoints once `record` has been added."""
         labels = labels_to_keep(self._records.get(record.task, {}), record.label, record.root_safe_label)
         other_tasks_records = [each for task in tasks - {record.task} for each in self._records.get(task, {}).values()]
         same_task_records = [

@@ -1,4 +1,10 @@
-"""The record that a `SaveCheckpoint` makes durable: a task's state, the commands behind the Save, and its spool."""
+"""The checkpoint record that a `SaveCheckpoint` command makes durable, and its encoding.
+
+A record holds the state of a task's machine, the commands that followed the `SaveCheckpoint` in the same step, and the
+task's spool (sent messages that may have to be sent again). Tensors are stored beside it as blobs, which it names by
+their hashes. The *root* is the task whose checkpoints make a round final, and a checkpoint of it is *safe* once it has
+been replicated, or at once if no replica is kept.
+"""
 
 from __future__ import annotations
 
@@ -44,33 +50,39 @@ from fog_common.wire.types import (
 
 
 class Program(Struct, frozen=True):
-    """The part of a method that a host needs; made from fog_learning.core.method.Method."""
+    """What a host needs to know about a learning method. It is derived from `fog_learning.core.method.Method`."""
 
     machines: dict[str, type[Machine]]
-    """role -> machine type"""
+    """The state machine class of each role."""
     messages: tuple[type[Struct], ...]
     talks_to: dict[str, tuple[str, ...]] | None = None
-    """role -> roles to which its tasks may send; None: every role to every other."""
+    """For each role, the roles to which its tasks may send. None allows every pair."""
     broadcasts_to: dict[str, tuple[str, ...]] | None = None
-    """The same for casts."""
+    """For each role, the roles to which its tasks may broadcast. None allows every pair."""
     lockstep: bool = False
-    """See Method."""
+    """Whether all tasks must resume from checkpoints with the same label. See `Method`."""
     serves: bool = False
-    """Its tasks have no rounds and no Saves, so that a letter of an older view still counts."""
+    """Whether the job serves a model. Its tasks have no rounds or checkpoints, so a message that was sent under an
+    older placement is still valid.
+    """
     collection_policy: CollectionPolicy | None = None
-    """None: the job collects no models of its nodes."""
+    """How the nodes' personalised models are collected at the end, or None if they are not."""
     format: int = FORMAT
-    """The version of the job's checkpoints."""
+    """The format version of the job's checkpoints."""
     aggregating_roles: frozenset[str] = frozenset()
-    """Roles that take an update from each of many tasks."""
+    """The roles that receive an update from each of many tasks."""
     checkpoints_calls: bool = False
-    """Each model that the root sends is in one of its checkpoints."""
+    """Whether every model that the root sends out is also part of one of its checkpoints."""
     max_replica_bytes: int = 0
-    """Room for the replicas of one other node, on a node whose memory takes models for which the usual room is too small."""
+    """A higher limit on the replicas held for one other node. It is set on nodes that have the memory for models too
+    large for the default limit.
+    """
     checkpoint_interval_s: float = 0.0
-    """Least time between two checkpoints of the root that are written."""
+    """The minimum time between two writes of the root's checkpoints."""
     replicate_first: bool = False
-    """Messages behind a checkpoint wait for its replica too, so that no task falls back behind what it has sent (ADR 66)."""
+    """Whether messages that follow a checkpoint also wait for its replica, so that no task is ever restored to a state
+    older than what it has sent (ADR 66).
+    """
 
     def may_send(self, sender: str, role: str) -> bool:
         return self.talks_to is None or role in self.talks_to.get(sender, ())
@@ -83,10 +95,15 @@ BlobList = Annotated[tuple[Blob, ...], Meta(max_length=MAX_FLEET_ITEMS)]
 
 
 class CheckpointRecord(Struct, frozen=True, omit_defaults=True):
-    """One Save. machine, rest (commands behind the Save) and kept (the spool) are msgpack of typed structs whose refs are blobs or transient.
+    """One checkpoint of one task.
 
-    label: -1 if a Rewind took the task back to its beginning, which needs no state. job_now, wake_at: seconds of job time. rounds: of a root task, from
-    ClosedRounds.to_checkpoint; its pages are among the blobs, as are those of the spool (`spool_pages`).
+    `machine`, `pending_commands` and `spool` are msgpack encodings of typed structs, whose refs are blobs or transient
+    handles. `label` is the round or step number. It is -1 if a rollback took the task back to its start, which needs no
+    state. `job_now` and `wake_at` (the pending timer) are job times in seconds. `rounds` is what
+    `ClosedRounds.to_checkpoint` returned for a root task. `blobs` includes the pages, which are the blobs that hold
+    older rounds and older spooled messages (`spool_pages`).
+
+    The `name=` strings are the field names on the disk.
     """
 
     task: Task
@@ -101,13 +118,16 @@ class CheckpointRecord(Struct, frozen=True, omit_defaults=True):
     rounds: bytes = b""
     spool_pages: BlobList = field(default=(), name="spooled")
     root_safe_label: CheckpointLabel | None = field(default=None, name="covered")
-    """Of a lockstep method: the root's newest safe Save that was known. The task's Saves since then stay beside this one (checkpoints.index.kept)."""
+    """In a lockstep method, the newest safe label of the root that the task knew. The task's checkpoints since then are
+    retained along with this one (see `checkpoints.index.labels_to_keep`).
+    """
     replica_machine: bytes | None = field(default=None, name="lean")
-    """The machine for the copy, if that is another (Machine.state_for_replica); empty in the copy itself."""
+    """The smaller state for the replica, if `Machine.state_for_replica` gives one. It is empty in the replica itself.
+    """
     local_only_blobs: BlobList = field(default=(), name="local")
-    """Blobs that the copy lacks."""
+    """The blobs that the replica leaves out."""
     format: NonNegativeInt = 0
-    """The format version; 0 in versions 1 and 2, which fog_learning.migrations tells apart."""
+    """The format version. It is 0 in versions 1 and 2, which `fog_learning.migrations` tells apart."""
 
     def digests(self) -> set[str]:
         return {blob.digest for blob in self.blobs}
@@ -122,14 +142,14 @@ _commands_decoder = msgspec.msgpack.Decoder(
 
 
 class _NoMessage(Struct):
-    """Stands for the messages of a method that has none: no bytes decode to it."""
+    """The placeholder message type of a method that has no messages. Decoding it always fails."""
 
     def __post_init__(self) -> None:
         raise ValueError("the method has no messages")
 
 
 class MethodCodec:
-    """Typed encoding of one method's machines and messages."""
+    """Encodes and decodes the machines, messages and checkpoints of one method, with their types."""
 
     def __init__(self, program: Program) -> None:
         self._message_decoder = decoder_of(*(program.messages or (_NoMessage,)))
@@ -141,7 +161,7 @@ class MethodCodec:
         return _encoder.encode(message)
 
     def decode_message(self, body: bytes) -> Any:
-        """WireError if the body is not a message of the method."""
+        """Decode a message. Raises `WireError` if the body is not a message of this method."""
         return decode_checked(self._message_decoder, body, "message of a task")
 
     def encode_record(
@@ -158,7 +178,11 @@ class MethodCodec:
         spool_pages: tuple[Blob, ...] = (),
         root_safe_label: int | None = None,
     ) -> CheckpointRecord:
-        """All refs in machine, rest and kept must be blobs already, or transient. rounds: as of ClosedRounds.to_checkpoint; kept, spooled: as of Spool.to_checkpoint."""
+        """Build the record of a checkpoint.
+
+        Every ref in `machine`, `pending_commands` and `spool` must already be a blob or a transient handle. `rounds`
+        comes from `ClosedRounds.to_checkpoint`, and `spool` and `spool_pages` come from `Spool.to_checkpoint`.
+        """
         blobs = {
             blob.digest: blob
             for blob in refs_in((machine, pending_commands, spool, rounds[1], spool_pages))
@@ -191,9 +215,14 @@ class MethodCodec:
         )
 
     def check(self, record: CheckpointRecord, blobs: Blobs | None = None) -> None:
-        """WireError if this version of the method cannot go on from the Save, or it needs a blob that it does not list.
+        """Check that this version of the method can continue from a checkpoint.
 
-        blobs: its blobs; then the older part of its spool is read, too.
+        Args:
+            record: The checkpoint.
+            blobs: The store with its blobs. If given, the pages of its spool are checked too.
+
+        Raises:
+            WireError: The record cannot be decoded, needs a blob that it does not list, or sends a transient value.
         """
         if record.format > CHECKPOINT_FORMAT:
             raise WireError(
@@ -225,11 +254,11 @@ class MethodCodec:
         return [self._with_typed_message(command) for command in _commands_decoder.decode(record.pending_commands)]
 
     def decode_spool(self, record: CheckpointRecord) -> list[Send]:
-        """The spool without its pages."""
+        """Decode the spooled messages in the record itself, without those in pages."""
         return self.decode_sends(record.spool)
 
     def decode_sends(self, content: bytes | memoryview) -> list[Send]:
-        """Messages of a spool."""
+        """Decode the messages of a spool or of one of its pages."""
         return [
             send
             for command in _commands_decoder.decode(content)
@@ -247,17 +276,21 @@ def encode(record: CheckpointRecord) -> bytes:
 
 
 def decode(content: bytes | memoryview) -> CheckpointRecord:
-    """WireError if the content is not a record (a torn or foreign file)."""
+    """Decode a record. Raises `WireError` if the content is not one, as with a torn write or an unrelated file."""
     record = decode_checked(_record_decoder, content, "checkpoint record")
     check_blob_names(record)
     return record
 
 
 def read(content: bytes, where: str) -> CheckpointRecord:
-    """Decode the file of a checkpoint. In every version that is one msgpack map, and its key `format` names the version.
+    """Decode a checkpoint file. In every version it is one msgpack map, whose key `format` gives the version.
+
+    Args:
+        content: The bytes of the file.
+        where: How error messages should refer to the file.
 
     Raises:
-        FormatError: The file is whole, but of a newer or unknown version.
+        FormatError: The file is intact, but of a newer or unknown version.
         WireError: The file is damaged.
     """
     stored = decode_checked(_map_decoder, content, "checkpoint record")
@@ -279,14 +312,14 @@ def unknown_version_error(where: str, error: WireError) -> FormatError:
 
 
 def check_blob_names(record: CheckpointRecord) -> None:
-    """WireError if the record names a blob otherwise than by its hash, or twice: names become those of files."""
+    """Raise `WireError` if a blob is listed twice or is not named by a hash. The names become file names."""
     if not all(is_hash(blob.digest) for blob in record.blobs) or len(record.digests()) < len(record.blobs):
         raise WireError(f"checkpoint of {record.task}: a blob is named twice, or not by its hash")
 
 
 @cache
 def decoder_of(*types: type[Struct]) -> msgspec.msgpack.Decoder[Any]:
-    """The decoder of the union of these types, which all hosts of a process share."""
+    """Return a decoder for the union of these types. All hosts of a process share it."""
     union: Any = types[0]
     for other in types[1:]:
         union = union | other

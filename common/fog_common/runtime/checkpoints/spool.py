@@ -1,10 +1,15 @@
-"""A task's spool: its messages with `keep`, until the root's Save covers them. Pure.
+"""A task's spool: the sent messages that it keeps in case they must be sent again. Does no I/O.
 
-The spool stays small also while no Save of the root becomes safe, because the root or its buddy is cut off for long:
+A message sent with `Send(keep=label)` stays in the spool until the job's root task has a safe (replicated) checkpoint
+with that label or a later one. The spool is part of the sender's checkpoints, so it survives a crash.
 
-- of a type that fades, only the newest messages stay whole (ExpiringMessage.expired_form);
-- a Save names every PAGE older messages without refs as a page: an immutable blob beside the record, written and copied once;
-- at most WINDOW messages are on their way to one receiver, and the next leave as these arrive.
+If the root or its replica holder is cut off, no checkpoint becomes safe for a long time. Three rules keep the spool
+cheap even then:
+
+- Of an `ExpiringMessage` type, only the newest messages are kept in full.
+- Older messages without refs are packed into *pages* of `MESSAGES_PER_PAGE`. A page is an immutable blob beside the
+  checkpoint record, so it is written and replicated only once.
+- At most `MAX_SPOOLED_IN_FLIGHT` messages are in flight to one receiver. The next ones leave as these arrive.
 """
 
 from __future__ import annotations
@@ -22,52 +27,54 @@ from fog_common.runtime.ref_traversal import refs_in
 from fog_common.transfer.blobs import Blobs
 
 MESSAGES_PER_PAGE: Final = 32
-"""Messages of a page."""
 MAX_SPOOLED_IN_FLIGHT: Final = 64
-"""Letters of one spool that are on their way to one receiver."""
+"""The most messages of one spool that may be in flight to one receiver."""
 _encoder = msgspec.msgpack.Encoder()
 
 
 class _SpoolEntry(Struct):
     send: Send
     ready_to_send: bool = False
-    """The message may leave, and has not left yet."""
+    """Whether the message may be sent and is waiting for its turn."""
 
 
 class Spool:
-    """blobs: table of the pages."""
+    """The spooled messages of one task, oldest first. `blobs` stores the bytes of the pages."""
 
     def __init__(self, blobs: Blobs) -> None:
         self._blobs = blobs
         self._pages: list[tuple[Blob, list[_SpoolEntry]]] = []
-        """A page in memory lacks messages that the root has saved by now; one that is read again from the disk has them, and they arrive twice."""
+        """Each page with its remaining entries. Dropping a message does not rewrite the blob, so after a restore the
+        dropped messages of a page are back, and are delivered twice.
+        """
         self._recent: list[_SpoolEntry] = []
 
     def _entries(self) -> Iterable[_SpoolEntry]:
         return chain(*(page for _, page in self._pages), self._recent) if self._pages else self._recent
 
     def __iter__(self) -> Iterator[Send]:
-        """All messages, oldest first."""
+        """Iterate over all messages, oldest first."""
         return (entry.send for entry in self._entries())
 
     @property
     def recent(self) -> list[Send]:
-        """Messages outside of pages, among them all that have refs."""
+        """The messages that are not in pages. They include all messages with refs."""
         return [entry.send for entry in self._recent]
 
     @property
     def pages(self) -> tuple[Blob, ...]:
         return tuple(blob for blob, _ in self._pages)
 
-    # -- in and out ------------------------------------------------------------------------
+    # -- adding and dropping ---------------------------------------------------------------
 
     def add(self, send: Send) -> None:
-        """Add a message unless it is there; older ones of its type fade."""
+        """Add a message unless it is already there, and let older messages of its type expire."""
         if send in self:
             return
         self._recent.append(_SpoolEntry(send))
         if not isinstance(send.message, ExpiringMessage):
             return
+        # Walk from the newest message to the oldest, and let each one of this type say what remains of it.
         newer_count, retained = 0, []
         for entry in reversed(self._recent):
             if type(entry.send.message) is type(send.message):
@@ -84,7 +91,7 @@ class Spool:
         self._drop(lambda other: other == send)
 
     def drop_up_to(self, label: int) -> None:
-        """The root's Saves are safe up to this label."""
+        """Drop the messages that the root's safe checkpoint with this label covers."""
         self._drop(lambda send: send.keep is None or send.keep <= label)
 
     def _drop(self, should_drop: Callable[[Send], bool]) -> None:
@@ -92,17 +99,17 @@ class Spool:
         self._pages = [(blob, page) for blob, page in pages if page]
         self._recent = [entry for entry in self._recent if not should_drop(entry.send)]
 
-    # -- on the way ------------------------------------------------------------------------
+    # -- sending ---------------------------------------------------------------------------
 
     def mark_ready(self, send: Send) -> bool:
-        """The message may leave, or leave again; False if it is not in the spool any more."""
+        """Queue a message to be sent, or sent again. Return False if it is no longer in the spool."""
         entry = next((entry for entry in self._entries() if entry.send == send), None)
         if entry is not None:
             entry.ready_to_send = True
         return entry is not None
 
     def take_ready(self, to: str, max_messages: int) -> list[Send]:
-        """The oldest messages to that task that may leave, at most so many; they count as on their way."""
+        """Return up to `max_messages` of the oldest ready messages to that task, which are then no longer ready."""
         ready: list[Send] = []
         for entry in self._entries():
             if len(ready) >= max_messages:
@@ -112,10 +119,10 @@ class Spool:
                 ready.append(entry.send)
         return ready
 
-    # -- a Save ----------------------------------------------------------------------------
+    # -- checkpoints -----------------------------------------------------------------------
 
     def to_checkpoint(self) -> tuple[list[Send], tuple[Blob, ...]]:
-        """(messages for the record of a Save, pages with the older ones); the pages' bytes are in `blobs`."""
+        """Return the messages for a checkpoint record, and the pages with older ones, whose content is in `blobs`."""
         while len(self._recent) >= 2 * MESSAGES_PER_PAGE and not refs_in(
             [entry.send for entry in self._recent[:MESSAGES_PER_PAGE]]
         ):

@@ -1,4 +1,4 @@
-"""The log of a task: numbered entries on its node's disk, outside its Saves (ADR 50)."""
+"""A task's log: numbered entries on its node's disk, kept apart from its checkpoints (ADR 50)."""
 
 from __future__ import annotations
 
@@ -7,18 +7,24 @@ from typing import Protocol
 
 
 class TaskLog(Protocol):
-    """For the ops of one task on one node. It is never copied, and no Rewind changes it; it goes with the job's other files."""
+    """Durable storage for the ops (tensor computations) of one task on one node.
+
+    The log is never replicated, and a rollback does not change it. It is deleted with the job's other files.
+    """
 
     def entry_numbers(self) -> list[int]:
-        """Of all entries, ascending."""
+        """Return the numbers of all entries in ascending order."""
         ...
 
     def read(self, number: int) -> bytes | None:
-        """None if the entry is missing or damaged."""
+        """Return an entry, or None if it is missing or damaged."""
         ...
 
     def append(self, number: int, content: bytes | bytearray | memoryview) -> bool:
-        """Drop the entries from `number` (0 or more) on, then add this one durably. False if the disk refuses."""
+        """Drop the entries from `number` (0 or more) on, then add this one durably.
+
+        Return False if the disk refuses the write.
+        """
         ...
 
     def trim(self, first: int) -> None:
@@ -26,12 +32,12 @@ class TaskLog(Protocol):
         ...
 
     def erase(self, first: int) -> None:
-        """As `trim`, for entries with secrets: their files are not kept for reuse."""
+        """Drop the entries below `first`, without keeping their files for reuse. This is for entries with secrets."""
         ...
 
 
 class MemoryLog:
-    """A TaskLog in memory. full: whether it refuses entries now."""
+    """A `TaskLog` in memory. It refuses new entries while `is_full` returns True."""
 
     def __init__(self, is_full: Callable[[], bool] = lambda: False) -> None:
         self._entries: dict[int, bytes] = {}

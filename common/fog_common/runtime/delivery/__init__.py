@@ -1,1 +1,4 @@
-"""What a host remembers of messages between tasks, and whether rows may travel in them. Read `unacknowledged.py` first."""
+"""A host's bookkeeping of messages between tasks, and the check of whether they may carry raw data rows.
+
+Read `unacknowledged.py` first.
+"""

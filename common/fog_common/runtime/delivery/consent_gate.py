@@ -1,4 +1,8 @@
-"""Rows of a node's data on their way between hosts: they leave and come in only with the consent of all (fog_common.wire.data.consent)."""
+"""Lets raw data rows travel between nodes only if the job and all nodes involved consent.
+
+Both the sending and the receiving host check. The rules themselves are in `fog_common.wire.data.consent`. A slot is a
+numbered share of the training data, which one node holds.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +17,14 @@ from fog_common.wire.data.consent import RowPolicy, RowTerms, SharingNode, Shari
 
 
 class RowPermissions:
-    """Between which slots rows may move, by one table: `row_permissions(owner, receiver)`. Nodes on the same terms are looked at once."""
+    """Says between which slots rows may move under one placement table. Call it as `permissions(owner, receiver)`.
+
+    Nodes with the same site and the same sharing terms form a *class*, and the rules are evaluated once for each pair
+    of classes. A node that an allow list mentions by name is a class of its own.
+    """
 
     def __init__(self, sharing: SharingScope, sharers: Mapping[int, SharingNode]) -> None:
-        """sharers: by slot."""
+        """Group the nodes into classes. `sharers` gives the node of each slot, and `sharing` is what the job allows."""
         allow_lists = [
             allow_list
             for terms in {each.terms for each in sharers.values()}
@@ -30,7 +38,7 @@ class RowPermissions:
         self._class_by_slot = {
             slot: each if each.node in named_nodes else replace(each, node="") for slot, each in sharers.items()
         }
-        """Slot -> its node, without a name unless somebody names it."""
+        """The class of each slot, which is its node with the name blanked unless an allow list mentions it."""
         self._slot_by_node = {each.node: slot for slot, each in sharers.items()}
         self._slots_by_class: dict[SharingNode, list[int]] = {}
         for slot, sharer_class in self._class_by_slot.items():
@@ -43,7 +51,7 @@ class RowPermissions:
         )
 
     def allowed_owners(self, receiver: int) -> frozenset[int]:
-        """Slots whose rows may go to the receiver, which may be one of them: it has its own rows anyway."""
+        """Return the slots whose rows may go to the receiver. They may include the receiver, which has its rows anyway."""
         sharer_class = self._class_by_slot.get(receiver)
         if sharer_class is None:
             return frozenset()
@@ -57,27 +65,34 @@ class RowPermissions:
         return self._owners_by_class[sharer_class]
 
     def _is_allowed(self, owner: SharingNode, receiver: SharingNode) -> bool:
-        """Whether rows of such nodes may go to such other nodes; of the only one of its kind: to any other."""
+        """Whether nodes of the class `owner` may send rows to other nodes of the class `receiver`.
+
+        If both are the same named node, the answer is whether it may send rows to any other class.
+        """
         if owner.node and owner == receiver:
             return any(self._is_allowed(owner, other) for other in self._slots_by_class if other != owner)
         return not row_refusal(self._sharing, owner, receiver if receiver.node else replace(receiver, node="*"))
 
     def all_owners_allow(self, owners: Iterable[int], node: str) -> bool:
-        """Whether rows of all these slots may go to that node, which must have one."""
+        """Whether the rows of all these slots may go to that node, which must hold a slot itself."""
         receiver = self._slot_by_node.get(node)
         return receiver is not None and set(owners) - self.allowed_owners(receiver) <= {receiver}
 
 
 class RowConsentGate:
-    """The consent of the nodes of one job, as the host of one of them knows it."""
+    """Checks messages with rows against the consent of a job's nodes, as far as this node knows it."""
 
     def __init__(self, node: str = "", sharing: SharingScope = False, policy: RowPolicy = RowPolicy()) -> None:
-        """node: this one; policy: its own for the job's data set, which counts, whatever the table says."""
+        """Create the gate of `node`.
+
+        `policy` is this node's policy for the job's data set. It takes precedence over what the placement table says
+        about this node.
+        """
         self._node, self._sharing, self._policy = node, sharing, policy
         self._cached: tuple[PlacementTable, RowPermissions] | None = None
 
     def refusal_reason(self, table: PlacementTable, message: Any, sender: str, receiver: str) -> str | None:
-        """Why a message with rows may not go from one node to another, see `row_refusal`; None if it may, or has none."""
+        """Return why a message may not go from one node to another, or None if it may or carries no rows."""
         if not isinstance(message, RowMessage):
             return None
         if not (table.has_task(sender) and table.has_task(receiver)):
@@ -90,7 +105,7 @@ class RowConsentGate:
         return "not all owners of the samples allow it" if lacks_owner_consent else None
 
     def row_permissions(self, table: PlacementTable) -> RowPermissions:
-        """The same for the ops of the job."""
+        """Return the permissions between slots under this table. The job's ops use them too."""
         if self._cached is None or self._cached[0] is not table:
             sharers = {peer.slot: self._sharer(table, peer.node) for peer in table.placement.tasks if peer.slot >= 0}
             self._cached = table, RowPermissions(self._sharing, sharers)

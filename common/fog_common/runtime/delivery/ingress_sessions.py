@@ -1,8 +1,12 @@
-"""Sessions of ingress peers: several processes of one user that ask tasks at the same time, under one entry of the table. Pure.
+"""Sessions that let several processes of one ingress peer call tasks at the same time. Does no I/O.
 
-A session puts its id and the number of its present call before each frame. The host knows it as the peer `USER~SESSION`, where the user is the
-one that the broker has authenticated, and answers to that user's inbox of the kind `bulk~SESSION`.
-A session has one call at a time: the next one, and a further answer, drop what is left of the one before. A session that was closed here asks again.
+An ingress peer is a client that has no task in the job, but that the placement table allows to send requests. All its
+sessions share its one entry in the table.
+
+A session prefixes each frame with its id and the number of its current call. The host knows it as the peer
+`USER~SESSION`, where the user is the one that the broker authenticated, and replies to that user's inbox of the kind
+`bulk~SESSION`. A session has one call at a time: a new call, or a further reply, discards what is left of the previous
+one. A client whose session was closed here sends its request again.
 """
 
 from __future__ import annotations
@@ -21,14 +25,22 @@ MAGIC: Final = b"\xf8"
 SESSION_HEADER: Final = struct.Struct("<c6sQ")  # magic, session, call
 MAX_SESSIONS: Final = 256
 MAX_TOTAL_CALL_BYTES: Final = 64 << 20
-"""Most sessions, and most bytes of their present calls; the one that has been silent for longest is closed first."""
+"""The limit on the bytes of all current calls. Above it, or above `MAX_SESSIONS`, the session that has been idle
+longest is closed first.
+"""
 IDLE_TIMEOUT_S: Final = 300.0
 MAX_UNACKED_REPLIES: Final = 32
-"""Most answers on their way to a peer without a session; a further one drops them."""
+"""The most replies in flight to a peer that uses no session. One more reply discards them all."""
 
 
 def add_session_header(session: str, call: int, frame: bytes | bytearray) -> bytes:
-    """A frame as a session sends it. session: 12 hex digits. call: rises; it is also the incarnation of the call's endpoint."""
+    """Return a frame as a session sends it.
+
+    Args:
+        session: The session's id, in 12 hex digits.
+        call: The number of the call, which rises. It is also the incarnation of the call's transfer endpoint.
+        frame: The frame to wrap.
+    """
     return SESSION_HEADER.pack(MAGIC, bytes.fromhex(session), call) + frame
 
 
@@ -39,17 +51,21 @@ class _Call(Struct):
 
 
 class IngressSessions:
+    """Tracks the current call of each session, and bounds the number of sessions and the memory that they use."""
+
     def __init__(self, endpoint: Endpoint, outbox: HostOutbox) -> None:
         self._endpoint, self._outbox = endpoint, outbox
         self._calls: dict[str, _Call] = {}
-        """By session, in the order of their last frames."""
+        """The current call of each session, least recently active first."""
         self._size_bytes = 0
 
     def on_frame(self, now: float, table: PlacementTable, route: Route, payload: bytes) -> str | None:
-        """Pass any frame to the endpoint, that of a session under the session's name. Returns None, or why it was dropped."""
-        if SESSION_SEPARATOR in route.sender and table.is_ingress(
-            route.sender
-        ):  # a user of the broker who is named like a session
+        """Pass a frame to the endpoint, under the session's name if it belongs to a session.
+
+        Return the reason if the frame was dropped, and None otherwise.
+        """
+        # Refuse a broker user whose name imitates a session.
+        if SESSION_SEPARATOR in route.sender and table.is_ingress(route.sender):
             return "stranger"
         if payload[:1] != MAGIC or len(payload) < SESSION_HEADER.size or not table.is_ingress(route.sender):
             return self._endpoint.on_frame(now, route, payload)
@@ -71,7 +87,7 @@ class IngressSessions:
         )
 
     def prepare_reply(self, peer: str) -> bool:
-        """Prepare for an answer to an ingress peer. False for a session that was closed."""
+        """Discard the earlier replies that a new one supersedes. Return False if the peer is a closed session."""
         drop_older_replies = (
             peer in self._calls
             or sum(send.to == peer for _, _, send in self._outbox.pending_sends()) >= MAX_UNACKED_REPLIES
@@ -81,7 +97,10 @@ class IngressSessions:
         return peer in self._calls or SESSION_SEPARATOR not in peer
 
     def expire(self, now: float) -> None:
-        """Close sessions that are idle or too many. No timer is needed: the endpoint has one while it holds a letter."""
+        """Close sessions that are idle or exceed the limits.
+
+        This needs no timer of its own, because the endpoint has one for as long as it holds a message.
+        """
         while self._calls:
             name, call = next(iter(self._calls.items()))
             if (
@@ -93,7 +112,7 @@ class IngressSessions:
             self._end_call(name, close_session=True)
 
     def close_unlisted(self, table: PlacementTable) -> None:
-        """Close the sessions of users that the table does not name."""
+        """Close the sessions of users that the table no longer lists."""
         for name in [name for name in self._calls if not table.is_ingress(name)]:
             self._end_call(name, close_session=True)
 

@@ -1,7 +1,7 @@
-"""The blobs of the last messages that a host has received. Pure.
+"""Keeps the blobs (encoded tensors) of the last messages that a host has received. Does no I/O.
 
-A task that returns is often sent its last message again, because the sender cannot tell whether it has arrived or is still known. The blobs then
-need not cross the link a second time.
+A task that comes back after an outage is often sent its last message again, because the sender cannot tell whether the
+task still has it. If the blobs are still here, they need not cross the link a second time.
 """
 
 from __future__ import annotations
@@ -18,12 +18,18 @@ MIN_BYTES: Final = 8 * 1024
 
 
 class RecentBlobs:
+    """The digests of each recent sender's last large message, which garbage collection must spare."""
+
     def __init__(self) -> None:
         self._by_sender: dict[str, list[BlobMeta]] = {}
-        """The newest is last."""
+        """The blobs of each sender, with the most recent sender last."""
 
     def add(self, sender: str, blobs: tuple[BlobMeta, ...], link_is_slow: bool) -> None:
-        """Keep these in place of the sender's earlier ones. Together they stay small, but for the newest message on a slow link."""
+        """Remember these blobs in place of the sender's earlier ones.
+
+        The oldest senders are evicted until the total is small. On a slow link the newest message stays, whatever its
+        size.
+        """
         hashed_blobs = [blob for blob in blobs if is_hash(blob.digest)]
         if sum(blob.size for blob in hashed_blobs) < MIN_BYTES:
             return

@@ -1,4 +1,9 @@
-"""Letters of a host that are not acknowledged yet: each can be outdated, cancelled, sent again and measured."""
+"""Tracks the messages that a host has sent until they are acknowledged.
+
+The transfer endpoint moves the bytes. This module remembers which command each message came from, so that the message
+can be superseded, cancelled, retried or timed. "The table" is the coordinator's placement of tasks on nodes, and a blob
+is an encoded tensor that travels with a message.
+"""
 
 from __future__ import annotations
 
@@ -20,27 +25,32 @@ from fog_common.transfer.endpoint import Endpoint
 from fog_common.transfer.messages import Address, BlobMeta, MessageContent
 
 MIN_BANDWIDTH_SAMPLE_BYTES: Final = 256 * 1024
-"""Size of a letter from which its time tells the link's bandwidth."""
+"""The smallest message whose transfer time is used to estimate the link's bandwidth."""
 MAX_TIMED_MESSAGES: Final = 10_000
 
 
 class AckTimer:
-    """counters: acknowledgements by time (fog_common.telemetry.metrics.ack_counter) and the sum of the times, for the worker's report."""
+    """Measures the time from sending a message to its acknowledgement, for the worker's report.
+
+    `counters` holds a histogram of the times (see `fog_common.telemetry.metrics.ack_counter`) and their sum.
+    """
 
     def __init__(self) -> None:
         self.counters: dict[str, float] = {}
         self.bandwidth_bytes_per_second: float | None = None
-        """Bandwidth by the last large letter, a lower bound, because its time includes waiting at both ends."""
+        """The bandwidth that the last large message achieved. It is a lower bound, because the time includes waiting at
+        both ends.
+        """
         self._in_flight: dict[Any, tuple[float, int]] = {}
 
     def record_sent(self, now: float, key: Any, size_bytes: int) -> None:
-        """A letter was sent. size_bytes: of its blobs."""
+        """Start timing a message whose blobs have `size_bytes` in total."""
         if len(self._in_flight) >= MAX_TIMED_MESSAGES:
             del self._in_flight[next(iter(self._in_flight))]
         self._in_flight[key] = now, size_bytes
 
     def record_acked(self, now: float, key: Any) -> None:
-        """A receiver has acknowledged the letter; a cast has several receivers."""
+        """Record an acknowledgement. A broadcast gets one from each receiver."""
         if key not in self._in_flight:
             return
         sent_at, size = self._in_flight[key]
@@ -56,44 +66,48 @@ class AckTimer:
 
 
 MessageKey = tuple[str, int]
-"""The endpoint's name for a letter: (task, number)."""
+"""The (sender, sequence number) by which the endpoint identifies a message."""
 
 _encoder = msgspec.msgpack.Encoder()
 
 
 class HostOutbox:
-    """Turns the host's commands into letters of the endpoint. All refs in a command must be blobs already."""
+    """Hands a host's messages to the endpoint, and remembers each task's message until it is settled.
+
+    A message is forgotten when all its receivers have acknowledged it, or when it is cancelled or its receiver is gone.
+    One that was refused because the two hosts had different tables is kept for a retry. Every ref in a command must
+    already be a blob.
+    """
 
     def __init__(self, endpoint: Endpoint, codec: MethodCodec) -> None:
         self.ack_timer = AckTimer()
         self.ideal_bytes = 0
-        """Bytes of all tensors sent, each counted once per Send or Cast."""
+        """The bytes of all tensors sent, counted once for each `Send` or `Broadcast`."""
         self.ideal_broadcast_bytes = 0
-        """Part of `ideal_bytes` that Casts carried."""
+        """The part of `ideal_bytes` that broadcasts carried."""
         self.send_errors: dict[str, str] = {}
-        """Task -> why a letter of it could not be sent, as a sentence for a person; the first time only."""
+        """For each task, a human-readable reason for the first of its messages that could not be sent."""
         self.messaged_nodes: set[str] = set()
-        """Nodes that letters were sent to; who reads it empties it."""
+        """The nodes that messages were sent to. `QuietNodeTracker` reads and clears this set."""
         self.endpoint = endpoint
         self._codec = codec
         self._last_number = 0
-        self._last_of_older_tables = 0  # number of the last message that left before the present table came
-        self._sent: dict[MessageKey, tuple[str, Send | Broadcast]] = {}  # -> (task, command)
-        self._unacked_members: dict[
-            MessageKey, set[str]
-        ] = {}  # letter of a cast -> nodes that have not acknowledged it
-        self._latest_keys: dict[
-            tuple[str, str, str], MessageKey
-        ] = {}  # (task, kind of message, receiver or role) of commands with `latest`
-        self._newest_keys: dict[tuple[str, str, str], list[MessageKey]] = {}  # the same, of commands with `newest`
-        self._refused: dict[
-            MessageKey, dict[str, None]
-        ] = {}  # letter -> nodes whose table lacked its sender or receiver
+        self._last_of_older_tables = 0  # number of the last message that left before the current table arrived
+        self._sent: dict[MessageKey, tuple[str, Send | Broadcast]] = {}
+        """The sending task and the command of each unacknowledged message."""
+        self._unacked_members: dict[MessageKey, set[str]] = {}
+        """For each broadcast, the nodes that have not acknowledged it."""
+        self._latest_keys: dict[tuple[str, str, str], MessageKey] = {}
+        """The last message sent with `latest`, by (task, message type, receiver or role)."""
+        self._newest_keys: dict[tuple[str, str, str], list[MessageKey]] = {}
+        """The last messages sent with `newest`, by (task, message type, receiver)."""
+        self._refused: dict[MessageKey, dict[str, None]] = {}
+        """For each refused message, the nodes whose table lacked its sender or receiver, as an ordered set."""
 
-    # -- out -------------------------------------------------------------------------------
+    # -- sending ---------------------------------------------------------------------------
 
     def send(self, now: float, task: str, send: Send, to: Address) -> None:
-        """Send a task's message; with `latest` older ones of its kind to that task are cancelled."""
+        """Send a task's message, and cancel the older ones that its `latest` or `newest` makes obsolete."""
         if send.latest:
             self.cancel_superseded(task, send.message, {send.to})
         self.messaged_nodes.add(to.node)
@@ -105,7 +119,10 @@ class HostOutbox:
         self._try_send(key, task, description, partial(self.endpoint.send, now, to, content, defer_s=send.defer_s))
 
     def broadcast(self, now: float, task: str, broadcast: Broadcast, scope: str, members: dict[str, Address]) -> None:
-        """Publish a task's message once for all members. scope: a site or `all`; members: address by node."""
+        """Publish a task's message once for all `members`, which maps nodes to addresses.
+
+        `scope` is a site, or `all` if the message must reach other sites.
+        """
         key = self._register(task, broadcast, broadcast.latest, broadcast.role)
         self._unacked_members[key] = set(members)
         self.messaged_nodes |= members.keys()
@@ -118,7 +135,7 @@ class HostOutbox:
     def send_to_host(
         self, now: float, address: Address, message: HostMessage, blobs: tuple[Blob, ...] = ()
     ) -> MessageKey | None:
-        """Send a letter to another host of the job. Returns the letter's key; None if it cannot be sent."""
+        """Send a message to another host of the job. Return its key, or None if it cannot be sent."""
         task = message.record.task if isinstance(message, Replica) else message.task
         return self.send_encoded(
             now, HOST_ADDRESSEE, HOST_ADDRESSEE, _encoder.encode(message), blobs, address, task=task
@@ -135,9 +152,10 @@ class HostOutbox:
         command: Send | None = None,
         task: str = "",
     ) -> MessageKey | None:
-        """Send a letter to a host or the coordinator; None if it cannot be sent.
+        """Send an encoded message to a host or the coordinator. Return its key, or None if it cannot be sent.
 
-        about: the command that it stands for, so that a refusal keeps it. task: the one that it concerns, if that is not the sender.
+        If `command` is given, the message is tracked as that command, so that it is kept after a refusal. `task` is the
+        task that a send error is attributed to, if that is not the sender.
         """
         self._last_number += 1
         self.messaged_nodes.add(address.node)
@@ -157,7 +175,10 @@ class HostOutbox:
         )
 
     def _try_send(self, key: MessageKey, task: str, description: str, send: Callable[[MessageKey], None]) -> bool:
-        """Give a letter to the endpoint. One that cannot be sent is forgotten, and the task goes on; `send_errors` tells why."""
+        """Hand a message to the endpoint, and return whether it was taken.
+
+        If not, the message is forgotten, the reason goes to `send_errors`, and the task continues.
+        """
         try:
             send(key)
         except FogError as error:
@@ -177,7 +198,7 @@ class HostOutbox:
     def _build_content(
         self, now: float, key: MessageKey, sender: str, to: str, message: Any, deferred: bool = False
     ) -> MessageContent:
-        """deferred: another task brings the bytes, and counts them."""
+        """Encode a message and count its bytes. If `deferred`, another task brings the blobs and counts them."""
         blobs = {ref.digest: ref for ref in refs_in(message) if isinstance(ref, Blob)}
         size = 0 if deferred else sum(blob.size for blob in blobs.values())
         is_result = isinstance(message, CollectionMessage)
@@ -187,7 +208,7 @@ class HostOutbox:
             else 0
         )
         self.ideal_bytes += 0 if is_result else size + inline_bytes
-        if not isinstance(message, FrequentMessage):  # the time of its acknowledgement is not that of the link
+        if not isinstance(message, FrequentMessage):  # its delayed acknowledgement says nothing about the link
             self.ack_timer.record_sent(now, key, size)
         blob_metas = tuple(BlobMeta(blob.digest, blob.size) for blob in blobs.values())
         is_catch_up = isinstance(message, CatchUpMessage) and message.is_catch_up
@@ -203,7 +224,7 @@ class HostOutbox:
     # -- obsolete --------------------------------------------------------------------------
 
     def cancel_superseded(self, task: str, message: Any, targets: set[str]) -> None:
-        """Cancel older messages with `latest` of this kind to `targets`; targets: tasks or roles."""
+        """Cancel the task's earlier `latest` messages of this type to `targets`, which are tasks or roles."""
         kind = type(message).__name__
         for key in sorted(
             self._latest_keys.pop(latest_key)
@@ -213,6 +234,7 @@ class HostOutbox:
             self.cancel(key)
 
     def _keep_newest(self, key: MessageKey, send: Send) -> None:
+        """Cancel all but the `send.newest` newest messages of this type to this receiver."""
         kind = key[0], type(send.message).__name__, send.to
         keys = [*(older for older in self._newest_keys.get(kind, ()) if older in self._sent), key]
         self._newest_keys[kind] = keys[-send.newest :]
@@ -230,7 +252,10 @@ class HostOutbox:
         self.send_errors.pop(task, None)
 
     def abandon_messages_to(self, node: str, task: str, role: str) -> list[tuple[str, Send]]:
-        """Forget and return the unacknowledged messages to a task as (sender, Send), in order; a Cast becomes a Send to that task."""
+        """Forget the unacknowledged messages to a task, and return them in order as (sender, `Send`).
+
+        A broadcast is returned as a `Send` to that task.
+        """
         messages = []
         for key, (sender, command) in list(self._sent.items()):
             if isinstance(command, Send) and command.to == task:
@@ -244,7 +269,7 @@ class HostOutbox:
         return messages
 
     def is_sending(self, send: Send) -> bool:
-        """Whether this message is on its way, and has not been refused."""
+        """Whether this message is in flight and has not been refused."""
         return any(old == send and self.endpoint.is_pending(key) for key, (_, old) in self._sent.items())
 
     def cancel_same(self, send: Send) -> None:
@@ -258,7 +283,7 @@ class HostOutbox:
         self._refused.pop(key, None)
 
     def digests(self) -> set[str]:
-        """Blobs of refused letters: they must stay, because these letters leave again under a later table."""
+        """Return the blobs of refused messages, which are still needed for the retry under a later table."""
         return {
             ref.digest
             for key in self._refused
@@ -268,24 +293,27 @@ class HostOutbox:
         }
 
     def has_in_flight(self, task: str) -> bool:
-        """Whether a letter of the task is not acknowledged yet."""
+        """Whether any message of the task is unacknowledged."""
         return any(sender == task for sender, _ in self._sent.values())
 
     def count_spooled_in_flight(self, task: str, to: str) -> int:
-        """Number of the task's letters to that receiver, with messages of its spool, that are not acknowledged yet."""
+        """Count the task's unacknowledged messages to that receiver that come from its spool (see `Send.keep`)."""
         return sum(
             sender == task and isinstance(sent, Send) and sent.to == to and sent.keep is not None
             for sender, sent in self._sent.values()
         )
 
     def pending_sends(self) -> list[tuple[MessageKey, str, Send]]:
-        """(key, task, command) of each letter to one task that is not acknowledged yet."""
+        """Return (key, sending task, command) for each unacknowledged `Send`."""
         return [(key, task, command) for key, (task, command) in self._sent.items() if isinstance(command, Send)]
 
     # -- acknowledged and refused ----------------------------------------------------------
 
     def on_acked(self, now: float, key: MessageKey, node: str) -> tuple[str, Send | Broadcast] | None:
-        """The host of `node` has accepted the letter; a cast is forgotten after its last member. Returns (task, command) of a task's letter."""
+        """Record that `node` has accepted a message. A broadcast is forgotten once its last member has.
+
+        Return (task, command) if it was a task's message, and None otherwise.
+        """
         sent = self._sent.get(key)
         self.ack_timer.record_acked(now, key)
         unacked_nodes = self._unacked_members.get(key)
@@ -296,7 +324,7 @@ class HostOutbox:
         return sent
 
     def keep_for_retry(self, key: Any, node: str) -> bool:
-        """Keep the letter for another try; False if it is obsolete."""
+        """Keep a message that `node` has refused for another try. Return False if it is obsolete."""
         if key in self._sent:
             self._refused.setdefault(key, {})[node] = None
             return True
@@ -311,21 +339,27 @@ class HostOutbox:
         return key[1] <= self._last_of_older_tables
 
     def take_refused(self) -> Iterator[tuple[MessageKey, str, Send | Broadcast, list[str]]]:
-        """(key, task, command, nodes) of each refused letter. The caller answers each by `mark_retried`, or by `refused` if it must wait longer."""
+        """Yield (key, task, command, refusing nodes) for each refused message.
+
+        For each, the caller must call `mark_retried`, or `keep_for_retry` if the message has to wait longer.
+        """
         refused, self._refused = self._refused, {}
         for key, nodes in refused.items():
-            if key in self._sent:  # otherwise a letter that was tried before it has outdated it
+            if key in self._sent:  # otherwise an earlier retry has superseded it
                 yield (key, *self._sent[key], list(nodes))
 
     def mark_retried(self, key: MessageKey, nodes: list[str]) -> None:
-        """The letter left for these nodes under another key. A cast goes on towards its other members."""
+        """Record that the message was resent to these nodes under a new key.
+
+        A broadcast remains pending for its other members.
+        """
         unacked_nodes = self._unacked_members.get(key, set())
         unacked_nodes.difference_update(nodes)
         if not unacked_nodes:
             self._forget(key)
 
     def is_broadcasting_to(self, node: str, digests: set[str]) -> bool:
-        """Whether a cast with one of these blobs is on its way to `node`."""
+        """Whether a broadcast with one of these blobs is in flight to `node`."""
         return any(
             node in nodes
             and any(isinstance(ref, Blob) and ref.digest in digests for ref in refs_in(self._sent[key][1].message))

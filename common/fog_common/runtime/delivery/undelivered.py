@@ -1,6 +1,8 @@
-"""Messages to silent tasks. A node that was declared dead may return with its tasks unchanged, and they then get these messages.
+"""Buffers messages to silent tasks. Does no I/O.
 
-Pure. A new instance of a task needs none of them: `Joined` tells the other tasks to repeat what it needs.
+A task is *silent* if the coordinator has declared its node dead but has not moved the task. The node may return with
+the task unchanged, and the task then gets the buffered messages. A new instance of the task needs none of them, because
+the `Joined` event tells the other tasks to repeat what it needs.
 """
 
 from __future__ import annotations
@@ -11,25 +13,31 @@ from fog_common.runtime.machine import Peer, Send
 
 
 class UndeliveredMessages:
-    """`task in undelivered`: the task is silent and may return unchanged."""
+    """The buffered messages of each silent task. `task in undelivered` tells whether a task is silent."""
 
     def __init__(self) -> None:
-        self._waiting: dict[
-            str, tuple[Peer, list[tuple[str, Send]]]
-        ] = {}  # task -> (its entry when it fell silent, (sender, send) in order)
+        self._waiting: dict[str, tuple[Peer, list[tuple[str, Send]]]] = {}
+        """For each task, its table entry from before it fell silent, and the (sender, command) pairs in order."""
 
     def __contains__(self, task: object) -> bool:
         return task in self._waiting
 
     def on_task_silent(self, old_peer: Peer, new_peer: Peer | None, unacked: Iterable[tuple[str, Send]]) -> None:
-        """`old_peer` is no longer live; now: its entry in the new table. sent: unacknowledged messages to it. They are dropped if it was placed anew."""
+        """Start buffering for a task that is no longer live, beginning with the unacknowledged messages to it.
+
+        `old_peer` and `new_peer` are its entries in the old and the new placement table. If the task was moved or
+        removed, the messages are dropped instead.
+        """
         if new_peer is not None and not new_peer.live and _same_assignment(old_peer, new_peer):
             self._waiting[old_peer.task] = (old_peer, [])
             for sender, send in unacked:
                 self.add(sender, send)
 
     def add(self, sender: str, send: Send) -> None:
-        """Add a message to a silent task. `latest` and `newest` hold as for a letter; the spool looks after messages with `keep`."""
+        """Buffer a message to a silent task, honouring its `latest` and `newest`.
+
+        A message with `keep` is not buffered, because the sender's spool (its durable resend queue) already holds it.
+        """
         waiting = self._waiting[send.to][1]
         if send.latest:
             kind = type(send.message)
@@ -50,24 +58,27 @@ class UndeliveredMessages:
                 del waiting[index]
 
     def take_for(self, peer: Peer) -> list[tuple[str, Send]]:
-        """The task is live again: messages for it, in order, if it is the instance that fell silent; [] for a new one."""
+        """Stop buffering for a task that is live again, and return its messages in order.
+
+        The list is empty if the task is a new instance rather than the one that fell silent.
+        """
         old_peer, waiting = self._waiting.pop(peer.task, (peer, []))
         return waiting if old_peer.incarnation == peer.incarnation else []
 
     def forget_moved(self, table: Mapping[str, Peer]) -> None:
-        """Forget tasks that the table places anew: they cannot return unchanged."""
+        """Forget the tasks that the table has moved or removed, since they cannot return unchanged."""
         for task, (old_peer, _) in list(self._waiting.items()):
             new_peer = table.get(task)
             if new_peer is None or not _same_assignment(old_peer, new_peer):
                 del self._waiting[task]
 
     def forget_sender(self, sender: str) -> None:
-        """The task that sent them does not stand by these messages any more."""
+        """Drop the messages of a task that has left this node or rolled back."""
         for _, waiting in self._waiting.values():
             waiting[:] = [(name, send) for name, send in waiting if name != sender]
 
     def sent_by(self, sender: str) -> list[Send]:
-        """Waiting messages that `sender` has sent: their blobs must stay."""
+        """Return the buffered messages from `sender`, whose blobs must not be garbage-collected."""
         return [send for _, waiting in self._waiting.values() for name, send in waiting if name == sender]
 
 

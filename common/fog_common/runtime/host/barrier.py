@@ -1,17 +1,7 @@
-"""The Save barrier of a host: commands are performed in order, and messages behind a Save leave only once the Save is durable.
+"""Performs a task's commands in order, and holds back its messages until the checkpoint before them is durable.
 
-The steps of one Save, in order:
-
-1. `SaveCheckpoint(label)`: state, spool and the commands behind the Save become one record, which goes to the disk (`Persist`);
-2. Sends, Casts and Finish behind the Save are held; ops, alarms and measurements are not;
-3. the record is on this disk (`on_persisted`): held commands leave, the record is copied to the task's buddy;
-4. the copy is on the buddy's disk (`on_acked`; at once if no copy is kept): for the root, `root_safe_label` rises to the label;
-5. every letter carries `root_safe_label`: spools drop messages that it covers, rounds up to it are history, the job's result may leave.
-
-With `Program.replicate_first`, held commands leave in step 4 instead.
-
-With `Program.checkpoint_interval_s`, a Save of the root that comes too early is deferred: it stays in memory and holds nothing back. The newest one takes these
-steps when its time has come, or when the root finishes, moves or is stopped. After a crash the root goes back further, as it does from a replica.
+The *root* is the task whose checkpoints make a round final. A *label* is a checkpoint's round or step number. A task's
+*spool* holds the sent messages that may have to be sent again. `fog_common.runtime.machine` describes the commands.
 """
 
 from __future__ import annotations
@@ -54,12 +44,40 @@ from fog_common.wire.text import printable
 
 
 class CheckpointBarrier:
+    """Takes each checkpoint from the `SaveCheckpoint` command to the disk and on to the replica holder.
+
+    A checkpoint goes through these phases:
+
+    1. *Writing.* The state, the spool and the remaining commands of the step become one record, which the host's shell
+       is asked to write (`Persist`). Later `Send`, `Broadcast` and `Finish` commands are held. Ops, timers and metrics
+       are not.
+    2. *Durable.* The record is on this disk (`on_persisted`). The held commands are released, and the record is sent to
+       the task's replica holder.
+    3. *Safe.* The replica is on the holder's disk (`on_acked`). A checkpoint is also safe if there is no holder, or the
+       holder refuses it or times out. For a checkpoint of the root, `root_safe_label` now rises to its label.
+
+    Every message carries `root_safe_label`. Spools drop the messages that it covers, the rounds up to it are reported
+    to the coordinator, and the job's result leaves once it has reached the root's last checkpoint.
+
+    Invariants:
+
+    - Held commands leave in their original order, and never before the checkpoints that precede them are durable.
+    - After a crash, the task continues from its last durable record and performs the commands in it again.
+
+    Two options change the phases:
+
+    - With `Program.replicate_first`, held commands wait for the replica as well.
+    - With `Program.checkpoint_interval_s`, a checkpoint of the root that comes too early is *deferred*: it stays in
+      memory and holds nothing back. The newest one is written when the interval has passed, or when the root finishes,
+      moves or is stopped. After a crash the root then goes back further, as it does when it continues from a replica.
+    """
+
     def __init__(self, host_state: HostState, outbound: OutboundRouter, serving: ServingHandler) -> None:
         self._serving = serving
         self._host_state = host_state
         self._outbound = outbound
         self._next_write_at = -math.inf
-        """Time from which the next checkpoint of the root is written."""
+        """The earliest time at which the root's next checkpoint is written."""
 
     def perform(self, now: float, task: RunningTask, commands: list[Command]) -> None:
         """Perform the commands of one step in order."""
@@ -74,7 +92,8 @@ class CheckpointBarrier:
                     must_wait = task.writes_begun > task.writes_done or (
                         not isinstance(command, Finish) and self._host_state.awaits_replica(task.peer.task)
                     )
-                    if must_wait or isinstance(command, Finish):  # later an error would not be that of this step
+                    # Check now what is sent later, so that an error is attributed to this step.
+                    if must_wait or isinstance(command, Finish):
                         refuse_transient(refs_in(command), task.peer.task)
                     if must_wait:
                         task.held_commands.append((task.writes_begun, command))
@@ -124,17 +143,18 @@ class CheckpointBarrier:
                 case ReportMetric(name, value, reason):
                     host_state.count(refused_counter(reason, name), value)
 
-    # -- a Save ----------------------------------------------------------------------------
+    # -- checkpoints -----------------------------------------------------------------------
 
     def _checkpoint(self, now: float, task: RunningTask, label: int, later_commands: list[Command]) -> None:
+        """Build the record of a checkpoint, and begin or defer its write. `later_commands` follow it in the step."""
         refs, name = self._host_state.refs, task.peer.task
 
         def to_durable(ref: Ref) -> Ref:
             return ref if is_transient(ref) else refs.blob(name, ref)
 
-        rewritten_handles: set[str] = (
-            set()
-        )  # handles that a Run behind the Save makes (anew): later commands refer to the new value
+        # The handles that an op after the checkpoint writes to. Later commands mean the new value, so for them these
+        # handles must not be replaced by a blob of the current one.
+        rewritten_handles: set[str] = set()
 
         def to_blob_if_available(ref: Ref) -> Ref:
             if isinstance(ref, Handle) and ref.name in rewritten_handles:
@@ -149,7 +169,7 @@ class CheckpointBarrier:
         commands: list[Command] = []
         for command in () if reduced_state else later_commands:
             if isinstance(command, RollBack) and command.label >= label:
-                break  # it leads to this Save
+                break  # performing it after a restore would only lead back to this checkpoint
             if isinstance(command, RunOpOnMessage):
                 raise OpError(
                     f"the RunOn of {command.op} follows checkpoint {label}, which cannot keep it; return it from a later step"
@@ -174,7 +194,7 @@ class CheckpointBarrier:
         )
         if self._host_state.program.checkpoint_interval_s and name == self._host_state.table.root:
             task.deferred_checkpoint = record
-            refs.blobs.pin(record.blobs)  # one that is only on the disk may go with its older checkpoint
+            refs.blobs.pin(record.blobs)  # a blob on the disk may be deleted with an older checkpoint
             if now >= self._next_write_at:
                 self.flush(now)
         else:
@@ -182,7 +202,7 @@ class CheckpointBarrier:
 
     @property
     def flush_at(self) -> float:
-        """Time at which the deferred checkpoint is due; infinite without one."""
+        """The time at which the deferred checkpoint is due, or infinity if there is none."""
         root = (
             self._host_state.tasks.get(self._host_state.table.root)
             if self._host_state.program.checkpoint_interval_s
@@ -204,10 +224,11 @@ class CheckpointBarrier:
         self.persist(record, is_rewrite=is_rewrite)
 
     def on_rolled_back(self, task: RunningTask, record: CheckpointRecord | None, previous: RunningTask) -> None:
-        """The task begins again with this Save of `previous`, None: from its beginning, and waits until no newer one is on the disk.
+        """Hold the messages of a task that has rolled back until no newer checkpoint is on the disk.
 
-        A Save that is on its way there is the last to be written; any other is written once more, so that the disk, and then the buddy, forget
-        newer ones.
+        `previous` is the instance that rolled back, and `record` is the checkpoint that `task` continues from, or None
+        if it starts from scratch. If that checkpoint is still being written, it is the last write anyway. Otherwise it
+        is written again, which makes the disk, and then the replica holder, drop the newer ones.
         """
         task.pending_writes, task.writes_begun = previous.pending_writes, len(previous.pending_writes)
         if record is None:
@@ -232,7 +253,7 @@ class CheckpointBarrier:
         self._host_state.emit(Persist(record, replica, is_rewrite))
 
     def on_persisted(self, now: float, record: CheckpointRecord) -> None:
-        """The record of a task of this host is on the disk."""
+        """Release the held commands and start replication, now that a local task's checkpoint is on the disk."""
         task = self._host_state.tasks.get(record.task)
         if task is not None and record in task.pending_writes:
             task.pending_writes.remove(record)
@@ -251,14 +272,18 @@ class CheckpointBarrier:
                 task.held_commands.append((write_number, command))
 
     def _release_replicated(self, now: float) -> None:
+        """With `Program.replicate_first`, release the commands of the tasks whose replicas have arrived."""
         for task in list(self._host_state.tasks.values()) if self._host_state.program.replicate_first else ():
             if task.held_commands and not self._host_state.awaits_replica(task.peer.task):
                 self._release_held(now, task)
 
-    # -- the copy --------------------------------------------------------------------------
+    # -- replicas --------------------------------------------------------------------------
 
     def replicate(self, now: float, record: CheckpointRecord, resend: bool = False) -> None:
-        """Copy a durable Save to the task's buddy. A Save of the root is announced once its copy has arrived, or at once if none can be kept."""
+        """Send a durable checkpoint to the task's replica holder.
+
+        A checkpoint of the root is announced as safe when its replica has arrived, or at once if none can be kept.
+        """
         host_state = self._host_state
         if (
             not host_state.replication.offer(now, host_state.table, record, resend)
@@ -268,7 +293,7 @@ class CheckpointBarrier:
         self._release_replicated(now)
 
     def on_acked(self, now: float, key: Any, node: str) -> None:
-        """A letter of this host has arrived at `node`; a copy is on the node's disk."""
+        """Handle the acknowledgement of a message by `node`. For a replica, it means that the replica is on its disk."""
         host_state = self._host_state
         self._on_settled(now, key, node, accepted=True)
         if (replica := host_state.replication.on_acked(key, node)) is not None:
@@ -285,7 +310,7 @@ class CheckpointBarrier:
         self._release_replicated(now)
 
     def on_refused(self, now: float, key: Any, node: str, reason: str) -> None:
-        """The host of `node` will never take the letter with this key."""
+        """Handle the final refusal of a message by `node`."""
         self._host_state.outbox.ack_timer.forget(key)
         self._on_settled(now, key, node, accepted=False)
         if reason == NO_BASE and self._host_state.replication.on_delta_refused(key):
@@ -294,14 +319,14 @@ class CheckpointBarrier:
             self._continue_without_replica(now, task, node, printable(reason, 200))
 
     def on_timer(self, now: float) -> None:
-        """Wait no longer for copies that do not get on, and write a deferred checkpoint that is due."""
+        """Write a deferred checkpoint that is due, and stop waiting for replicas that make no progress."""
         if now >= self.flush_at:
             self.flush(now)
         for task, node in self._host_state.replication.take_overdue(now):
             self._continue_without_replica(now, task, node, "it does not accept them")
 
     def _continue_without_replica(self, now: float, task: str, node: str, reason: str) -> None:
-        """The task's Saves count without a copy: no job waits for a buddy that keeps none."""
+        """Report the problem and treat the checkpoint as safe, so that a failing holder does not stall the job."""
         host_state = self._host_state
         host_state.problems[task] = f"{node} holds no replicas of {task}'s checkpoints: {reason}"
         host_state.mark_report_changed(urgent=True)
@@ -309,7 +334,7 @@ class CheckpointBarrier:
             self._announce_safe(now, newest.label)
 
     def _on_settled(self, now: float, key: Any, node: str, accepted: bool) -> None:
-        """The node has taken a letter, or never will: the next message of the spool may leave."""
+        """Send the next spooled message, now that the node has accepted or finally refused an earlier one."""
         match self._host_state.outbox.on_acked(now, key, node):
             case (name, Send(to, keep=int()) as send) if name in self._host_state.tasks:
                 if accepted:
@@ -317,18 +342,18 @@ class CheckpointBarrier:
                 self._outbound.send_spooled(now, self._host_state.tasks[name], to)
 
     def _announce_safe(self, now: float, label: int) -> None:
-        """The root's Save(label) is safe: letters carry it from now on, and spools drop messages that it covers."""
+        """Announce that the root's checkpoint with this label is safe, and submit a result that waited for that."""
         host_state = self._host_state
         if label > host_state.root_safe_label:
             self.set_root_safe_label(now, label)
-            host_state.mark_report_changed(urgent=True)  # the rounds up to this label are history now
+            host_state.mark_report_changed(urgent=True)  # the rounds up to this label can be reported now
             if (root := host_state.tasks.get(host_state.table.root)) is not None:
                 self._outbound.submit_result(now, root)
 
     def set_root_safe_label(self, now: float, label: int, rollbacks: int | None = None) -> None:
-        """The root's Saves are safe up to this label: own letters carry it, own spools drop messages that it covers.
+        """Adopt the root's safe label: put it into outgoing messages, and drop the spooled messages that it covers.
 
-        rewinds: how often the root has gone back, if that has changed; only then the label may be lower than before.
+        `rollbacks` is how often the root has rolled back. The label may decrease only when that count has changed.
         """
         host_state = self._host_state
         host_state.root_safe_label = label

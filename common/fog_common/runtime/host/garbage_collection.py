@@ -1,4 +1,8 @@
-"""The sweep of a host: all places that may still need a value or its bytes."""
+"""Frees the tensors that a host no longer needs, by marking those that it can still reach.
+
+Tensors are reached through refs. A `Handle` names a live value of one task, and a `Blob` names encoded bytes by their
+digest. Every place in the host that can hold a ref must be listed in `collect_garbage`.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from fog_common.runtime.ref_traversal import refs_in
 
 
 def page_out(host_state: HostState, record: CheckpointRecord) -> None:
-    """A checkpoint is durable: its large blobs are read from the disk from now on."""
+    """Free the memory of a durable checkpoint's large blobs, which are read from the disk from now on."""
     for blob in record.blobs:
         if is_large(blob.size):
             running_ops = [compute for task in host_state.tasks.values() for compute in task.running_ops.values()]
@@ -22,7 +26,7 @@ def page_out(host_state: HostState, record: CheckpointRecord) -> None:
 
 
 def collect_garbage(host_state: HostState) -> None:
-    """Drop unreachable values and bytes."""
+    """Drop the values and blobs that no task, message or pending checkpoint refers to."""
     handles: set[tuple[str, str]] = set()
     digests: set[str] = {
         *host_state.endpoint.digests(),

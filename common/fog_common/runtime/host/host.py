@@ -1,21 +1,26 @@
-"""The host of a job's tasks on one node: runs machines between a shell and the endpoint. Sans-IO.
+"""The host, which runs the state machines of one job's tasks on one node.
 
-A shell (the live worker, the simulator) calls the handlers with `now` (its own monotonic seconds), performs the effects of
-`take()` in order, and reports their ends by further handlers. Effects:
+`fog_common.runtime.machine` describes what the host promises to a machine, and defines the terms root, label, safe,
+spool and view.
 
-- `PublishFrame(topic, payload, plane)` (from the endpoint): publish the frame on the bus;
-- `Compute(...)`: run an op after all earlier ones, store outputs named in `into` with `refs.store` at once, then `on_op_completed` or `on_op_failed`;
-- `WithdrawCompute(serial)`: do not run that op if it has not begun, then `on_op_withdrawn`;
-- `Persist(record)`: write the record and its blobs durably, keep the labels of `checkpoints.index.kept`, then `on_persisted`, or `on_unwritable`;
-- `Listen(casts)`: subscribe to the casts to these roles by these nodes, and no others;
-- `Respond(ticket, message)`: the end of an `on_request`;
-- `LogError(where, error)`: log the error of this program;
-- `ReportChanged(urgent)`: the worker's report changed (see `task_states`).
+The host does no I/O. A *shell*, which is the live worker or the simulator, calls its `on_…` handlers with `now`, the
+shell's monotonic time in seconds. The shell then performs the effects from `take_effects()` in order, and reports their
+outcomes through further handlers:
 
-Parts, each of which knows only earlier ones: `state` (what they share), `outbound` (sends), `barrier` (commands, Saves, replicas),
-`placement_changes` (tables; the order of its steps), `inbound` (letters). The host has the handlers and the loop. A handler takes over its
-event, then repeats until none is left: letters of the endpoint, acknowledgements, refusals, then one event of one task with all
-its commands; last, unreachable values are swept.
+- `PublishFrame`: publish a frame of the transfer endpoint on the message bus.
+- `Compute`: run an op after all earlier ones, and at once store the outputs named in `into` with `refs.store`. Then
+  call `on_op_completed` or `on_op_failed`.
+- `WithdrawCompute`: if the op has not begun, drop it and call `on_op_withdrawn`.
+- `Persist`: write the record and its blobs durably, and retain the checkpoints that `checkpoints.index.labels_to_keep`
+  names. Then call `on_persisted` or `on_unwritable`.
+- `SubscribeBroadcasts`: subscribe to exactly these broadcasts.
+- `Respond`: answer a request that came in through `on_request`.
+- `LogError`: log an unexpected exception.
+- `ReportChanged`: send the worker's status report, which has changed (see `task_states`).
+
+The host is made of parts, each of which knows only those before it: `state` (what they share), `outbound` (outgoing
+messages), `barrier` (commands, checkpoints and replicas), `placement_changes` (new placement tables) and `inbound`
+(incoming messages). This module has the handlers and the event loop.
 """
 
 from __future__ import annotations
@@ -62,6 +67,7 @@ from fog_common.wire.text import printable
 
 
 def task_states(host_state: HostState, now: float) -> tuple[TaskState, ...]:
+    """Return the status of each running task, and of each earlier task whose checkpoints are still on this disk."""
     states = []
     for name, task in host_state.tasks.items():
         job_now = task.job_now(now)
@@ -86,9 +92,8 @@ def task_states(host_state: HostState, now: float) -> tuple[TaskState, ...]:
             )
         )
     running = {state.task for state in states}
-    for name in sorted(
-        host_state.checkpoint_index.local_tasks() - running
-    ):  # earlier tasks, whose Saves the coordinator may need
+    # The coordinator may need the checkpoints of tasks that ran here earlier.
+    for name in sorted(host_state.checkpoint_index.local_tasks() - running):
         states.append(TaskState(task=name, since_view=0, checkpoint_labels=host_state.checkpoint_index.labels(name)))
     return tuple(states)
 
@@ -96,7 +101,7 @@ def task_states(host_state: HostState, now: float) -> tuple[TaskState, ...]:
 def _store_outputs(
     host_state: HostState, compute: Compute, outputs: dict[str, Any], metrics: Metrics, seconds: float
 ) -> OpCompleted:
-    """Store the outputs of an op that is done; returns its event."""
+    """Store the outputs of a completed op, and return its event."""
     task, result = host_state.tasks.get(compute.task), None
     refs: dict[str, Ref] = {}
     if task is not None and task.epoch == compute.epoch:
@@ -111,7 +116,7 @@ def _store_outputs(
 
 
 def _end_op(host_state: HostState, compute: Compute, event: OpCompleted | OpFailed) -> None:
-    """Give the event to the task, unless that has cancelled the op or gone back, and note it for the task's present round."""
+    """Record an op's outcome and queue its event, unless the task has cancelled the op or has rolled back."""
     host_state.refs.record_consumed(compute.refs.values())
     task = host_state.tasks.get(compute.task)
     if task is None or task.epoch != compute.epoch or task.running_ops.pop(compute.serial, None) is None:
@@ -129,16 +134,42 @@ def _end_op(host_state: HostState, compute: Compute, event: OpCompleted | OpFail
 
 
 OUTDATED_REFUSALS: Final = frozenset({"stale_view", "dead_incarnation", "repeated"})
-"""Refusals that a newer table, or a newer letter, makes good."""
+"""Refusals that need no action, because a newer table or a newer message resolves them."""
 COUNTED_REFUSALS: Final = (
     RETRYABLE_REFUSALS
     | OUTDATED_REFUSALS
     | {"wrong_role", "no_consent", "faulty", "malformed", "wrong_hash", "too_large", NO_BASE}
 )
-"""Reasons that are counted by name; any other is a text of another node."""
+"""The reasons that have a counter of their own. Any other reason is free text from another node."""
 
 
 class Host:
+    """Runs the tasks of one job on one node, and carries out their commands.
+
+    The host holds the current placement table, the running tasks, a queue of their events, and the checkpoints and
+    messages that are in flight. A task goes through these phases:
+
+    1. *Placed.* A table assigns the task to this worker. If another node may have its newest checkpoint, the host
+       fetches that first, and messages to the task wait.
+    2. *Running.* The machine is restored from a checkpoint (`Restored`) or built from scratch (`Started`), and then
+       handles one event at a time. A rollback replaces it by a new instance with a new *epoch*.
+    3. *Finished.* The machine has returned `Finish` or has failed, and gets no more events. The root's result goes to
+       the coordinator once its last checkpoint is safe, or at once after a failure.
+    4. *Dropped.* A table has moved or removed the task. Its ops and messages are cancelled, and its checkpoints stay on
+       the disk.
+
+    Invariants, of which `validate` checks several:
+
+    - A task runs here only while the table assigns it to this node, and the table's view never decreases.
+    - Events and op results of an earlier epoch never reach the machine.
+    - No message leaves before the checkpoint that precedes it is durable, unless that checkpoint was deferred (see
+      `CheckpointBarrier`).
+    - An exception in one message or one step does not end the process (see `host.stepping`).
+
+    The host's own state is not durable. After a crash a new worker, with a higher incarnation, creates a new host,
+    which restores each task from its checkpoint when the table arrives.
+    """
+
     def __init__(
         self,
         me: Address,
@@ -152,7 +183,19 @@ class Host:
         shelf: CheckpointIndex,
         gate: RowConsentGate = RowConsentGate(),
     ) -> None:
-        """build: makes the initial machine of a task. incarnation: of this worker process, from 1. gate: for rows; the default lets none pass."""
+        """Create a host without tasks. They start when `on_placement` brings the first table.
+
+        Args:
+            me: The address of this worker.
+            job: The job's id.
+            incarnation: The number of this worker process among the job's workers on this node, from 1.
+            program: The method's machines, messages and options.
+            build: Builds the initial machine of a task.
+            refs: The store of values and blobs.
+            endpoint: Transfers messages to and from other nodes.
+            shelf: The index of the checkpoints on this node's disk.
+            gate: Decides whether messages may carry raw data rows. The default allows none.
+        """
         self.me = me
         self.job = job
         self.refs = refs
@@ -173,14 +216,16 @@ class Host:
     # -- from the shell --------------------------------------------------------------------
 
     def on_placement(self, now: float, desired: DesiredJob) -> None:
-        """Take over a table of the coordinator, and the rounds that it has. An older view is ignored; the same view changes no task."""
+        """Apply the coordinator's placement table, and its count of stored rounds.
+
+        An older view is ignored, and the current view starts or stops no task.
+        """
         host_state, view = self._host_state, desired.placement.view
         if view <= host_state.table.view:
             if view == host_state.table.view and desired.stored_rounds != host_state.acked_round:
                 self.on_history_seen(desired.stored_rounds)
-            if (
-                view == host_state.table.view and desired.grant is not None
-            ):  # another process of the coordinator has another key
+            # A restarted coordinator has a new encryption key, which the grant brings even within the same view.
+            if view == host_state.table.view and desired.grant is not None:
                 self.endpoint.on_table_changed(now)
             if view == host_state.table.view and (
                 self._serving.deploy(desired.deployment) or desired.grant is not None
@@ -199,18 +244,24 @@ class Host:
         self._run_until_idle(now)
 
     def on_request(self, now: float, request_id: int, message: Any, user: str = "") -> None:
-        """A request of this node to its task that serves. ticket: new for each. user: as in Requested."""
+        """Pass a local inference request to the serving task.
+
+        `request_id` must be unique. `user` is the device that sent the request, and is empty for an HTTP client.
+        """
         self._serving.on_request(request_id, message, user)
         self._run_until_idle(now)
 
     def on_stop(self, now: float) -> None:
-        """The worker is about to end: a task that serves replies to the requests that it has, and a deferred checkpoint is written."""
+        """Prepare for the worker's end: write a deferred checkpoint, and let a serving task answer its requests."""
         self._barrier.flush(now)
         if self._serving.notify_shutdown():
             self._run_until_idle(now)
 
     def on_nearby(self, now: float, nodes: Mapping[str, float], link: NodeLink) -> None:
-        """This node moves. nodes: those in its range, itself included -> seconds for which each is expected to stay so."""
+        """Tell the tasks of a mobile node which tasks are in range.
+
+        `nodes` maps each node in range, including this one, to the seconds for which it is expected to stay so.
+        """
         host_state = self._host_state
         contact_seconds = {peer.task: nodes[peer.node] for peer in host_state.table.live_peers() if peer.node in nodes}
         for name, task in host_state.tasks.items():
@@ -225,12 +276,12 @@ class Host:
         self._run_until_idle(now)
 
     def on_history_seen(self, acked_round: int) -> None:
-        """The coordinator has the rounds up to `acked_round` durably; reports continue with the next ones."""
+        """Record that the coordinator has stored the rounds up to `acked_round`. Reports continue after them."""
         self._host_state.acknowledge_rounds(acked_round)
         self._host_state.mark_report_changed(urgent=True)
 
     def on_frame(self, now: float, route: topics.Route, payload: bytes) -> str | None:
-        """A frame of the bus for this host's inbox. Returns None, or why it was dropped."""
+        """Handle a frame from the message bus. Return the reason if the endpoint or a session dropped it, or None."""
         if route.kind != self.me.kind:
             self._host_state.count("rejected_unknown_topic_total")  # some brokers deliver more than the filters match
             return None
@@ -239,7 +290,10 @@ class Host:
         return reason
 
     def on_op_started(self, compute: Compute) -> None:
-        """The op has its inputs, so their bytes are freed as soon as it lets go of them, unless something else needs them. Optional."""
+        """Release the input blobs of an op that has loaded them. Calling this is optional.
+
+        Their memory is then freed as soon as the op lets go of it, unless something else needs it.
+        """
         task = self._host_state.tasks.get(compute.task)
         if task is not None and compute.serial in task.running_ops:
             task.running_ops[compute.serial] = replace(
@@ -250,24 +304,23 @@ class Host:
     def on_op_completed(
         self, now: float, compute: Compute, outputs: dict[str, Any], metrics: Metrics, seconds: float = 0.0
     ) -> None:
-        """The op is done. outputs: its values by name. seconds: its duration."""
+        """Handle an op's success. `outputs` are its values by name, and `seconds` is its duration."""
         _end_op(self._host_state, compute, _store_outputs(self._host_state, compute, outputs, metrics, seconds))
         self._run_until_idle(now)
 
     def on_op_failed(self, now: float, compute: Compute, reason: str) -> None:
-        """The op ended with an error."""
         _end_op(self._host_state, compute, OpFailed(compute.tag, printable(reason)))
         self._run_until_idle(now)
 
     def on_op_withdrawn(self, compute: Compute) -> None:
-        """The op had not begun, and will not run."""
+        """Forget an op that had not begun and will not run."""
         task = self._host_state.tasks.get(compute.task)
         if task is not None and task.epoch == compute.epoch:
             task.running_ops.pop(compute.serial, None)
             task.cancelled_ops.discard(compute.serial)
 
     def on_persisted(self, now: float, record: CheckpointRecord, replica: bool) -> None:
-        """The record and its blobs are on disk."""
+        """Continue after a checkpoint or a replica has been written to the disk with its blobs."""
         host_state = self._host_state
         host_state.event_log.record(now, "replica persisted" if replica else "persisted", record.task, record.label)
         if not replica and host_state.take_undone(record):
@@ -281,12 +334,13 @@ class Host:
             self._barrier.on_persisted(now, record)
         self._run_until_idle(now)
         if not replica:
-            collect_garbage(host_state)  # a Save ends a round, whose models are not needed any more
+            collect_garbage(host_state)  # a checkpoint ends a round, whose models are no longer needed
 
     def should_persist(self, persist: Persist) -> bool:
-        """Whether a Save that waited for the disk is still to be written.
+        """Whether a checkpoint that has waited for the disk should still be written.
 
-        It is not if a Rewind has undone it; a copy of a task that runs here meanwhile would undo its own Saves.
+        It should not if a rollback has undone it. Nor should a replica of a task that has since moved here, because it
+        would displace the task's newer checkpoints.
         """
         if not persist.replica:
             return not self._host_state.take_undone(persist.record)
@@ -296,7 +350,7 @@ class Host:
         return False
 
     def on_unwritable(self, now: float, record: CheckpointRecord, replica: bool, reason: str) -> None:
-        """The record cannot be written, however often it is tried: something is wrong with it, and not with the disk."""
+        """Handle a record that can never be written, because the fault lies with the record and not with the disk."""
         host_state = self._host_state
         host_state.event_log.record(now, "unfit", record.task, reason)
         host_state.count("rejected_unfit_save_total")
@@ -324,7 +378,7 @@ class Host:
             timeouts.disconnected()
 
     def on_timer(self, now: float) -> None:
-        """Call when `next_timer()` is reached (or at any other time)."""
+        """Fire the timers that are due. Call this when `next_timer()` is reached. Extra calls do no harm."""
         self._host_state.sessions.expire(now)
         self.endpoint.on_timer(now)
         self._barrier.on_timer(now)
@@ -337,7 +391,7 @@ class Host:
         self._run_until_idle(now)
 
     def next_timer(self) -> float | None:
-        """Host time at which `on_timer` is due; None without a timer."""
+        """Return the host time at which `on_timer` is next due, or None if no timer is set."""
         earliest = self.endpoint.next_timer()
         checkpoint_timer = min(
             self._host_state.replication.timeouts.next_timer(),
@@ -352,22 +406,22 @@ class Host:
         return earliest
 
     def take_effects(self) -> list[Effect]:
-        """The effects since the last call, in order."""
+        """Return the effects since the last call, in order."""
         return self._host_state.take_effects()
 
     # -- reports ---------------------------------------------------------------------------
 
     def task_states(self, now: float) -> tuple[TaskState, ...]:
-        """States of all tasks of this host, and of earlier tasks whose Saves are still on this disk."""
+        """Return the status of each running task, and of each earlier task whose checkpoints are still here."""
         return task_states(self._host_state, now)
 
     def rounds(self) -> dict[str, int]:
-        """Task -> the round that its machine is in."""
+        """Return the round that each task is working on."""
         return {name: task.machine.progress() for name, task in self._host_state.tasks.items()}
 
     @property
     def round(self) -> int | None:
-        """The newest round that a task here is in; None without a task."""
+        """The newest round that a local task is working on, or None if there is no task."""
         newest = None
         for task in self._host_state.tasks.values():
             round_number = task.machine.progress()
@@ -380,19 +434,19 @@ class Host:
 
     @property
     def spooled_bytes(self) -> int:
-        """Bytes in the spools, which hold updates that the root has not saved yet."""
+        """The size of the spooled updates, which no safe checkpoint of the root covers yet."""
         sends = [send for task in self._host_state.tasks.values() for send in task.spool.recent]
         return sum(ref.size for send in sends for ref in refs_in(send.message) if isinstance(ref, Blob))
 
     @property
     def backlog(self) -> int:
-        """Number of waiting letters and events."""
+        """The number of messages and events that are waiting to be handled."""
         host_state = self._host_state
         return len(host_state.queue) + len(host_state.parked) + sum(map(len, host_state.early_events.values()))
 
     @property
     def problems(self) -> tuple[str, ...]:
-        """What is wrong between this node and others, each as a sentence for a person."""
+        """Human-readable descriptions of what is wrong between this node and others."""
         return (
             *self._host_state.outbox.send_errors.values(),
             *self._host_state.problems.values(),
@@ -409,11 +463,11 @@ class Host:
 
     @property
     def root_safe_label(self) -> int:
-        """Newest label of the root that is known to be safe; -1 without one."""
+        """The label of the root's newest checkpoint that is known to be safe, or -1 if there is none."""
         return self._host_state.root_safe_label
 
     def row_permissions(self) -> RowPermissions:
-        """Between which slots rows may move by the present table."""
+        """Return between which slots raw data rows may move under the current table."""
         return self._host_state.consent_gate.row_permissions(self._host_state.table)
 
     @property
@@ -434,24 +488,26 @@ class Host:
 
     @property
     def reported_metrics(self) -> dict[str, float]:
-        """Last value of every `Measure`, by name."""
+        """The last value of each `ReportMetric`, by name."""
         return self._host_state.reported_metrics
 
     # -- for debugging ---------------------------------------------------------------------
 
     def recent_events(self, task: str = "") -> Iterator[str]:
-        """Lines about the last stimuli of one task, or of all."""
+        """Return log lines about the recent events of one task, or of all tasks."""
         return self._host_state.event_log.format_lines(task)
 
     def validate(self) -> list[str]:
-        """Violated invariants, one line each; must be [] between two handlers."""
+        """Return a line for each violated invariant. Between two handlers the list must be empty."""
         return self._host_state.validate()
 
     # -- the loop --------------------------------------------------------------------------
 
     def _run_until_idle(self, now: float) -> None:
-        """Handle letters and events until none is left."""
+        """Handle messages and events until none is left, then collect garbage if that is worthwhile."""
         host_state, sent_before_checkpoint = self._host_state, False
+        # The endpoint goes first, with its messages, acknowledgements and refusals. Each iteration then handles one
+        # event of one task with all its commands, which may give the endpoint more to do.
         while True:
             if arrivals := self.endpoint.take_arrivals():
                 self._handle_endpoint_outputs(now, arrivals)
@@ -467,9 +523,8 @@ class Host:
             host_state.event_log.record(now, type(event).__name__, name, event)
             writes_before = task.writes_begun
             self._stepper.step(now, task, event)
-            sent_before_checkpoint |= (
-                task.writes_begun > writes_before and not task.held_commands
-            )  # values that have left are not kept until the disk is done
+            # Values that were sent before a checkpoint should be freed now, not when its write has finished.
+            sent_before_checkpoint |= task.writes_begun > writes_before and not task.held_commands
             if task.pending_rollback is not None:
                 self._placement_handler.roll_back(now, task)
         self._serving.clean_up()
@@ -477,7 +532,7 @@ class Host:
             collect_garbage(host_state)
 
     def _handle_endpoint_outputs(self, now: float, outputs: list[EndpointOutput]) -> bool:
-        """Take the outputs of the endpoint; returns whether a refused letter is to be tried again."""
+        """Dispatch the endpoint's outputs. Return whether a refused message should be retried."""
         host_state, retry = self._host_state, False
         for output in outputs:
             match output:
@@ -486,7 +541,7 @@ class Host:
                 case MessageArrived(message):
                     try:
                         self._inbound.on_message(now, message)
-                    except Exception as error:  # what another node wrote costs that letter, and not this process
+                    except Exception as error:  # a bad message from another node must not end this process
                         host_state.emit(LogError(f"a message from {message.node}", error))
                         host_state.refuse(message, "faulty")
                 case MessageAcked(key, node):

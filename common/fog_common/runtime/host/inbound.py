@@ -1,19 +1,32 @@
-"""Letters that come into a host: to whom they are given, which wait, which are refused and why.
+"""Decides whether each incoming message is delivered, parked for later or refused.
 
-Nothing of a letter but its view counts before the table says that its sender (the node that the broker has authenticated) may say it:
+The placement table says which node runs each task, and its version number is the *view*. An *incarnation* numbers the
+worker processes of a job on one node. The sender of a message is the node that the broker authenticated. Nothing in a
+message but its view is trusted until the table confirms that this node may send it.
 
-- a letter that needs a newer table here waits for it, within the room of its node (fog_common.runtime.host.state), and is then looked at anew;
-- refused are letters of a dead incarnation (`dead_incarnation`), of an older view than its node is told (`stale_view`; in a job that serves: than
-  its task began in), from a task that the table does not have there (`not_placed`), from a role that does not speak to the receiver's
-  (`wrong_role`), from a node whose messages raised errors here again and again (`faulty`), to no task of this node (`no_such_task`), letters that
-  cannot be read or name bytes that did not come with them (`malformed`), and rows of a node that may not move here (`no_consent`);
-- what a letter says of the root's Saves counts from the root's node, and from those of the tasks above this node's (`PlacementTable.upstream_nodes`).
+A message that needs a newer table, or whose receiver has not started yet, is *parked* within its node's quota (see
+`ParkedMessages`) and examined again later. A message is refused for these reasons:
 
-Letters between hosts carry Saves. A copy comes from the node of the task, if this node keeps its copies; a Fetch from the node that has the
-task now; answers to a Fetch from the node that was asked. A Save counts once it was read: see `_check_replica`.
+- `dead_incarnation`: it comes from a worker that has been replaced.
+- `stale_view`: its view is older than the one that its node has been sent. In a serving job, it is refused only if its
+  view is also older than the one in which its task began.
+- `not_placed`: the table does not have the sending task on that node.
+- `wrong_role`: the sender's role may not send to the receiver's.
+- `faulty`: messages from that node have repeatedly raised errors here.
+- `no_such_task`: it is addressed to no task of this node.
+- `malformed`: it cannot be decoded, or refers to blobs that did not come with it.
+- `no_consent`: it carries raw data rows that may not move here.
 
-An ingress peer has no task: it knows no view, and what its letters say of views, incarnations and Saves does not count. It reaches tasks
-of the roles that the table names for it, under its own name as the sender; any other letter of it is refused (`not_placed`).
+Every header also carries the label of the root task's newest safe (replicated) checkpoint. That is trusted only from
+the root's node and from the nodes of this node's parent tasks (`PlacementTable.upstream_nodes`).
+
+Messages between hosts carry checkpoints. A replica must come from the task's node, and this node must be its replica
+holder. A `Fetch` must come from the node that now has the task, and its answer from a node that was asked. A checkpoint
+is accepted only after it has been decoded and checked (see `_check_replica`).
+
+An *ingress peer* is a client without a task. It knows no view, so the view, incarnation and safe label in its messages
+are ignored. It may send, under its own name, to the roles that the table lists for it. Any other message from it is
+refused as `not_placed`.
 """
 
 from __future__ import annotations
@@ -35,21 +48,26 @@ from fog_common.transfer.frames import Offer
 from fog_common.transfer.messages import ReceivedMessage
 
 MAX_REPLICA_BYTES_PER_NODE: Final = 16 << 30
-"""Largest sum of the Saves that are kept here for the tasks of one other node, unless `Program.max_replica_bytes` is more."""
+"""The limit on the replicas held for the tasks of one other node, unless `Program.max_replica_bytes` is higher."""
 MAX_FAULTS_PER_NODE: Final = 3
-"""Messages of a node that may raise errors in tasks here, before the node is not listened to any more."""
+"""How many messages of a node may raise errors in local tasks before its further messages are refused."""
 
 
 class InboundRouter:
+    """Checks incoming messages, delivers them to local tasks, stores replicas and answers fetches."""
+
     def __init__(self, host_state: HostState, barrier: CheckpointBarrier, placement_handler: PlacementHandler) -> None:
         self._host_state = host_state
         self._barrier = barrier
         self._placement_handler = placement_handler
         self._fetch_replies: dict[tuple[str, str], tuple[int, MessageKey | None]] = {}
-        """(node, task) -> label of the last answer to a Fetch, its letter"""
+        """For each (node, task), the label and the message key of the last answer to a `Fetch`."""
 
     def blob_purpose(self, node: str, offer: Offer) -> BlobPurpose:
-        """Foresee what becomes of the large blobs of a message. This decides only where they lie: the message is checked when it has arrived."""
+        """Predict whether the large blobs of an offered message will be stored, wait for aggregation or be used now.
+
+        This decides only where the blobs are put. The message itself is checked when it has arrived.
+        """
         table, program = self._host_state.table, self._host_state.program
         sender, receiver = table.peers.get(offer.sender), table.peers.get(offer.to)
         if offer.to == HOST_ADDRESSEE:
@@ -64,6 +82,7 @@ class InboundRouter:
         return "wait" if receiver is not None and receiver.role in program.aggregating_roles else "use"
 
     def on_message(self, now: float, envelope: ReceivedMessage) -> None:
+        """Check a message's origin against the table, and deliver, park or refuse it."""
         host_state, content, table = self._host_state, envelope.content, self._host_state.table
         if table.is_ingress(content.sender) and content.sender == envelope.node:
             if table.may_send_request(content.sender, content.to):
@@ -97,7 +116,10 @@ class InboundRouter:
         self._deliver(envelope, sender.role)
 
     def _deliver(self, envelope: ReceivedMessage, role: str) -> None:
-        """Give a letter of an allowed sender to the tasks of this node that it is for. role: of the sender; '' of an ingress peer."""
+        """Deliver a message from an authorised sender to the local tasks that it addresses.
+
+        `role` is the sender's role, and is empty for an ingress peer.
+        """
         host_state, content = self._host_state, envelope.content
         peer = host_state.table.peers.get(content.to)
         targets = [content.to] if peer is not None else host_state.table.local_tasks_of_role(content.to)
@@ -132,22 +154,22 @@ class InboundRouter:
             host_state.post(target, Delivered(content.sender, message))
 
     def unpark(self, now: float) -> None:
-        """Take the letters that waited for a table, or for a task to open."""
+        """Examine the parked messages again, after a new table has arrived or a task has started."""
         for envelope in self._host_state.parked.take():
             self.on_message(now, envelope)
 
     def _park(self, envelope: ReceivedMessage) -> None:
-        """Keep the letter for later; one without room is offered again by its sender."""
+        """Keep the message for later. If its node's quota is used up, its sender has to offer it again."""
         if not self._host_state.parked:
             self._host_state.mark_report_changed(urgent=True)  # the report says which table this host has
         if not self._host_state.parked.add(envelope):
             self._host_state.count("postponed_letters_total")
             self._host_state.endpoint.postpone(envelope)
 
-    # -- letters between hosts -------------------------------------------------------------
+    # -- messages between hosts ------------------------------------------------------------
 
     def on_replica_persisted(self, now: float, record: CheckpointRecord) -> None:
-        """A copy, or the answer to a Fetch, is on this disk."""
+        """Acknowledge a replica that is now on this disk. If it answers a fetch, continue that fetch."""
         host_state = self._host_state
         if self.refuse_if_outdated(record):
             return
@@ -156,7 +178,7 @@ class InboundRouter:
         if envelope is not None:
             host_state.endpoint.accept(envelope)
             if not host_state.fetches.is_answer(envelope, record.task):
-                pass  # stale; the answer replaces it
+                pass  # an ordinary replica, which does not end a fetch
             elif host_state.program.lockstep and getattr(decode_host_message(envelope.content.body), "more", False):
                 self._placement_handler.fetch_checkpoint(now, record.task, envelope.node, record.label)
             elif self._placement_handler.on_fetch_finished(now, record.task):
@@ -164,7 +186,7 @@ class InboundRouter:
         host_state.mark_report_changed(urgent=True)
 
     def refuse_if_outdated(self, record: CheckpointRecord) -> bool:
-        """Whether the task of this copy was placed here meanwhile; its letter is then refused."""
+        """Refuse a replica if its task has started here in the meantime, and return whether it has."""
         host_state = self._host_state
         if record.task not in host_state.tasks:
             return False
@@ -173,7 +195,7 @@ class InboundRouter:
         return True
 
     def on_replica_unwritable(self, now: float, record: CheckpointRecord) -> None:
-        """The disk cannot hold the Save, because something is wrong with the Save itself."""
+        """Refuse a replica that cannot be written because of a fault in the record itself."""
         envelope = self._host_state.replica_messages.pop((record.task, record.label), None)
         if envelope is not None:
             self._refuse_replica(now, envelope, record.task, "malformed")
@@ -185,7 +207,7 @@ class InboundRouter:
         except WireError:
             host_state.refuse(envelope, "malformed")
             return
-        if isinstance(message, SafeLabelNotice):  # what it has to say stands on its envelope
+        if isinstance(message, SafeLabelNotice):  # only its header matters, and that has been read
             host_state.endpoint.accept(envelope)
             return
         name = message.record.task if isinstance(message, Replica) else message.task
@@ -193,7 +215,7 @@ class InboundRouter:
             host_state.refuse(envelope, reason)
             return
         match message:
-            case Replica() if name in host_state.tasks:  # it runs here meanwhile: an old copy is of no use
+            case Replica() if name in host_state.tasks:  # the task runs here now, so the replica is useless
                 host_state.endpoint.accept(envelope)
             case Replica() if message.delta:
                 self._receive_delta(now, envelope, message)
@@ -207,7 +229,10 @@ class InboundRouter:
                     self.unpark(now)
 
     def _refusal_reason(self, envelope: ReceivedMessage, message: Replica | Fetch | Missing, name: str) -> str | None:
-        """Why a letter of another host is refused, or None. An answer to a Fetch may have left before the newest table."""
+        """Return why a message from another host must be refused, or None.
+
+        An answer to a `Fetch` is allowed even if it left before the newest table.
+        """
         host_state, peer = self._host_state, self._host_state.table.peers.get(name)
         if not isinstance(message, Fetch) and host_state.fetches.is_answer(envelope, name):
             return None
@@ -238,7 +263,10 @@ class InboundRouter:
     def _receive_replica(
         self, now: float, envelope: ReceivedMessage, record: CheckpointRecord, base_blobs: tuple[Blob, ...] = ()
     ) -> None:
-        """Write a Save of another node to this disk, if it is whole and there is room for it. there: blobs that need not come with it."""
+        """Write another node's checkpoint to this disk, if it is valid and fits into that node's quota.
+
+        `base_blobs` are already here, and need not come with the message.
+        """
         host_state = self._host_state
         try:
             self._check_replica(envelope, record, base_blobs)
@@ -256,14 +284,14 @@ class InboundRouter:
             )
             return
         if (previous := host_state.replica_messages.pop((record.task, record.label), None)) is not None:
-            host_state.refuse(previous, "repeated")  # its sender has sent it anew
+            host_state.refuse(previous, "repeated")  # its sender has sent it again
         host_state.replica_messages[record.task, record.label] = envelope
         if host_state.fetches.is_answer(envelope, record.task):
             host_state.fetches.on_answer(record.task)
         self._barrier.persist(record, replica=True)
 
     def _check_replica(self, envelope: ReceivedMessage, record: CheckpointRecord, base_blobs: tuple[Blob, ...]) -> None:
-        """WireError unless the Save is one with which the task could go on here, and names just the blobs that came with the letter."""
+        """Raise `WireError` unless the task could continue from the checkpoint and exactly its blobs came with it."""
         host_state = self._host_state
         peer = host_state.table.peers.get(record.task)
         received_blobs = {(meta.digest, meta.size) for meta in envelope.content.blobs}
@@ -276,7 +304,7 @@ class InboundRouter:
         host_state.codec.check(record, host_state.refs.blobs)
 
     def _refuse_replica(self, now: float, envelope: ReceivedMessage, task: str, reason: str) -> None:
-        """Refuse a Save. If it was to be the beginning of a task here, its sender has none that counts."""
+        """Refuse a checkpoint. If it answered a fetch, proceed as if its sender had none."""
         host_state = self._host_state
         answers_fetch = host_state.fetches.is_answer(envelope, task)
         host_state.refuse(envelope, reason)
@@ -284,7 +312,7 @@ class InboundRouter:
             self.unpark(now)
 
     def _answer_fetch(self, now: float, envelope: ReceivedMessage, name: str, after: int | None) -> None:
-        """Answer a Fetch with the newest Save of the task, one that is on its way to the disk included, or with the next `after` a label."""
+        """Send the task's newest checkpoint, even one that is still being written, or the next one above `after`."""
         host_state = self._host_state
         records = [record for record in reversed(host_state.persisting) if record.task == name]
         records += filter(None, [host_state.checkpoint_index.newest(name)])
@@ -301,11 +329,10 @@ class InboundRouter:
             host_state.refuse(envelope, "not_placed")
             return
         previous_label, key = self._fetch_replies.get((envelope.node, name), (-1, None))
-        if (
-            key is None or previous_label != label or not host_state.endpoint.is_pending(key)
-        ):  # who asks again and again has one answer on its way
+        # A node that asks repeatedly has only one answer in flight.
+        if key is None or previous_label != label or not host_state.endpoint.is_pending(key):
             if not host_state.refs.blobs.pin(blobs):
-                host_state.endpoint.postpone(envelope)  # its blobs have just made room for a newer Save's
+                host_state.endpoint.postpone(envelope)  # a newer checkpoint has just replaced its blobs
                 return
             self._fetch_replies[envelope.node, name] = (
                 label,
@@ -319,7 +346,7 @@ class InboundRouter:
 
 
 def _check_refs(envelope: ReceivedMessage, message: Any) -> None:
-    """WireError if a message names values of this process, or bytes that did not come with its letter."""
+    """Raise `WireError` if a message refers to values of this process, or to blobs that did not come with it."""
     received_blobs = {(meta.digest, meta.size) for meta in envelope.content.blobs}
     for ref in refs_in(message):
         if not isinstance(ref, Blob) or (ref.digest, ref.size) not in received_blobs:

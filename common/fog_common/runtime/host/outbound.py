@@ -1,4 +1,10 @@
-"""Messages that leave a host: sends, casts, the job's result. All refs in them become blobs here."""
+"""Routes what a host's tasks send: messages, broadcasts and the job's result.
+
+Every handle (a value in this process) in a message is encoded as a blob here. "The table" is the coordinator's
+placement of tasks on nodes, and the *root* is the task whose checkpoints make a round final. A message with `keep` also
+goes into the sender's *spool*, from which it can be sent again until a safe (replicated) checkpoint of the root covers
+it.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +31,15 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 class OutboundRouter:
+    """Sends each message to a local task, another node or an ingress peer (a client), and resends it when needed."""
+
     def __init__(self, host_state: HostState) -> None:
         self._host_state = host_state
         self._delivered: deque[tuple[str, Send, tuple[str, int, int]]] = deque(maxlen=REMEMBERED_DELIVERIES)
-        """(task, kept message with blobs, instance that has accepted it), of the last such messages."""
+        """The last spooled messages with blobs that were accepted, as (sender, command, receiving instance)."""
 
     def perform(self, now: float, task: RunningTask, command: Send | Broadcast | Finish) -> None:
-        """Perform a command that no Save holds back any more."""
+        """Perform a command that no checkpoint holds back any more."""
         match command:
             case Send():
                 self.send(now, task, command)
@@ -41,7 +49,7 @@ class OutboundRouter:
                 self._finish(now, task, command)
 
     def add_to_spool(self, task: RunningTask, send: Send) -> Send:
-        """Put a message into the task's spool; returns the message with blobs for handles."""
+        """Put a message into the task's spool, and return it with its handles replaced by blobs."""
         with_blobs: Send = map_refs(send, lambda ref: self._host_state.refs.blob(task.peer.task, ref))
         task.spool.add(with_blobs)
         return with_blobs
@@ -50,7 +58,7 @@ class OutboundRouter:
         host_state, name = self._host_state, task.peer.task
         if send.keep is not None:
             if send.keep <= host_state.root_safe_label:
-                task.spool.remove(send)  # the root has saved it while a Save held it back
+                task.spool.remove(send)  # the root's checkpoint came to cover it while it was held back
                 return
             send = self.add_to_spool(task, send)
         peer = host_state.table.peers.get(send.to)
@@ -64,7 +72,7 @@ class OutboundRouter:
             )
             return
         if peer is None or not peer.live:
-            host_state.count("sends_without_receiver_total")  # a kept one leaves when the receiver is placed
+            host_state.count("sends_without_receiver_total")  # a spooled message leaves once the receiver is placed
             if send.to in host_state.undelivered and send.keep is None:
                 host_state.undelivered.add(name, map_refs(send, lambda ref: host_state.refs.blob(name, ref, send.once)))
             return
@@ -78,7 +86,7 @@ class OutboundRouter:
             self._send_remote(now, name, with_blobs, host_state.table.address(peer))
 
     def send_spooled(self, now: float, task: RunningTask, to: str) -> None:
-        """Send the next messages of the spool to a task on another node, as far as the spool's window allows."""
+        """Send the next spooled messages to a task on another node, up to the limit on messages in flight."""
         host_state, name = self._host_state, task.peer.task
         peer = host_state.table.peers.get(to)
         if peer is not None and peer.live and peer.node != host_state.me.node:
@@ -88,7 +96,7 @@ class OutboundRouter:
                 self._send_remote(now, name, send, host_state.table.address(peer))
 
     def _send_remote(self, now: float, name: str, send: Send, to: Address) -> None:
-        """Send a message to another node; rows that may not go there stay."""
+        """Send a message to another node, unless it carries data rows that may not go there."""
         if not self._withhold_if_forbidden(now, name, send, to.node):
             self._host_state.outbox.send(now, name, send, to)
 
@@ -100,7 +108,7 @@ class OutboundRouter:
         return bool(reason)
 
     def cancel_forbidden_rows(self, now: float) -> None:
-        """Take back letters with rows that may not go to their receivers any more."""
+        """Cancel the pending messages whose data rows may no longer go to their receivers."""
         peers = self._host_state.table.peers
         for key, name, send in self._host_state.outbox.pending_sends():
             if send.to in peers and self._withhold_if_forbidden(now, name, send, peers[send.to].node):
@@ -115,9 +123,10 @@ class OutboundRouter:
         ]
         if not peers:
             return
+        # Send one by one if nobody subscribes to this broadcast, or if it has data rows, which any subscriber could read.
         if not host_state.program.may_broadcast(task.peer.role, broadcast.role) or isinstance(
             broadcast.message, RowMessage
-        ):  # nobody listens, or all could
+        ):
             for peer in peers:
                 self.send(now, task, Send(peer.task, broadcast.message, latest=broadcast.latest))
             return
@@ -140,6 +149,7 @@ class OutboundRouter:
         host_state.outbox.broadcast(now, name, with_blobs, scope, members)
 
     def _finish(self, now: float, task: RunningTask, finish: Finish) -> None:
+        """End the task. A root first collects the nodes' personalised models, if the job has any."""
         host_state, name = self._host_state, task.peer.task
         if (
             host_state.program.collection_policy is not None
@@ -168,7 +178,10 @@ class OutboundRouter:
         self._host_state.mark_report_changed(urgent=True)
 
     def submit_result(self, now: float, task: RunningTask) -> None:
-        """Send the job's result once the root's last Save is safe, so that no finished job can close its last round again."""
+        """Send the job's result once the root's last checkpoint is safe, or at once if the job has failed.
+
+        Waiting ensures that a finished job cannot close its last round a second time.
+        """
         host_state, finish, name = self._host_state, task.pending_result, task.peer.task
         if finish is not None and (finish.why or task.checkpoint_label <= host_state.root_safe_label):
             task.pending_result, task.submitted_result = None, finish
@@ -198,7 +211,7 @@ class OutboundRouter:
                 to,
                 command=Send(RESULT_ADDRESSEE, result),
             )
-            if message_key is None and models:
+            if message_key is None and models:  # try again without the personalised models
                 personalised_models |= {
                     slot: "too_large" for slot, model in personalised_models.items() if isinstance(model, Blob)
                 }
@@ -208,28 +221,31 @@ class OutboundRouter:
                 task.pending_result = Finish(numbers=finish.numbers, why=host_state.outbox.send_errors[name])
                 self.submit_result(now, task)
 
-    # -- again -----------------------------------------------------------------------------
+    # -- resending -------------------------------------------------------------------------
 
     def resubmit_result(self, now: float, task: RunningTask) -> None:
-        """A new table after the result was accepted: the coordinator does not have it any more."""
+        """Send the result again. A new table after it was accepted means that the coordinator has lost it."""
         if task.submitted_result is not None and not self._host_state.outbox.has_in_flight(task.peer.task):
             task.pending_result = task.submitted_result
             self.submit_result(now, task)
 
     def send_undelivered(self, now: float, peer: Peer) -> None:
-        """Send a silent task that is live again unchanged the messages that it missed."""
+        """Send a task the messages that it missed while its node was counted as dead, if it has returned unchanged."""
         for name, send in self._host_state.undelivered.take_for(peer):
             if name in self._host_state.tasks:
                 self.perform(now, self._host_state.tasks[name], send)
 
     def record_delivery(self, name: str, send: Send, node: str) -> None:
-        """Record that the host of `node` has accepted a kept message of the task."""
+        """Record that `node` has accepted a spooled message of the task `name`."""
         peer = self._host_state.table.peers.get(send.to)
         if peer is not None and peer.live and peer.node == node and refs_in(send.message):
             self._delivered.append((name, send, _instance_id(peer)))
 
     def resend_spooled(self, now: float, name: str, receivers: set[str]) -> None:
-        """Send kept messages of the task again to these receivers, but no blobs that the same instance has accepted or is still receiving."""
+        """Send the task's spooled messages to these receivers again.
+
+        A message with blobs is skipped if the same instance of its receiver has accepted it or is still receiving it.
+        """
         host_state = self._host_state
         task = host_state.tasks[name]
         held = [command for _, command in task.held_commands]
@@ -243,10 +259,11 @@ class OutboundRouter:
             self.send(now, task, send)
 
     def retry_refused(self, now: float) -> None:
-        """Send refused messages again under a new table, with which receivers may know the sender.
+        """Resend the messages that were refused because the two hosts had different tables.
 
-        Under the same table a Send would be refused again, once for every round trip until the coordinator sends the next one. A Cast goes
-        again at once, as a Send: only that can tell a receiver to wait for a table that is on its way to it.
+        A `Send` waits for a new table. Under the same table it would be refused again, once in every round trip, until
+        the coordinator sends the next one. A `Broadcast` is repeated at once as a `Send`, because only a `Send` can
+        tell a receiver to wait for a table that is on its way.
         """
         host_state = self._host_state
         for key, name, command, nodes in host_state.outbox.take_refused():

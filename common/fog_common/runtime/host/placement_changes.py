@@ -1,23 +1,26 @@
-"""Effect of a table of the coordinator on a host: tasks stop, go back or begin, and learn of other tasks.
+"""Applies the coordinator's placement tables to a host: starts, stops and restores tasks, and tells them of others.
 
-`PlacementHandler.apply_placement` takes these steps, in this order:
+A table assigns tasks to nodes, and its version number is the *view*. An *instance* is a task on one worker process
+since one placement. A task is *silent* if the table lists it as not live but has not moved it. The *root* is the task
+whose checkpoints make a round final, and `fog_common.runtime.machine` defines label, safe and spool.
 
-1. compare: instances that are gone, instances that have come, whether the root is among these (`root_safe_label` is then unknown);
-2. give up messages to instances that are gone, and answers to ingress peers that are; those to a silent one wait for it,
-   and one that is back is asked what it has;
-3. drop tasks that are not this node's any more, and letters with rows whose owners have withdrawn their consent: before step 4, or they would be
-   offered under the new view;
-4. stamp letters with the new view;
-5. give running tasks `TreeChanged` for a new tree, `Left` for all that are gone, then `Joined` for all that have come: before step 7, so that a
-   message of a new instance never comes before its `Joined`;
-6. open tasks that are new here, from a Save of this disk, of another node, or from the beginning;
-7. send again: kept messages to new instances, refused letters, messages that silent tasks missed;
-8. copy the newest checkpoints again whose replicas are neither confirmed nor arriving, or whose replica holder changed;
-9. listen to the casts of this node's roles; end the job with its present model if the table says stop; hand in a lost result again.
+`PlacementHandler.apply_placement` takes these steps, whose order matters:
 
-The host then takes letters that waited for this view (fog_common.runtime.host.inbound).
+1. Find the instances that have departed or joined. If the root has joined, its safe label is unknown again.
+2. Abandon the messages to departed instances and removed ingress peers (clients). Messages to a silent task are
+   buffered, and a node that has returned is asked what it has received.
+3. Drop the tasks that no longer belong here, and the messages with data rows whose owners have withdrawn their consent.
+   This precedes step 4, or those messages would be offered under the new view.
+4. Stamp outgoing messages with the new view.
+5. Give the running tasks `TreeChanged` if the tree is new, then every `Left`, then every `Joined`. This precedes step
+   7, so that a message from a new instance never arrives before its `Joined`.
+6. Start the tasks that are new here, from a local checkpoint, from another node's, or from scratch.
+7. Resend spooled messages to new instances, refused messages, and the messages that silent tasks missed.
+8. Replicate the newest checkpoints again if their replicas are neither confirmed nor arriving, or if the replica holder
+   has changed.
+9. Subscribe to the broadcasts for this node's roles, end the job if the table says so, and resubmit a lost result.
 
-`PlacementHandler.roll_back` performs a `RollBack`: the present instance of the task is dropped, and the next one begins at an older Save.
+The host then handles the messages that were waiting for this view (see `host.inbound`).
 """
 
 from __future__ import annotations
@@ -37,6 +40,8 @@ from fog_common.wire.control.messages import DesiredJob
 
 
 class PlacementHandler:
+    """Starts and stops the task instances of a host, for a new table, a finished fetch or a rollback."""
+
     def __init__(self, host_state: HostState, outbound: OutboundRouter, barrier: CheckpointBarrier) -> None:
         self._host_state = host_state
         self._outbound = outbound
@@ -44,13 +49,15 @@ class PlacementHandler:
         self._subscriptions: tuple[tuple[str, str], ...] = ()
 
     def apply_placement(self, now: float, desired: DesiredJob) -> None:
-        """Take over a table with a newer view, by the steps of the module text."""
+        """Apply a table with a newer view. The module docstring explains the numbered steps."""
         host_state, placement = self._host_state, desired.placement
         old_table, host_state.table = host_state.table, PlacementTable(host_state.me, host_state.incarnation, placement)
         host_state.outbox.on_new_table()
         peers = host_state.table.peers
         host_state.clock_anchor = (now, desired.age_s)
         host_state.acknowledge_rounds(desired.stored_rounds)
+
+        # 1. Compare the tables.
         departed = [
             peer for peer in old_table.peers.values() if peer.live and not _same_instance(peer, peers.get(peer.task))
         ]
@@ -64,9 +71,9 @@ class PlacementHandler:
             old_table.upstream_nodes != host_state.table.upstream_nodes
             and not host_state.table.is_local(placement.root)
         ):
-            host_state.root_safe_label = (
-                -1
-            )  # unknown until the root, or who stands above now, tells of a safe Save again
+            host_state.root_safe_label = -1  # unknown until the root or the new parent announces a safe checkpoint
+
+        # 2. Abandon messages to those that are gone.
         self._abandon_messages(departed)
         for peer in joined:
             if peer.task in old_table.peers and (old_table.peers[peer.task].node, old_table.peers[peer.task].since) == (
@@ -75,6 +82,8 @@ class PlacementHandler:
             ):
                 host_state.endpoint.peer_returned(peer.node)
         self._close_removed_ingress(old_table)
+
+        # 3 and 4. Drop what must not continue under the new view, then switch to it.
         for name, task in list(host_state.tasks.items()):
             if not host_state.table.keeps_running(task.peer):
                 if task.deferred_checkpoint is not None:
@@ -83,6 +92,8 @@ class PlacementHandler:
         host_state.fetches.forget_moved_tasks(host_state.table)
         self._outbound.cancel_forbidden_rows(now)
         host_state.update_endpoint_header(now)
+
+        # 5 and 6. Inform the running tasks, then start the new ones.
         running = sorted(host_state.tasks)
         for name in running:
             host_state.tasks[name].peer = peers[name]
@@ -92,16 +103,19 @@ class PlacementHandler:
         for peer in placement.tasks:
             if host_state.table.is_local(peer.task) and peer.task not in host_state.tasks:
                 self._open_task(now, peer)
+
+        # 7. Resend messages.
         for name in running:
-            has_returned = any(
-                peer.task == name for peer in joined
-            )  # its letters were refused while the table counted it as gone
+            # The messages of a task that has returned were refused while the table counted it as gone.
+            has_returned = any(peer.task == name for peer in joined)
             self._outbound.resend_spooled(
                 now, name, {peer.task for peer in (placement.tasks if has_returned else joined)}
             )
         self._outbound.retry_refused(now)
         for peer in joined:
             self._outbound.send_undelivered(now, peer)
+
+        # 8 and 9. Bring replicas, subscriptions and the job's end up to date.
         self._resend_replicas(now, old_table, root_restarted)
         self._update_subscriptions()
         self.stop_if_requested(now)
@@ -111,7 +125,7 @@ class PlacementHandler:
     # -- steps of a placement --------------------------------------------------------------
 
     def _abandon_messages(self, departed: list[Peer]) -> None:
-        """Forget letters to instances that are gone; their messages wait for the silent ones among them."""
+        """Stop sending to departed instances, and buffer the messages of those that are merely silent."""
         host_state, peers = self._host_state, self._host_state.table.peers
         for old_peer in departed:
             host_state.undelivered.on_task_silent(
@@ -131,7 +145,7 @@ class PlacementHandler:
             host_state.endpoint.forget_peer(node)
 
     def _close_removed_ingress(self, old_table: PlacementTable) -> None:
-        """Answers to ingress peers that the table no longer names are forgotten."""
+        """Forget the replies to ingress peers that the table no longer lists."""
         host_state = self._host_state
         host_state.sessions.close_unlisted(host_state.table)
         for name in [name for name in old_table.placement.ingress if not host_state.table.is_ingress(name)]:
@@ -167,7 +181,7 @@ class PlacementHandler:
                 name
             )
             if holder_changed:
-                host_state.problems.pop(name, None)  # of the old buddy
+                host_state.problems.pop(name, None)  # it concerned the previous holder
             if (unconfirmed or holder_changed) and (newest := host_state.checkpoint_index.newest(name)) is not None:
                 self._barrier.replicate(now, newest, resend=True)
 
@@ -186,16 +200,19 @@ class PlacementHandler:
             host_state.emit(SubscribeBroadcasts(broadcasts))
 
     def stop_if_requested(self, now: float) -> None:
-        """End the job with its present model, if the table says so: the root goes back to its newest Save, whose blobs stay, and stops by it."""
+        """End the job with its current model if the table says so.
+
+        The root goes back to its newest checkpoint, whose blobs are retained, and `Machine.stop` is called on that
+        state.
+        """
         host_state = self._host_state
         root, reason = host_state.table.root, host_state.table.placement.stop
         task = host_state.tasks.get(root) if reason else None
         if task is None or task.stopping or task.finished or task.collector is not None:
             return
         self._barrier.flush(now)
-        pending_writes = (
-            task.pending_writes if host_state.program.checkpoint_interval_s else []
-        )  # the disk may be many rounds behind
+        # With deferred checkpoints the disk may be many rounds behind, so a pending write counts too.
+        pending_writes = task.pending_writes if host_state.program.checkpoint_interval_s else []
         record = pending_writes[-1] if pending_writes else host_state.checkpoint_index.newest(root)
         record = record if record is not None and record.label >= 0 else None
         host_state.drop_task(root)
@@ -217,10 +234,10 @@ class PlacementHandler:
             [no_model] if record is None else machine.stop(reason, host_state.table.live_peers(), task.job_now(now)),
         )
 
-    # -- a task begins ---------------------------------------------------------------------
+    # -- starting a task -------------------------------------------------------------------
 
     def _open_task(self, now: float, peer: Peer) -> None:
-        """Begin a task here: with a Save from another node if one is to be fetched, otherwise with one of this disk, or from the beginning."""
+        """Start a task from this disk or from scratch, unless its checkpoint must first be fetched from another node."""
         host_state = self._host_state
         if source := host_state.fetches.source(host_state.table, peer):
             self.fetch_checkpoint(now, peer.task, source)
@@ -228,12 +245,19 @@ class PlacementHandler:
             self._restore_task(now, peer, host_state.checkpoint_index.newest(peer.task))
 
     def fetch_checkpoint(self, now: float, name: str, source: str, after: int = -1) -> None:
-        """Ask a node for the newest Save of a task. In lockstep for all above `after`, one after another: the task may have to go back to any."""
+        """Ask a node for the newest checkpoint of a task.
+
+        A lockstep method, whose tasks must all resume from the same label, may have to go back to any checkpoint. It
+        therefore fetches all those above `after`, one at a time.
+        """
         host_state = self._host_state
         host_state.fetches.fetch(now, host_state.table, name, source, after if host_state.program.lockstep else None)
 
     def on_fetch_failed(self, now: float, name: str, node: str, timed_out: bool = False) -> bool:
-        """The node has no Save of the task, or does not answer: ask another, unless one is here. Returns whether the task begins now."""
+        """Handle a node that has no checkpoint of the task or does not answer. Return whether the task starts now.
+
+        The next node is asked, unless this disk has a checkpoint.
+        """
         host_state = self._host_state
         if not host_state.fetches.record_failure(name, node, timed_out):
             return False
@@ -244,7 +268,7 @@ class PlacementHandler:
         return self.on_fetch_finished(now, name)
 
     def expire_fetches(self, now: float) -> bool:
-        """Wait no longer for Saves that do not come. Returns whether a task begins now."""
+        """Give up on the fetches that have timed out. Return whether a task starts now."""
         task_started = False
         for name, node in self._host_state.fetches.timeouts.take_expired(now):
             self._host_state.problems[name] = f"{node} does not send the latest checkpoint of {name}"
@@ -253,7 +277,7 @@ class PlacementHandler:
         return task_started
 
     def on_fetch_finished(self, now: float, name: str) -> bool:
-        """The Save of a Fetch is on this disk, or does not exist. Returns whether the task begins now."""
+        """Start a task whose checkpoint has been fetched or does not exist. Return whether it has started."""
         host_state = self._host_state
         if not (host_state.fetches.end(name) and host_state.table.is_local(name) and name not in host_state.tasks):
             return False
@@ -267,7 +291,10 @@ class PlacementHandler:
         return True
 
     def roll_back(self, now: float, task: RunningTask) -> None:
-        """Perform the Rewind of a task: drop it, and begin again with its newest Save at or below the label, one that is being written included."""
+        """Perform a task's `RollBack` by replacing its instance.
+
+        The new instance starts from the newest checkpoint at or below the label, even one that is still being written.
+        """
         host_state, name, rollback = self._host_state, task.peer.task, task.pending_rollback
         assert rollback is not None
         host_state.undo_writes(task, rollback.label)
@@ -275,7 +302,7 @@ class PlacementHandler:
             task.pending_writes[-1] if task.pending_writes else host_state.checkpoint_index.newest(name, rollback.label)
         )
         if record is not None and not task.pending_writes and not host_state.refs.blobs.pin(record.blobs):
-            record = None  # a newer Save has just taken its place on the disk
+            record = None  # a newer checkpoint has just taken its place on the disk
         host_state.drop_task(name)
         if name == host_state.table.root:
             host_state.root_safe_label, host_state.rollbacks = -1, host_state.rollbacks + 1
@@ -289,7 +316,10 @@ class PlacementHandler:
     def _restore_task(
         self, now: float, peer: Peer, record: CheckpointRecord | None, previous: RunningTask | None = None
     ) -> None:
-        """Begin a task with this Save, or from the beginning. before: the instance whose Rewind led there; None: after a crash or a move."""
+        """Start a task from this checkpoint, or from scratch if there is none.
+
+        `previous` is the instance that has rolled back. It is None at the first start, and after a crash or a move.
+        """
         host_state, epoch, name = self._host_state, self._host_state.next_epoch(), peer.task
         host_state.checkpoint_index.drop_above(name, -1 if record is None else record.label)
         spool, has_state = Spool(host_state.refs.blobs), record is not None and record.label >= 0
@@ -351,7 +381,7 @@ class PlacementHandler:
 
 
 def _same_instance(old_peer: Peer, new_peer: Peer | None) -> bool:
-    """Whether both entries are the same instance of the task."""
+    """Whether both entries describe the same instance of the task, and agree on whether it is live."""
     return (
         new_peer is not None
         and (new_peer.node, new_peer.incarnation, new_peer.since)

@@ -1,4 +1,4 @@
-"""The part of a host that only a job that serves has: it tells the task its Deployment, and sees to it that each local request ends."""
+"""The part of a host that is used only by jobs that serve a model."""
 
 from __future__ import annotations
 
@@ -14,18 +14,24 @@ from fog_common.wire.serving.deployment import Deployment
 
 
 class ServingHandler:
+    """Connects the node's serving task to the worker.
+
+    It tells the task which deployment (model versions) to serve, passes local requests to it, and ensures that every
+    request gets exactly one response, even if the task fails or leaves.
+    """
+
     def __init__(self, host_state: HostState) -> None:
         self.served_versions = ServedVersions()
         self._host_state = host_state
         self._task: RunningTask | None = None
         self._posted_deployment: Deployment | None = None
         self._open_requests: set[int] = set()
-        """Of the requests that the task has."""
+        """The ids of the requests that the task has not answered yet."""
         self._versions_changed = False
 
     @property
     def counters(self) -> dict[str, float]:
-        """Of the host and the task together."""
+        """The sum of the host's and the serving task's counters."""
         counters = self._host_state.counters
         if self._task is None:
             return counters
@@ -37,7 +43,7 @@ class ServingHandler:
         return None if self._task is None else self._task.machine.take_request_sample(max_requests)
 
     def deploy(self, deployment: Deployment | None) -> bool:
-        """Returns whether that is news to a task."""
+        """Pass the deployment to the serving task if it has changed, and return whether it was passed on."""
         if self._task is None:
             self._task = next(
                 (
@@ -64,7 +70,7 @@ class ServingHandler:
             self._host_state.post(self._task.peer.task, RequestReceived(request_id, message, user))
 
     def notify_shutdown(self, placement: Placement | None = None) -> bool:
-        """Tell the task that it ends, unless this new table keeps it. Returns whether it is told."""
+        """Tell the task that it is about to end, unless the new placement keeps it here. Return whether it was told."""
         host_state, task = self._host_state, self._task
         if task is None or (
             placement is not None
@@ -83,7 +89,7 @@ class ServingHandler:
             self._host_state.emit(command)
 
     def clean_up(self) -> None:
-        """End the requests of a task that has failed or left, and free versions that were dropped."""
+        """Fail the open requests of a task that has ended or left, and free the versions that are no longer served."""
         host_state, task = self._host_state, self._task
         if task is not None and (task.finished or host_state.tasks.get(task.peer.task) is not task):
             for request_id in sorted(self._open_requests):

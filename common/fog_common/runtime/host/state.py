@@ -1,4 +1,8 @@
-"""State that the parts of a host share: its tasks and tables, waiting events, effects for the shell."""
+"""The state that the parts of a host share: its tasks, its placement table, queued events and pending effects.
+
+`fog_common.runtime.machine` defines the terms root, label, safe, spool and view. An *effect* is I/O that the host asks
+its shell (the worker or the simulator) to perform.
+"""
 
 from __future__ import annotations
 
@@ -26,49 +30,53 @@ from fog_common.transfer.messages import Address, ReceivedMessage
 from fog_common.wire.control.op_failures import OpFailureTracker
 
 MAX_LOGGED_EVENTS: Final = 200
-"""Number of stimuli that are remembered."""
 _DISABLED_LOG: Final[deque[Any]] = deque(maxlen=0)
 
 
 class EventLog:
-    """The last stimuli of a host, for debugging. Pure, bounded, cheap."""
+    """A bounded, cheap, in-memory log of a host's recent events, for debugging."""
 
     def __init__(self) -> None:
         self._log: deque[tuple[float, str, str, Any]] = deque(maxlen=MAX_LOGGED_EVENTS)
         self._detailed = True
 
     def disable(self) -> None:
-        """Remember nothing."""
         self._log = _DISABLED_LOG
 
     def omit_details(self) -> None:
-        """Remember only the kind of each stimulus: events of a task that serves hold inputs."""
+        """Record only the kind of each event from now on, because the events of a serving task contain users' inputs."""
         self._detailed = False
 
     def record(self, now: float, kind: str, task: str, detail: Any = "") -> None:
-        """Remember a stimulus. task: '' if it concerns all tasks. detail: turned into text only by story()."""
+        """Record an event. `task` is empty if it concerns all tasks. `detail` is formatted only by `format_lines`."""
         self._log.append((now, kind, task, detail if self._detailed else ""))
 
     def format_lines(self, task: str = "") -> Iterator[str]:
-        """Lines `time kind task detail`, oldest first, of the stimuli that concern the task; '': of all."""
+        """Yield `time kind task detail` for each event, oldest first. If `task` is given, skip those of other tasks."""
         for now, kind, name, detail in self._log:
             if not task or name in ("", task):
                 yield f"{now:.3f} {kind} {name} {detail}".rstrip()
 
 
 NOTICE_INTERVAL_CHECKPOINTS: Final = 8
-"""Safe Saves of the root after which such a node is told."""
+"""How many safe checkpoints of the root a downstream node may miss before it is sent a `SafeLabelNotice`."""
 
 
 class QuietNodeTracker:
-    """Nodes below this one that no letter tells of the root's Saves, because its tasks have nothing to say to them."""
+    """Finds the downstream nodes that have had no message for a while.
+
+    The root's safe label travels in the headers of ordinary messages, so these nodes need a separate notice.
+    """
 
     def __init__(self) -> None:
         self._missed: dict[str, int] = {}
-        """node -> safe Saves since its last letter"""
+        """For each node, how many checkpoints have become safe since the last message to it."""
 
     def take_due_nodes(self, table: PlacementTable, messaged_nodes: set[str]) -> list[Address]:
-        """Another Save of the root is safe: nodes to be told now. written: nodes that had letters since the last call; it is emptied."""
+        """Count one more safe checkpoint, and return the nodes that are due a notice.
+
+        `messaged_nodes` holds the nodes that were sent a message since the last call. This method clears it.
+        """
         missed = {
             peer.node: self._missed.get(peer.node, 0) + 1
             for peer in table.downstream_peers
@@ -86,26 +94,27 @@ class QuietNodeTracker:
 
 MAX_PARKED_BYTES: Final = 256 << 20
 MIN_PARKED_BYTES_PER_NODE: Final = 1 << 20
-"""Room of one node beside its first letter, however many nodes wait."""
+"""The quota that each node has at least, however many nodes have parked messages."""
 MAX_PARKED_PER_NODE: Final = 256
-"""Largest number of letters of one node."""
+"""The most parked messages from one node."""
 MESSAGE_OVERHEAD_BYTES: Final = 500
-"""Memory of a letter beside its body and blobs."""
+"""The memory that a message takes in addition to its body and blobs."""
 
 
 class ParkedMessages:
-    """Letters that wait for a newer table, or for a task to open: each node has its own room, so that nobody's letters crowd out another's.
+    """Incoming messages that wait for a newer table or for their task to start.
 
-    A node's first letter always has room, whatever its size. Its further ones share MAX_PARKED_BYTES with those of the other nodes.
+    Each node has a quota, so that no sender can crowd out another. A node's first message is always kept, whatever its
+    size. Further ones must fit into its equal share of `MAX_PARKED_BYTES`.
     """
 
     def __init__(self) -> None:
         self._messages: list[ReceivedMessage] = []
         self._usage_by_node: dict[str, tuple[int, int]] = {}
-        """node -> (number, bytes) of its letters"""
+        """The (count, bytes) of each node's parked messages."""
 
     def add(self, message: ReceivedMessage) -> bool:
-        """Keep the letter; False if its node has no room for it."""
+        """Park a message. Return False if its node's quota is used up."""
         count, size = self._usage_by_node.get(message.node, (0, 0))
         size += MESSAGE_OVERHEAD_BYTES + len(message.content.body) + sum(meta.size for meta in message.content.blobs)
         if count and (
@@ -118,7 +127,7 @@ class ParkedMessages:
         return True
 
     def take(self) -> list[ReceivedMessage]:
-        """All letters, oldest first; none is left."""
+        """Remove and return all messages, oldest first."""
         messages, self._messages, self._usage_by_node = self._messages, [], {}
         return messages
 
@@ -130,11 +139,11 @@ class ParkedMessages:
 
 
 RETRYABLE_REFUSALS: Final = frozenset({"not_placed", "no_such_task"})
-"""Refusals after which a task's message is sent again: the two hosts have different tables."""
+"""Refusals that mean that the two hosts have different tables, so that a task's message is sent again."""
 
 
 class HostState:
-    """The shared state of a host, made by `Host`."""
+    """The mutable state of one `Host`, whose docstring describes the phases and invariants."""
 
     __slots__ = (
         "_effects",
@@ -210,37 +219,42 @@ class HostState:
         self.table = PlacementTable(me, incarnation)
         self.tasks: dict[str, RunningTask] = {}
         self.op_faults: dict[str, OpFailureTracker] = {}
-        """Task -> its failed ops; they outlive a Rewind."""
+        """The failed ops of each task. They survive a rollback."""
         self.root_safe_label = -1
-        """Newest safe label of the root: its copy is on another disk, or no copy is kept."""
+        """The label of the root's newest safe checkpoint, or -1 if none is known."""
         self.rollbacks = 0
-        """Times that this instance of the root has gone back: what letters say of its Saves counts only with the newest number."""
+        """How often the root has rolled back since it was placed. A safe label in a message counts only if it comes
+        with the newest count.
+        """
         self.acked_round = 0
-        """Rounds of this instance of the root that the coordinator has acknowledged."""
+        """The last round of this instance of the root that the coordinator has acknowledged."""
         self.acked_round_at_rollback: int | None = None
-        """The same number when the root went back to an older round: until it changes, it says nothing of the rounds that are closed since."""
+        """The value of `acked_round` when the root rolled back to an earlier round. Until `acked_round` changes, it
+        says nothing about the rounds that have been closed since.
+        """
         self.clock_anchor = (0.0, 0.0)
-        """(host time, job time at that host time)."""
+        """A host time and the job time at that moment."""
         self.persisting: list[CheckpointRecord] = []
-        """Records on their way to the disk, oldest first. A task may save one label several times."""
+        """The records that are being written, oldest first. A task may write one label several times."""
         self.undone_writes: list[CheckpointRecord] = []
-        """Saves on their way to the disk that a Rewind has undone."""
+        """The checkpoints that a rollback has undone while they were being written."""
         self.recent_blobs = RecentBlobs()
         self.expected_replica_blobs: dict[str, set[str]] = {}
-        """Task whose Saves are copied here -> blobs of its newest letter with any. They stay in memory: its next copy probably names them."""
+        """For each task whose replicas are held here, the blobs of its newest message that had any. They stay in memory
+        because its next replica probably refers to them.
+        """
         self.replica_messages: dict[tuple[str, int], ReceivedMessage] = {}
-        """(task, label) -> letter with a copy that is on its way to the disk."""
+        """The messages whose replicas are being written, by (task, label). They are acknowledged afterwards."""
         self.queue: deque[tuple[str, int, Event]] = deque()
-        """(task, its epoch, event) in order."""
+        """The events to deliver, in order, as (task, its epoch, event)."""
         self.early_events: dict[str, list[Event]] = {}
-        """Events for tasks of this node that are not open yet."""
+        """The events for local tasks that have not started yet."""
         self.parked = ParkedMessages()
-        """Letters of a newer view, or to tasks that are not open yet."""
         self.quiet_nodes = QuietNodeTracker()
         self.problems: dict[str, str] = {}
-        """Task or node -> what is wrong with it, as a sentence for a person."""
+        """A human-readable description of what is wrong, by task or node."""
         self.faults_by_node: dict[str, int] = {}
-        """Node -> its messages that raised errors in tasks here."""
+        """How many messages from each node have raised errors in local tasks."""
         self.counters: dict[str, float] = {}
         self.reported_metrics: dict[str, float] = {}
         self.event_log = EventLog()
@@ -252,7 +266,7 @@ class HostState:
     # -- events ----------------------------------------------------------------------------
 
     def post(self, name: str, event: Event) -> None:
-        """Queue an event for a task of this node. A message from another task of this host waits until the task is open."""
+        """Queue an event for a local task. If the task has not started, a message waits and other events are dropped."""
         task = self.tasks.get(name)
         if task is not None:
             self.queue.append((name, task.epoch, event))
@@ -260,17 +274,17 @@ class HostState:
             self.early_events.setdefault(name, []).append(event)
 
     def post_early_events(self, name: str) -> None:
-        """Queue the messages that other tasks of this host sent before the task was open."""
+        """Queue the messages that other local tasks sent before this task had started."""
         for event in self.early_events.pop(name, []):
             self.post(name, event)
 
     # -- tasks -----------------------------------------------------------------------------
 
     def acknowledge_rounds(self, acked_round: int) -> None:
-        """The coordinator has the root's rounds up to `acked_round`.
+        """Record that the coordinator has stored the root's rounds up to `acked_round`.
 
-        The number counts only for the root's instance in the table (0 if the root is elsewhere): after a fall-back, an older number
-        would drop rounds that are closed again.
+        The number applies only to the root instance in the current table, and is taken as 0 if the root is elsewhere.
+        After the root has gone back, an outdated number would drop rounds that it closes again.
         """
         self.acked_round = acked_round if self.table.is_local(self.table.root) else 0
         if self.acked_round == self.acked_round_at_rollback:
@@ -280,15 +294,17 @@ class HostState:
             root.closed_rounds.acknowledge(self.acked_round)
 
     def load_closed_rounds(self, task: str, record: CheckpointRecord | None) -> ClosedRounds:
-        """Closed rounds of a task that begins from this Save; None: from the beginning."""
+        """Return the closed rounds of a task that starts from `record`, or from scratch if that is None."""
         closed_rounds = ClosedRounds(self.refs.blobs, b"" if record is None else record.rounds)
         if task == self.table.root and self.acked_round != self.acked_round_at_rollback:
             closed_rounds.acknowledge(self.acked_round)
         return closed_rounds
 
     def rounds_to_report(self, root: RunningTask) -> tuple[tuple[RoundRecord, ...], bool]:
-        """Rounds of the root for the next report, whether there are more. After it went back, those are first by which the coordinator's number
-        changes."""
+        """Return the root's rounds for the next report, and whether more are waiting.
+
+        After a rollback, the rounds below the coordinator's old count are reported first, so that the count changes.
+        """
         if self.acked_round_at_rollback is not None:
             earlier_rounds, _ = root.closed_rounds.next_report(
                 min(self.root_safe_label, self.acked_round_at_rollback - 1)
@@ -299,28 +315,28 @@ class HostState:
 
     @property
     def lockstep_safe_label(self) -> int | None:
-        """See Record."""
+        """The value for `CheckpointRecord.root_safe_label`, which only lockstep methods store."""
         return self.root_safe_label if self.program.lockstep else None
 
     def undo_writes(self, task: RunningTask, above: int) -> None:
-        """The Saves of a task above this label that are on their way to the disk do not count any more."""
+        """Mark the task's pending writes above this label as undone."""
         for record in [record for record in task.pending_writes if record.label > above]:
             task.pending_writes.remove(record)
             self.undone_writes.append(record)
             self.end_write(record)
 
     def end_write(self, record: CheckpointRecord) -> None:
-        """The record is no longer on its way to the disk."""
+        """Record that the checkpoint is no longer being written."""
         self.persisting = [other for other in self.persisting if other is not record]
 
     def take_undone(self, record: CheckpointRecord) -> bool:
-        """Whether a Save whose way to the disk ends now was undone on it."""
+        """Return whether a rollback has undone this write, which is ending now, and forget it."""
         count_before = len(self.undone_writes)
         self.undone_writes = [other for other in self.undone_writes if other is not record]
         return len(self.undone_writes) < count_before
 
     def update_endpoint_header(self, now: float) -> None:
-        """Letters carry the view and the root's safe Save from now on."""
+        """Put the current view and the root's safe label into the headers of outgoing messages."""
         self.endpoint.set_header(now, self.table.view, self.root_safe_label, self.rollbacks, self.table.lag_of)
 
     def next_epoch(self) -> int:
@@ -332,7 +348,7 @@ class HostState:
         return self._last_serial
 
     def drop_task(self, name: str) -> None:
-        """Stop a task that left this host; its Saves stay on the disk."""
+        """Stop a task instance and cancel its ops and messages. Its checkpoints stay on the disk."""
         task = self.tasks.pop(name)
         for serial in task.running_ops:
             if serial not in task.cancelled_ops:
@@ -344,7 +360,7 @@ class HostState:
         self.queue = deque(item for item in self.queue if item[0] != name)
 
     def address_of(self, node: str) -> Address | None:
-        """Where the host of a node that the present table names hears; see Endpoint."""
+        """Return the address of a node's host according to the current table. The endpoint calls this."""
         return self.table.address_of(node)
 
     # -- effects ---------------------------------------------------------------------------
@@ -353,7 +369,7 @@ class HostState:
         self._effects.append(effect)
 
     def mark_report_changed(self, urgent: bool) -> None:
-        """The worker's report changed; several changes make one effect."""
+        """Record that the worker's report has changed. Several changes are merged into one effect."""
         self._report_urgency = urgent or bool(self._report_urgency)
 
     def take_effects(self) -> list[Effect]:
@@ -367,12 +383,18 @@ class HostState:
         self.counters[name] = self.counters.get(name, 0) + by
 
     def refuse(self, message: ReceivedMessage, reason: str, explanation: str = "") -> None:
-        """reason: one of a few words, by which refusals are counted; said: what the sender is told instead, for a person."""
+        """Refuse a message, and count it under `reason`, which is one of a few fixed codes.
+
+        If a human-readable `explanation` is given, the sender is told that instead of the code.
+        """
         self.count(f"rejected_{reason}_total")
         self.endpoint.refuse(message, explanation or reason, keep_blobs=reason in RETRYABLE_REFUSALS)
 
     def awaits_replica(self, name: str) -> bool:
-        """Whether the task's messages wait for the replica of its checkpoint. The coordinator replaces a holder that does not take it."""
+        """Whether the task's messages must wait for the replica of its checkpoint.
+
+        The wait ends even if the holder does not take the replica, because the coordinator then replaces the holder.
+        """
         if not self.program.replicate_first or not (holder := self.table.replica_holder(name)):
             return False
         return self.replication.has_unconfirmed(name) or holder in self.replication.refusing_holders(name)
@@ -380,7 +402,7 @@ class HostState:
     # -- for debugging ---------------------------------------------------------------------
 
     def validate(self) -> list[str]:
-        """Invariants of the shared state that do not hold, one line each."""
+        """Return a line for each violated invariant."""
         violations = []
         for name, task in self.tasks.items():
             pending_count = task.writes_begun - task.writes_done

@@ -1,7 +1,11 @@
-"""Steps of machines, and what becomes of one that raises an error.
+"""Passes events to a task's state machine, and contains the damage if a step raises an exception.
 
-The machine goes back to its state before the step (fog_common.runtime.host.task). Then a message is dropped, and counts against the node that sent
-it; a local request is refused; an op counts as failed; any other event ends the task with the reason.
+The machine is then rebuilt as it was before the step (see `ReplayLog`). What happens next depends on the event:
+
+- A message is dropped, and counts as a fault of the node that sent it.
+- A local inference request is refused.
+- A completed op (tensor computation) is delivered again as a failed one.
+- Any other event ends the task, with the exception as the reason.
 """
 
 from __future__ import annotations
@@ -17,6 +21,8 @@ from fog_common.wire.text import printable
 
 
 class MachineStepper:
+    """Runs one step of a task at a time, and hands its commands to the checkpoint barrier."""
+
     def __init__(self, host_state: HostState, barrier: CheckpointBarrier) -> None:
         self._host_state = host_state
         self._barrier = barrier
@@ -34,19 +40,19 @@ class MachineStepper:
         task.replay_log.record_step(task.machine, event, job_now)
         try:
             self._barrier.perform(now, task, commands)
-        except Exception as error:  # some of the commands are performed: there is no way back
+        except Exception as error:  # some commands may have been performed, so the step cannot be undone
             self._log_error(task, event, error)
             self.fail(now, task, _format_error(error))
 
     def fail(self, now: float, task: RunningTask, reason: str) -> None:
-        """End the task, and with it the job, which says why."""
-        task.held_commands = []  # they wait for a Save that may never be written
+        """End the task, and with it the job, for this reason."""
+        task.held_commands = []  # they wait for a checkpoint that may never be written
         task.writes_done = task.writes_begun
         task.pending_writes.clear()
         self._barrier.perform(now, task, [Finish(why=f"{task.peer.task} cannot continue: {reason}")])
 
     def _step_collection(self, now: float, task: RunningTask, event: Event) -> bool:
-        """Whether the event was for the collecting of the nodes' own models."""
+        """Offer the event to the final collection of personalised models. Return whether that has consumed it."""
         host_state, policy = self._host_state, self._host_state.program.collection_policy
         try:
             if task.collector is not None:
@@ -87,7 +93,7 @@ class MachineStepper:
                 self.fail(now, task, reason)
 
     def _record_sender_fault(self, sender: str, task: str, reason: str) -> None:
-        """Count the fault against the sender's node; that of an ingress peer has the peer's name."""
+        """Count a fault against the sender's node. A client without a task is counted under its own name."""
         host_state = self._host_state
         peer = host_state.table.peers.get(sender)
         node = sender if peer is None else peer.node

@@ -1,4 +1,7 @@
-"""One task in a host: its machine, timers, Saves, spool and running ops."""
+"""What a host keeps for one running task: its state machine, timer, checkpoints, messages and ops.
+
+`fog_common.runtime.machine` defines the terms root, label, safe, spool and job time.
+"""
 
 from __future__ import annotations
 
@@ -16,20 +19,20 @@ from fog_common.runtime.personalised_models import ModelCollector, ModelProvider
 from fog_common.runtime.serving_events import RequestReceived
 
 MIN_EVENTS_PER_SNAPSHOT: Final = 2
-"""Events between two copies, at least."""
+"""The fewest events between two snapshots, unless their messages are large."""
 BYTES_PER_EVENT: Final = 256
-"""Bytes of a copy that one more event is worth."""
+"""For every this many bytes of a snapshot, one more event is logged before the next snapshot."""
 MAX_REPLAY_MESSAGE_BYTES: Final = 4 << 20
-"""Of messages between two copies, at most, or as many as the copy has."""
+"""The limit on the logged messages between two snapshots, unless the snapshot itself is larger."""
 _encoder = msgspec.msgpack.Encoder()
 
 
 class ReplayLog:
-    """The way back to the state before a step that failed: a copy of a machine's state, and the events that came since.
+    """A snapshot of a machine and the events since, from which the state before a failed step can be rebuilt.
 
-    A machine is a function of its state and its events, so the same events lead to the same state again. The copy is renewed after as many events
-    as its size is worth: the cost per event does not grow with the state. It is renewed earlier if the messages among the events are long: they
-    come from other nodes, and stay in memory until then.
+    A machine is deterministic, so replaying the events leads to the same state. The number of events between two
+    snapshots is proportional to the snapshot's size, so the cost per event does not grow with the state. A snapshot is
+    taken earlier if the logged messages are large, because they come from other nodes and stay in memory until then.
     """
 
     def __init__(self, machine: Machine) -> None:
@@ -43,7 +46,7 @@ class ReplayLog:
         self._free_bytes = max(MAX_REPLAY_MESSAGE_BYTES, len(self._snapshot))
 
     def record_step(self, machine: Machine, event: Event, now: float) -> None:
-        """The machine has made a step without an error. now: job time of the step."""
+        """Log a step that has succeeded at the job time `now`."""
         self._events.append((event, now))
         if isinstance(event, (Delivered, RequestReceived)):
             self._free_bytes -= len(_encoder.encode(event.message))
@@ -53,7 +56,7 @@ class ReplayLog:
             self._take_snapshot(machine)
 
     def rebuild_machine(self) -> Machine:
-        """The machine as it was after the last step that it took."""
+        """Return the machine as it was after its last successful step."""
         machine: Machine = decoder_of(self._machine_type).decode(self._snapshot)
         for event, now in self._events:
             machine.step(event, now)
@@ -61,54 +64,56 @@ class ReplayLog:
 
 
 class RunningTask:
+    """One instance of a task on this host. A restore or a rollback creates a new one."""
+
     def __init__(
         self, peer: Peer, machine: Machine, time_origin: float, epoch: int, closed_rounds: ClosedRounds, spool: Spool
     ) -> None:
         self.peer = peer
         self.machine = machine
         self.time_origin = time_origin
-        """Host time at which the task's job time was 0."""
+        """The host time at which the task's job time was 0."""
         self.closed_rounds = closed_rounds
-        """Root task only: rounds that the coordinator has not acknowledged."""
+        """For the root, the rounds that the coordinator has not acknowledged."""
         self.replay_log = ReplayLog(machine)
         self.epoch = epoch
-        """Number of this task among all that the host opened; the end of an op of an earlier one is ignored."""
+        """The number of this instance among all that the host has started. Results of other epochs' ops are ignored."""
         self.wake_at: float | None = None
-        """Job time of the next `TimerFired`, in seconds."""
+        """The job time of the next `TimerFired`, in seconds."""
         self.pending_writes: list[CheckpointRecord] = []
-        """Saves on their way to the disk."""
+        """The checkpoints that are being written."""
         self.deferred_checkpoint: CheckpointRecord | None = None
-        """Root task only: its newest Save, if that waits in memory for `Program.checkpoint_interval_s` to pass."""
+        """For the root, its newest checkpoint while that waits for `Program.checkpoint_interval_s` to pass."""
         self.held_commands: list[tuple[int, Send | Broadcast | Finish]] = []
-        """(number of the Save that the command waits for, command)"""
+        """The commands that wait for a checkpoint, each with the value that `writes_done` must reach first."""
         self.writes_begun = 0
         self.writes_done = 0
         self.checkpoint_label = -1
-        """Label of the newest Save begun; -1 before the first."""
+        """The label of the newest checkpoint whose write has begun, or -1 before the first."""
         self.pending_result: Finish | None = None
-        """Root task only: the Finish, handed in once its Save is safe."""
+        """For the root, the `Finish` that is submitted once its last checkpoint is safe."""
         self.submitted_result: Finish | None = None
-        """The same after that, for a coordinator that has lost it."""
+        """The `Finish` after it was submitted, kept in case the coordinator loses it."""
         self.collector: ModelCollector | None = None
-        """Root task only: takes the machine's place after its Finish, if the nodes have models of their own."""
+        """For the root, collects the nodes' personalised models. It takes the machine's place after `Finish`."""
         self.model_provider: ModelProvider | None = None
         self.spool = spool
         self.running_ops: dict[int, Compute] = {}
-        """Ops begun and not ended, by serial."""
+        """The ops that have been requested and have not ended, by serial number."""
         self.cancelled_ops: set[int] = set()
-        """Serials of ops whose end is not delivered."""
+        """The serial numbers of the ops whose outcome is not to be delivered."""
         self.finished = False
         self.stopping = False
         self.failure_reason = ""
         self.pending_rollback: RollBack | None = None
-        """The Rewind that the machine has just returned."""
+        """The `RollBack` that the machine has just returned."""
 
     def job_now(self, now: float) -> float:
         return max(0.0, now - self.time_origin)
 
     @property
     def wake_at_host_time(self) -> float | None:
-        """Host time of the next `TimerFired`, rounded up so that the machine never reads a job time just before `wake_at`."""
+        """The host time of the next `TimerFired`, rounded up so that the job time is never just short of `wake_at`."""
         if self.wake_at is None:
             return None
         host_time = self.time_origin + self.wake_at

@@ -1,1 +1,4 @@
-"""Replicas of checkpoints on other nodes: sending them, and fetching one for a task that has moved. Read `replication.py` first."""
+"""Sends replicas of checkpoints to other nodes, and fetches a checkpoint for a task that has moved.
+
+Read `replication.py` first.
+"""

@@ -1,4 +1,9 @@
-"""Copies of a Save that leave out part of the state (Machine.state_for_replica), and travel as their difference to the buddy's last copy (ADR 40). Pure."""
+"""Makes replicas of checkpoints smaller (ADR 40). Does no I/O.
+
+A task's machine may leave part of its state out of the replica (`Machine.state_for_replica`). That replica then travels
+as a delta against the *base*, the last replica that the holder has confirmed. The record is compressed with the base as
+the zlib dictionary, and the blobs (encoded tensors) that the base already has are not sent.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +19,13 @@ from fog_common.runtime.effects import Replica
 from fog_common.runtime.machine import Blob
 
 NO_BASE: Final = "no_base"
-"""Reason of a buddy that cannot read a difference; it gets the copy whole."""
+"""The refusal of a replica holder that cannot apply a delta. It is then sent the full replica."""
 MAX_DELTA_RECORD_BYTES: Final = 1 << 20
-"""Of a record that travels as a difference."""
+"""The size of the largest record that is sent as a delta."""
 
 
 def replica_of(record: CheckpointRecord) -> CheckpointRecord:
-    """The Save as its buddy keeps it."""
+    """Return the checkpoint as its replica holder stores it."""
     if not record.replica_machine:
         return record
     return replace(
@@ -33,7 +38,7 @@ def replica_of(record: CheckpointRecord) -> CheckpointRecord:
 
 
 def build_replica_message(replica: CheckpointRecord, base: CheckpointRecord | None) -> tuple[Replica, tuple[Blob, ...]]:
-    """The message for a buddy that keeps `base`, and the blobs that travel with it."""
+    """Return the message for a replica holder that has `base`, and the blobs that must travel with it."""
     if (
         base is None
         or replica.replica_machine is None
@@ -48,7 +53,11 @@ def build_replica_message(replica: CheckpointRecord, base: CheckpointRecord | No
 
 
 def apply_delta(replica: Replica, base: CheckpointRecord) -> CheckpointRecord:
-    """The copy in a difference. WireError if it was made from another base, or is not a record of its task and label."""
+    """Reconstruct a replica from its delta.
+
+    Raises:
+        WireError: The delta was made from another base, or is not a record of the stated task and label.
+    """
     decompressor = zlib.decompressobj(zdict=_zlib_dictionary(base))
     try:
         record = checkpoints.decode(decompressor.decompress(replica.delta, MAX_DELTA_RECORD_BYTES))
@@ -60,5 +69,5 @@ def apply_delta(replica: Replica, base: CheckpointRecord) -> CheckpointRecord:
 
 
 def _zlib_dictionary(base: CheckpointRecord) -> bytes:
-    """Without the format version, which a node of version 2 drops from its copy."""
+    """Encode the base without its format version, which a node of version 2 drops from its replica."""
     return checkpoints.encode(replace(base, format=0))

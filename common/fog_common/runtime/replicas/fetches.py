@@ -1,7 +1,10 @@
-"""Fetches of a host: for each task placed here, a request to the node that had it before for its newest Save.
+"""Fetches the newest checkpoint of a task that has moved to this node.
 
-If that node has none, or does not answer (fog_common.runtime.replicas.timeouts), the task's buddy is asked, then those again that did not answer: a task
-begins anew only if everybody has said that there is no Save.
+The host first asks the node that the placement table names, which ran the task before. If that node has no checkpoint
+or does not answer in time (see `replicas.timeouts`), the host asks the task's replica holder, and then again the nodes
+that did not answer. A task starts from scratch only if all of them have said that they have no checkpoint.
+
+A *view* is the version number of a placement table, and a *label* is the round or step number of a checkpoint.
 """
 
 from __future__ import annotations
@@ -17,14 +20,19 @@ from fog_common.transfer.messages import ReceivedMessage
 
 
 class CheckpointFetcher:
+    """Tracks the open fetch of each task: which nodes have been asked, and which have not answered."""
+
     def __init__(self, outbox: HostOutbox) -> None:
         self._outbox = outbox
         self._pending: dict[str, _PendingFetch] = {}  # by task
-        self._done: set[tuple[str, int]] = set()  # (task, since) that need not be asked for again
+        self._done: set[tuple[str, int]] = set()  # (task, view of its placement) that needs no further fetch
         self.timeouts = ProgressTimeouts(lambda _, node: outbox.endpoint.received_bytes(node))
 
     def source(self, table: PlacementTable, peer: Peer) -> str:
-        """The node to ask before the task begins here, its buddy if that was asked last; '' if none."""
+        """Return the node to ask before the task starts here, or an empty string if there is none.
+
+        This is the node that the table names, unless the fetch has already moved on to the replica holder.
+        """
         if (peer.task, peer.since) in self._done:
             return ""
         table_source, pending = table.checkpoint_source(peer.task), self._pending.get(peer.task)
@@ -36,7 +44,10 @@ class CheckpointFetcher:
         return pending.source if pending is not None and is_asking_holder else table_source
 
     def fetch(self, now: float, table: PlacementTable, task: str, source: str, after: int | None = None) -> None:
-        """Ask `source` for the task's newest Save, again with every table: the endpoint may have dropped the earlier letter. after: see Fetch."""
+        """Ask `source` for the task's newest checkpoint, or for the next one above the label `after`.
+
+        The host repeats this with every new table, because the endpoint may have dropped the earlier request.
+        """
         previous, table_source = self._pending.get(task), table.checkpoint_source(task)
         if previous is not None and previous.key is not None:
             self._outbox.cancel(previous.key)
@@ -54,20 +65,23 @@ class CheckpointFetcher:
         self.timeouts.start(now, task, source)
 
     def is_answer(self, message: ReceivedMessage, task: str) -> bool:
-        """Whether the letter answers our Fetch; its view may be older than the newest table."""
+        """Whether the message answers the task's open fetch. Its view may be older than the newest table."""
         pending = self._pending.get(task)
         return pending is not None and message.view >= pending.tried_views.get(message.node, message.view + 1)
 
     def awaits_node(self, node: str) -> bool:
-        """Whether an answer of that node is awaited."""
+        """Whether any open fetch has asked that node."""
         return any(node in pending.tried_views for pending in self._pending.values())
 
     def on_answer(self, task: str) -> None:
-        """An answer is on its way to the disk."""
+        """Stop the timeout, because an answer has arrived and is being written to the disk."""
         self.timeouts.end(task)
 
     def record_failure(self, task: str, node: str, timed_out: bool) -> bool:
-        """The node has no Save of the task, or does not answer. False if it is not the one that was asked last."""
+        """Record that the node has no checkpoint of the task, or has not answered.
+
+        Return False if the fetch has since moved on to another node.
+        """
         pending = self._pending.get(task)
         if pending is None:
             return True
@@ -78,7 +92,7 @@ class CheckpointFetcher:
         return pending.source == node
 
     def next_source(self, task: str, replica_holder: str) -> str:
-        """Who else may have a Save of the task; '' if nobody."""
+        """Return the next node that may have a checkpoint of the task, or an empty string if none is left."""
         pending = self._pending.get(task)
         if pending is None:
             return ""
@@ -89,29 +103,29 @@ class CheckpointFetcher:
         )
 
     def end(self, task: str) -> bool:
-        """The Save is here, or does not exist. False if the task has no open Fetch."""
+        """Close the fetch, because the checkpoint is here or does not exist. Return False if none was open."""
         self.timeouts.end(task)
         return self._pending.pop(task, None) is not None
 
     def mark_done(self, peer: Peer) -> None:
-        """This instance of the task begins with the Saves that are here; later tables do not ask again."""
+        """Record that this instance of the task starts from what is on this disk, so that it is not fetched again."""
         self._done.add((peer.task, peer.since))
 
     def forget_moved_tasks(self, table: PlacementTable) -> None:
-        """Drop the Fetches of tasks that are not placed here any more."""
+        """Close the fetches of tasks that are no longer placed here."""
         for task in [task for task in self._pending if not table.is_local(task)]:
             self.end(task)
 
 
 class _PendingFetch(Struct, frozen=True):
-    """A Fetch that is not answered yet."""
+    """A fetch that has not been answered yet."""
 
     table_source: str
     """The node that the table names."""
     source: str
-    """The one that was asked last."""
+    """The node that was asked last."""
     key: MessageKey | None
     tried_views: dict[str, int]
-    """Node -> view of its table when it was asked first."""
+    """For each node that was asked, the view of its table when it was first asked."""
     timed_out_nodes: tuple[str, ...]
-    """Those that have not answered, oldest first."""
+    """The nodes that have not answered in time, oldest first."""

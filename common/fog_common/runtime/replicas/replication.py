@@ -1,7 +1,7 @@
-"""Copies of a host's Saves on their way to the buddies: the nodes that keep them.
+"""Sends replicas of a host's checkpoints to their replica holders.
 
-A buddy that refuses copies, or does not take them (fog_common.runtime.replicas.timeouts), is waited for no longer. It is still offered copies: the first
-one that it keeps makes it a buddy again.
+The placement table, whose version number is the *view*, may name one other node as a task's replica holder. If the
+task's node is lost, the task continues from the replica. A checkpoint's *label* is its round or step number.
 """
 
 from __future__ import annotations
@@ -17,38 +17,57 @@ from fog_common.wire.types import MAX_ITEMS
 
 
 class Replication:
-    """One copy per task is on its way at a time, and newer Saves do not replace it; of those only the newest follows.
+    """The replication state of all tasks of one host.
 
-    In a lockstep method each follows, oldest first: tasks that begin again from copies go back to a label that all have.
+    A replica goes through these phases:
+
+    1. *Waiting.* The checkpoint is durable here. It waits while an earlier replica of the task is in flight, while the
+       holder has no address, or while a broadcast is already bringing the holder some of the same blobs. A newer
+       checkpoint replaces a waiting one.
+    2. *In flight.* The message has been sent. The phase ends when the holder acknowledges or refuses it, or when it is
+       cancelled because the table has changed or the task has left.
+    3. *Confirmed.* The replica is on the holder's disk, and is the base for the next delta (see `replicas.deltas`).
+
+    Invariants:
+
+    - At most one replica of a task is in flight, and a newer checkpoint does not replace it.
+    - Normally only the newest checkpoint is sent next. In a lockstep method every checkpoint is sent, oldest first,
+      because tasks that restart from replicas must go back to a label that they all have.
+    - A holder that refuses a replica or makes no progress (see `replicas.timeouts`) is no longer waited for. It is
+      still offered replicas, after a refusal only from the next view on. The first one that it stores makes it count
+      again.
+
+    None of this state is durable. After a crash the host enqueues the checkpoint that it restores.
     """
 
     def __init__(self, outbox: HostOutbox, blobs: BlobTable, checkpoint_index: CheckpointIndex) -> None:
         self._outbox = outbox
         self._blobs = blobs
         self._checkpoint_index = checkpoint_index
-        self._last_confirmed: dict[
-            str, tuple[str, CheckpointRecord]
-        ] = {}  # task -> (buddy, its last copy that arrived)
+        self._last_confirmed: dict[str, tuple[str, CheckpointRecord]] = {}
+        """For each task, the holder and the last replica that it has acknowledged."""
         self._waiting: dict[str, CheckpointRecord] = {}  # by task
-        self._in_flight: dict[MessageKey, CheckpointRecord] = {}  # by letter
-        self._refusing_holders: dict[
-            str, dict[str, int]
-        ] = {}  # task -> buddy that keeps no copies -> view in which it said so; 0: it is silent
+        self._in_flight: dict[MessageKey, CheckpointRecord] = {}
+        self._refusing_holders: dict[str, dict[str, int]] = {}
+        """For each task, the holders that store no replicas, with the view in which each refused (0 for a timeout)."""
         self.timeouts = ProgressTimeouts(self._acked_bytes)
 
     def enqueue(self, record: CheckpointRecord) -> None:
-        """Remember a Save whose copy may not have arrived; the next table, or the end of a Fetch, offers it again."""
+        """Remember a checkpoint whose replica may not have arrived.
+
+        It is offered again with the next table, or at the end of a fetch.
+        """
         self._waiting[record.task] = record
 
     def waiting_record(self, task: str) -> CheckpointRecord | None:
         return self._waiting.get(task)
 
     def has_unconfirmed(self, task: str) -> bool:
-        """Whether a copy of the task waits or is on its way."""
+        """Whether a replica of the task is waiting or in flight."""
         return task in self._waiting or self._is_in_flight(task)
 
     def is_arriving(self, task: str, holder: str) -> bool:
-        """Whether a copy of the task is partly with that node, and the rest is on its way."""
+        """Whether the holder has part of a replica of the task, and the rest is in flight."""
         in_flight = [(key, record) for key, record in self._in_flight.items() if record.task == task]
         return any(
             self._outbox.endpoint.is_pending(key) and self._outbox.endpoint.unacked_bytes(holder, record.digests())
@@ -56,9 +75,10 @@ class Replication:
         )
 
     def offer(self, now: float, table: PlacementTable, record: CheckpointRecord, resend: bool = False) -> bool:
-        """Send the newest durable Save of a task to its buddy. Returns whether the Save is to count only once the copy is there.
+        """Send a task's newest durable checkpoint to its replica holder, or let it wait for its turn.
 
-        anew: the table changed, so that a copy on its way may be lost with its receiver.
+        `resend` cancels a replica in flight, which may have been lost with its receiver when the table changed. Return
+        whether the checkpoint has to wait for its replica before it counts as safe.
         """
         self._waiting.pop(record.task, None)
         if resend:
@@ -71,7 +91,7 @@ class Replication:
         return self._send(now, table, record.task) and replica_holder not in self.refusing_holders(record.task)
 
     def on_acked(self, key: MessageKey, node: str) -> tuple[str, int] | None:
-        """(task, label) if the acknowledged letter was a copy."""
+        """Handle an acknowledgement. Return (task, label) if the message was a replica, and None otherwise."""
         if (record := self._in_flight.pop(key, None)) is None:
             return None
         self.timeouts.end(record.task)
@@ -80,7 +100,10 @@ class Replication:
         return record.task, record.label
 
     def on_refused(self, table: PlacementTable, key: MessageKey, node: str) -> str:
-        """The task if the letter that a buddy refused was a copy, or ''. The buddy is offered no other under this table."""
+        """Handle a refusal. Return the task if the message was a replica, and an empty string otherwise.
+
+        The holder is offered no further replica of the task under this table.
+        """
         if (record := self._in_flight.pop(key, None)) is None:
             return ""
         self.drop(record.task)
@@ -88,7 +111,7 @@ class Replication:
         return record.task
 
     def on_delta_refused(self, key: MessageKey) -> bool:
-        """The buddy could not read the difference in this letter, so that the copy waits to be sent whole. False if the letter was none."""
+        """Queue the full replica after the holder could not apply a delta. Return False if the message was no delta."""
         record = self._in_flight.get(key)
         if record is None or record.replica_machine is None or self._last_confirmed.pop(record.task, None) is None:
             return False
@@ -96,28 +119,28 @@ class Replication:
         return True
 
     def take_overdue(self, now: float) -> list[tuple[str, str]]:
-        """(task, buddy) of copies that are waited for no longer."""
+        """Stop waiting for the replicas that have timed out, and return the (task, holder) of each."""
         expired = self.timeouts.take_expired(now)
         for task, node in expired:
             self._refusing_holders.setdefault(task, {})[node] = 0
         return expired
 
     def refusing_holders(self, task: str) -> tuple[str, ...]:
-        """Nodes that were to keep copies of the task's Saves and did not."""
+        """Return the nodes that should have stored replicas of the task, but refused or timed out."""
         return tuple(self._refusing_holders.get(task, ()))[-MAX_ITEMS:]
 
     def send_waiting(self, now: float, table: PlacementTable) -> list[CheckpointRecord]:
-        """Send the copies that waited for a letter to arrive. Returns the Saves whose copies cannot be sent."""
+        """Send the waiting replicas whose turn has come. Return the checkpoints that cannot be replicated at all."""
         return [record for task, record in list(self._waiting.items()) if not self._send(now, table, task)]
 
     def drop(self, task: str) -> None:
-        """Forget a task that left this node; its new host fetches the newest Save."""
+        """Forget a task that has left this node. Its new host fetches the newest checkpoint."""
         self._waiting.pop(task, None)
         self._cancel(task)
         self.timeouts.end(task)
 
     def _send(self, now: float, table: PlacementTable, task: str) -> bool:
-        """Send the task's copy, or let it wait; False if it cannot be sent at all."""
+        """Send the task's replica, or leave it waiting. Return False if it cannot be sent at all."""
         record, replica_holder = self._waiting[task], table.replica_holder(task)
         if self._refusing_holders.get(task, {}).get(replica_holder) == table.view:
             del self._waiting[task]
@@ -130,14 +153,14 @@ class Replication:
             or self._is_in_flight(task)
             or self._outbox.is_broadcasting_to(replica_holder, record.digests())
         ):
-            return True  # without an address the copy waits for the next table
+            return True  # without an address the replica waits for the next table
         older = self._older_unreplicated(record, replica_holder)
         if older is not None and self._blobs.pin(older.blobs):
             record = older
         else:
             del self._waiting[task]
         record = replica_of(record)
-        if self._blobs.pin(record.blobs):  # otherwise the disk holds a newer Save already
+        if self._blobs.pin(record.blobs):  # otherwise a newer checkpoint has already replaced it on the disk
             key = self._outbox.send_to_host(
                 now, address, *build_replica_message(record, self._last_replica_at(replica_holder, task))
             )
@@ -148,7 +171,7 @@ class Replication:
         return True
 
     def _older_unreplicated(self, record: CheckpointRecord, replica_holder: str) -> CheckpointRecord | None:
-        """The Save that is to be copied before this one; None without one."""
+        """Return the checkpoint that a lockstep method must replicate before this one, or None."""
         confirmed = self._last_replica_at(replica_holder, record.task)
         return (
             None
@@ -163,7 +186,10 @@ class Replication:
         return record if node == replica_holder else None
 
     def _acked_bytes(self, task: str, node: str) -> int:
-        """The bytes that the buddy has of the copy on its way, or of the one that waits for other letters with the same bytes."""
+        """Return how many bytes the holder has of the task's replica.
+
+        A waiting replica counts too, because other messages may be bringing the same blobs.
+        """
         record = next((record for record in self._in_flight.values() if record.task == task), self._waiting.get(task))
         return 0 if record is None else self._outbox.endpoint.acked_bytes(node, record.digests())
 

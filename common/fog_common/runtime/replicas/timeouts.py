@@ -1,6 +1,8 @@
-"""How long a host waits for what another node owes one of its tasks: an answer to a Fetch, the receipt of a copy. Pure.
+"""Timeouts for transfers of checkpoints, which are extended for as long as the transfer makes progress.
 
-Whoever gives or takes less than MIN_PROGRESS_BYTES in TIMEOUT_S, and does not finish, is waited for no longer. Time without a connection does not count.
+A host waits for another node either to send it a task's checkpoint or to store a replica. It gives up if the node
+neither finishes nor transfers `MIN_PROGRESS_BYTES` within `TIMEOUT_S`. Time without a connection to the broker does not
+count.
 """
 
 from __future__ import annotations
@@ -10,21 +12,22 @@ from collections.abc import Callable
 from typing import Final
 
 TIMEOUT_S: Final = 60.0
-"""Longer than the coordinator takes to replace a node that is gone."""
+"""This is longer than the coordinator takes to replace a node that is gone."""
 MIN_PROGRESS_BYTES: Final = 16_000
-"""Two of the smallest chunks, so that a thin link that several transfers share is still waited for."""
+"""Two of the smallest chunks, so that a slow link that several transfers share does not time out."""
 
 
 class ProgressTimeouts:
+    """At most one timeout for each task. `progress(task, node)` returns the bytes transferred so far."""
+
     def __init__(self, progress: Callable[[str, str], int]) -> None:
-        """progress: (task, node) -> bytes given or taken so far."""
         self._progress = progress
         self._waits: dict[str, tuple[str, float, int]] = {}
-        """task -> (node, since when it is waited for, its progress then)"""
+        """For each task: the node, the time at which the current period began, and the progress at that time."""
         self._online = True
 
     def start(self, now: float, task: str, node: str) -> None:
-        """The task waits for the node. It may have done so before: nothing that others bring about makes the wait longer."""
+        """Start waiting for the node. A running wait for it is not reset, so that other events cannot prolong it."""
         if task not in self._waits or self._waits[task][0] != node:
             self._waits[task] = node, now, self._progress(task, node)
 
@@ -46,7 +49,7 @@ class ProgressTimeouts:
         )
 
     def take_expired(self, now: float) -> list[tuple[str, str]]:
-        """(task, node) of all that are waited for no longer."""
+        """End the waits that have timed out and return their (task, node). Renew those that have made progress."""
         if now < self.next_timer():
             return []
         due = [
