@@ -190,11 +190,8 @@ class ModelCollector(Struct):
     def _deadline(self) -> float:
         """Return when to give up, which is earlier if all pending tasks are offline."""
         latest = self.started_at + self.policy.wait_s
-        return (
-            min(latest, self.left_at + RESTART_GRACE_S)
-            if len(self.offline_tasks) == len(self.pending_slots)
-            else latest
-        )
+        all_offline = len(self.offline_tasks) == len(self.pending_slots)
+        return min(latest, self.left_at + RESTART_GRACE_S) if all_offline else latest
 
     def _add_model(self, slot: int, model: Ref | MissingModelReason) -> None:
         """Record a slot's answer.
@@ -210,8 +207,9 @@ class ModelCollector(Struct):
             self.collected_bytes += model.size
             heappush(self.size_heap, (-model.size, slot))
         while self.collected_bytes > self.policy.max_total_bytes:
-            size, largest = heappop(self.size_heap)
-            self.models[largest], self.collected_bytes = "too_large", self.collected_bytes + size
+            negative_size, largest = heappop(self.size_heap)
+            self.models[largest] = "too_large"
+            self.collected_bytes += negative_size
 
 
 class ModelProvider(Struct):
@@ -226,7 +224,9 @@ class ModelProvider(Struct):
         """Handle an event of the collection. Return None for any other event, which is then the machine's to handle."""
         match event:
             case Delivered(sender, PersonalisedModelRequest() as request) if sender == root:
-                busy, self.request, self.request_count = self.request is not None, request, self.request_count + 1
+                busy = self.request is not None
+                self.request = request
+                self.request_count += 1
                 return [] if busy else self._prepare_model(machine, root)
             case Delivered(_, CollectionMessage()):
                 return []
@@ -248,18 +248,13 @@ class ModelProvider(Struct):
 
     def _prepare_model(self, machine: Machine, root: str) -> list[Command]:
         assert self.request is not None
-        if (
-            (self.policy.derived_from_shared or self._stays_on_node)
-            and self.policy.overlays_shared
-            and self.request.shared is None
-        ):
+        needs_shared = (self.policy.derived_from_shared or self._stays_on_node) and self.policy.overlays_shared
+        if needs_shared and self.request.shared is None:
             return self._reply(root, PersonalisedModelReply("lacks_shared"))
         model = machine.personalised_model(self.request.shared if self.policy.derived_from_shared else None)
-        return (
-            [replace(model, tag=(_OP_TAG, "made", self.request_count))]
-            if isinstance(model, RunOp)
-            else self._send_or_keep(root, model)
-        )
+        if isinstance(model, RunOp):
+            return [replace(model, tag=(_OP_TAG, "made", self.request_count))]
+        return self._send_or_keep(root, model)
 
     def _send_or_keep(self, root: str, model: Ref | None) -> list[Command]:
         """Send the model to the root, or write it to this node's disk if it must stay here."""

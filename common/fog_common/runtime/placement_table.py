@@ -134,19 +134,16 @@ class PlacementTable:
         its node is lost. Above `MAX_NAMED_BROADCASTERS` nodes the result is `{""}`, which stands for any node.
         """
         tasks = [peer for peer in self.peers.values() if may_broadcast(peer.role, role)]
-        nodes = {node for peer in tasks for node in (peer.node, self.placement.buddies.get(peer.task, "")) if node} - {
-            self._me.node
-        }
+        nodes = {node for peer in tasks for node in (peer.node, self.placement.buddies.get(peer.task, "")) if node}
+        nodes.discard(self._me.node)
         return nodes if len(nodes) <= MAX_NAMED_BROADCASTERS else {""}
 
     def likely_senders(self) -> list[Address]:
         """Return the addresses of the other live nodes if they are few, and otherwise those of the upstream nodes."""
         nodes = [node for node in self._incarnations if node != self._me.node]
-        return [
-            address
-            for node in (nodes if len(nodes) <= MAX_LIKELY_SENDERS else self.upstream_nodes)
-            if (address := self.address_of(node)) is not None
-        ]
+        if len(nodes) > MAX_LIKELY_SENDERS:
+            nodes = list(self.upstream_nodes)
+        return [address for address in map(self.address_of, nodes) if address is not None]
 
     def holds_replicas_of(self, task: str) -> bool:
         """Whether this node is the task's replica holder."""
@@ -168,11 +165,12 @@ class PlacementTable:
 
     def may_send_request(self, ingress: str, to: str) -> bool:
         """Whether the ingress peer may send requests to `to`, which is a task or a role."""
+        if not self.is_ingress(ingress):
+            return False
         peer = self.peers.get(to)
-        return (
-            self.is_ingress(ingress)
-            and (to if peer is None else peer.role) in self.placement.ingress[ingress.partition(SESSION_SEPARATOR)[0]]
-        )
+        role = to if peer is None else peer.role
+        user = ingress.partition(SESSION_SEPARATOR)[0]
+        return role in self.placement.ingress[user]
 
     def address(self, peer: Peer) -> Address:
         return Address(peer.node, peer.site, peer.tier, self._me.kind)

@@ -134,10 +134,8 @@ class ClosedRounds:
     def to_checkpoint(self) -> tuple[bytes, tuple[Blob, ...]]:
         """Return the bytes for a checkpoint record and the pages that they refer to, whose content is in `blobs`."""
         if self._recent:
-            prune_up_to = min(
-                self._acked_round,
-                (self._recent[-1].round - MAX_ACK_LAG_ROUNDS) // PRUNE_STEP_ROUNDS * PRUNE_STEP_ROUNDS,
-            )
+            lagged_round = self._recent[-1].round - MAX_ACK_LAG_ROUNDS
+            prune_up_to = min(self._acked_round, lagged_round // PRUNE_STEP_ROUNDS * PRUNE_STEP_ROUNDS)
             self._recent = [record for record in self._recent if record.round > prune_up_to]
         while len(self._recent) >= ROUNDS_PER_PAGE:
             records, self._recent = self._recent[:ROUNDS_PER_PAGE], self._recent[ROUNDS_PER_PAGE:]
@@ -232,16 +230,21 @@ def _pack_records(records: list[RoundRecord]) -> bytes:
         )
         for each in records
     )
-    orders, pairs = tuple(each.order for each in records), tuple(each.pairs for each in records)
+    orders = tuple(each.order for each in records)
+    pairs = tuple(each.pairs for each in records)
     if any(pairs):
         return _encoder.encode(_RowsWithPairs(tuple(names), rows, orders, pairs))
-    return _encoder.encode(_RowsWithOrders(tuple(names), rows, orders) if any(orders) else _Rows(tuple(names), rows))
+    if any(orders):
+        return _encoder.encode(_RowsWithOrders(tuple(names), rows, orders))
+    return _encoder.encode(_Rows(tuple(names), rows))
 
 
 def _unpack_records(content: bytes) -> list[RoundRecord]:
     """Decode packed rounds. Raises `WireError` if they are malformed."""
     try:
         table = _rows_decoder.decode(content)
+        orders = table.orders or [()] * len(table.rows)
+        all_pairs = table.pairs or [b""] * len(table.rows)
         return [
             RoundRecord(
                 row.round,
@@ -254,9 +257,7 @@ def _unpack_records(content: bytes) -> list[RoundRecord]:
                 order,
                 pairs,
             )
-            for row, order, pairs in zip(
-                table.rows, table.orders or [()] * len(table.rows), table.pairs or [b""] * len(table.rows), strict=True
-            )
+            for row, order, pairs in zip(table.rows, orders, all_pairs, strict=True)
         ]
     except (msgspec.MsgspecError, ValueError, IndexError) as error:
         raise WireError(f"closed rounds: {error}") from None

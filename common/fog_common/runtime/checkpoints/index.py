@@ -33,12 +33,12 @@ def labels_to_keep(labels: Iterable[int], written_label: int, root_safe_label: i
     if root_safe_label is None:
         return retained[-KEPT_CHECKPOINTS:]
     covered_index = max((index for index, label in enumerate(retained) if label <= root_safe_label), default=0)
-    retained = retained[max(0, min(covered_index - 1, len(retained) - KEPT_CHECKPOINTS)) :]
-    return (
-        retained
-        if len(retained) <= MAX_LOCKSTEP_CHECKPOINTS
-        else (*retained[:2], *retained[2 - MAX_LOCKSTEP_CHECKPOINTS :])
-    )
+    first_index = max(0, min(covered_index - 1, len(retained) - KEPT_CHECKPOINTS))
+    retained = retained[first_index:]
+    if len(retained) <= MAX_LOCKSTEP_CHECKPOINTS:
+        return retained
+    newest_count = MAX_LOCKSTEP_CHECKPOINTS - 2
+    return (*retained[:2], *retained[-newest_count:])
 
 
 class CheckpointIndex:
@@ -99,13 +99,9 @@ class CheckpointIndex:
             for label, each in self._records.get(record.task, {}).items()
             if label in labels and label != record.label
         ]
-        return sum(
-            {
-                blob.digest: blob.size
-                for each in (*other_tasks_records, *same_task_records, record)
-                for blob in each.blobs
-            }.values()
-        )
+        records = (*other_tasks_records, *same_task_records, record)
+        size_by_digest = {blob.digest: blob.size for each in records for blob in each.blobs}
+        return sum(size_by_digest.values())
 
     def local_tasks(self) -> set[str]:
         return set(self._records) - self._replica_tasks

@@ -189,11 +189,11 @@ class MethodCodec:
             if isinstance(blob, Blob)
         }
         replica_machine = machine.state_for_replica()
-        replica_refs = (
-            ()
-            if replica_machine is None
-            else refs_in((replica_machine, pending_commands, spool, rounds[1], spool_pages))
-        )
+        local_only_blobs: tuple[Blob, ...] = ()
+        if replica_machine is not None:
+            replica_refs = refs_in((replica_machine, pending_commands, spool, rounds[1], spool_pages))
+            omitted_blobs = set(blobs.values()).difference(replica_refs)
+            local_only_blobs = tuple(sorted(omitted_blobs, key=lambda blob: blob.digest))
         return CheckpointRecord(
             task=task,
             role=role,
@@ -208,9 +208,7 @@ class MethodCodec:
             spool_pages=spool_pages,
             root_safe_label=root_safe_label,
             replica_machine=None if replica_machine is None else _encoder.encode(replica_machine),
-            local_only_blobs=()
-            if replica_machine is None
-            else tuple(sorted(set(blobs.values()).difference(replica_refs), key=lambda blob: blob.digest)),
+            local_only_blobs=local_only_blobs,
             format=self.format,
         )
 
@@ -239,11 +237,11 @@ class MethodCodec:
         except (msgspec.MsgspecError, KeyError, ValueError, RecursionError) as error:
             raise WireError(f"checkpoint of {record.task}: {error}") from None
         listed_blobs = set(record.blobs)
-        if any(ref not in listed_blobs for ref in state_refs) or any(
-            ref not in listed_blobs for ref in refs_in(pending_commands) if isinstance(ref, Blob)
-        ):
+        command_blobs = [ref for ref in refs_in(pending_commands) if isinstance(ref, Blob)]
+        if any(ref not in listed_blobs for ref in (*state_refs, *command_blobs)):
             raise WireError(f"checkpoint of {record.task}: it needs a value that it does not list")
-        if any(map(is_transient, refs_in([command for command in pending_commands if not isinstance(command, RunOp)]))):
+        non_op_commands = [command for command in pending_commands if not isinstance(command, RunOp)]
+        if any(map(is_transient, refs_in(non_op_commands))):
             raise WireError(f"checkpoint of {record.task}: it sends a transient value")
 
     def decode_machine(self, record: CheckpointRecord) -> Machine:
@@ -259,11 +257,8 @@ class MethodCodec:
 
     def decode_sends(self, content: bytes | memoryview) -> list[Send]:
         """Decode the messages of a spool or of one of its pages."""
-        return [
-            send
-            for command in _commands_decoder.decode(content)
-            if isinstance(send := self._with_typed_message(command), Send)
-        ]
+        commands = map(self._with_typed_message, _commands_decoder.decode(content))
+        return [command for command in commands if isinstance(command, Send)]
 
     def _with_typed_message(self, command: Command) -> Command:
         if isinstance(command, Send | Broadcast):

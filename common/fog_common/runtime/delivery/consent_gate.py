@@ -31,9 +31,9 @@ class RowPermissions:
             for allow_list in (terms.rows_to, terms.rows_from)
             if allow_list
         ]
-        named_nodes = {node for allow_list in allow_lists for node in allow_list.nodes} | set(
-            sharing if isinstance(sharing, tuple) else ()
-        )
+        named_nodes = {node for allow_list in allow_lists for node in allow_list.nodes}
+        if isinstance(sharing, tuple):
+            named_nodes.update(sharing)
         self._sharing = sharing
         self._class_by_slot = {
             slot: each if each.node in named_nodes else replace(each, node="") for slot, each in sharers.items()
@@ -51,7 +51,7 @@ class RowPermissions:
         )
 
     def allowed_owners(self, receiver: int) -> frozenset[int]:
-        """Return the slots whose rows may go to the receiver. They may include the receiver, which has its rows anyway."""
+        """Return the slots whose rows may go to the receiver. The receiver's slot may be among them."""
         sharer_class = self._class_by_slot.get(receiver)
         if sharer_class is None:
             return frozenset()
@@ -99,10 +99,11 @@ class RowConsentGate:
             return "one of them has no task in the job"
         if reason := row_refusal(self._sharing, self._sharer(table, sender), self._sharer(table, receiver)):
             return reason
-        lacks_owner_consent = isinstance(message, ForwardedRowMessage) and not self.row_permissions(
-            table
-        ).all_owners_allow(message.owners, receiver)
-        return "not all owners of the samples allow it" if lacks_owner_consent else None
+        if isinstance(message, ForwardedRowMessage):
+            permissions = self.row_permissions(table)
+            if not permissions.all_owners_allow(message.owners, receiver):
+                return "not all owners of the samples allow it"
+        return None
 
     def row_permissions(self, table: PlacementTable) -> RowPermissions:
         """Return the permissions between slots under this table. The job's ops use them too."""

@@ -80,11 +80,9 @@ class IngressSessions:
         call.size_bytes += len(payload)
         self._size_bytes += len(payload)
         self.expire(now)
-        return (
-            self._endpoint.on_frame(now, route._replace(sender=name), payload[SESSION_HEADER.size :])
-            if name in self._calls
-            else "full"
-        )
+        if name not in self._calls:
+            return "full"
+        return self._endpoint.on_frame(now, route._replace(sender=name), payload[SESSION_HEADER.size :])
 
     def prepare_reply(self, peer: str) -> bool:
         """Discard the earlier replies that a new one supersedes. Return False if the peer is a closed session."""
@@ -103,11 +101,9 @@ class IngressSessions:
         """
         while self._calls:
             name, call = next(iter(self._calls.items()))
-            if (
-                now < call.last_frame_at + IDLE_TIMEOUT_S
-                and len(self._calls) <= MAX_SESSIONS
-                and self._size_bytes <= MAX_TOTAL_CALL_BYTES
-            ):
+            is_active = now < call.last_frame_at + IDLE_TIMEOUT_S
+            within_limits = len(self._calls) <= MAX_SESSIONS and self._size_bytes <= MAX_TOTAL_CALL_BYTES
+            if is_active and within_limits:
                 return
             self._end_call(name, close_session=True)
 

@@ -36,7 +36,8 @@ class RecentBlobs:
         by_sender = self._by_sender
         by_sender.pop(sender, None)
         by_sender[sender] = hashed_blobs
-        while len(by_sender) > MAX_SENDERS or (len(by_sender) > int(link_is_slow) and is_large(self._size_bytes())):
+        min_senders = 1 if link_is_slow else 0
+        while len(by_sender) > MAX_SENDERS or (len(by_sender) > min_senders and is_large(self._size_bytes())):
             del by_sender[next(iter(by_sender))]
 
     def digests(self) -> set[str]:

@@ -168,11 +168,8 @@ class HostOutbox:
             sender=sender, to=to, body=body, blobs=blob_metas, use="copies" if to == HOST_ADDRESSEE else "result"
         )
         description = f"{'its result' if command else 'its state'} to {address.node}"
-        return (
-            key
-            if self._try_send(key, task or sender, description, partial(self.endpoint.send, now, address, content))
-            else None
-        )
+        was_sent = self._try_send(key, task or sender, description, partial(self.endpoint.send, now, address, content))
+        return key if was_sent else None
 
     def _try_send(self, key: MessageKey, task: str, description: str, send: Callable[[MessageKey], None]) -> bool:
         """Hand a message to the endpoint, and return whether it was taken.
@@ -202,12 +199,11 @@ class HostOutbox:
         blobs = {ref.digest: ref for ref in refs_in(message) if isinstance(ref, Blob)}
         size = 0 if deferred else sum(blob.size for blob in blobs.values())
         is_result = isinstance(message, CollectionMessage)
-        inline_bytes = (
-            sum(len(field) for field in astuple(message) if type(field) is bytes)
-            if isinstance(message, InlineTensorMessage)
-            else 0
-        )
-        self.ideal_bytes += 0 if is_result else size + inline_bytes
+        inline_bytes = 0
+        if isinstance(message, InlineTensorMessage):
+            inline_bytes = sum(len(field) for field in astuple(message) if type(field) is bytes)
+        if not is_result:
+            self.ideal_bytes += size + inline_bytes
         if not isinstance(message, FrequentMessage):  # its delayed acknowledgement says nothing about the link
             self.ack_timer.record_sent(now, key, size)
         blob_metas = tuple(BlobMeta(blob.digest, blob.size) for blob in blobs.values())
@@ -226,11 +222,12 @@ class HostOutbox:
     def cancel_superseded(self, task: str, message: Any, targets: set[str]) -> None:
         """Cancel the task's earlier `latest` messages of this type to `targets`, which are tasks or roles."""
         kind = type(message).__name__
-        for key in sorted(
-            self._latest_keys.pop(latest_key)
+        superseded = [
+            self._latest_keys.pop((task, kind, target))
             for target in targets
-            if (latest_key := (task, kind, target)) in self._latest_keys
-        ):
+            if (task, kind, target) in self._latest_keys
+        ]
+        for key in sorted(superseded):
             self.cancel(key)
 
     def _keep_newest(self, key: MessageKey, send: Send) -> None:

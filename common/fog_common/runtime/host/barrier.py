@@ -181,12 +181,10 @@ class CheckpointBarrier:
                 durable_command = msgspec.structs.replace(durable_command, into=command.into)
                 rewritten_handles |= {handle.name for handle in command.into.values()}
             commands.append(durable_command)
-        codec, role, job_now, rounds = (
-            self._host_state.codec,
-            task.peer.role,
-            task.job_now(now),
-            task.closed_rounds.to_checkpoint(),
-        )
+        codec = self._host_state.codec
+        role = task.peer.role
+        job_now = task.job_now(now)
+        rounds = task.closed_rounds.to_checkpoint()
         spool, spool_pages = ([], ()) if reduced_state else task.spool.to_checkpoint()
         root_safe_label = self._host_state.lockstep_safe_label
         record = codec.encode_record(
@@ -203,18 +201,17 @@ class CheckpointBarrier:
     @property
     def flush_at(self) -> float:
         """The time at which the deferred checkpoint is due, or infinity if there is none."""
-        root = (
-            self._host_state.tasks.get(self._host_state.table.root)
-            if self._host_state.program.checkpoint_interval_s
-            else None
-        )
+        if not self._host_state.program.checkpoint_interval_s:
+            return math.inf
+        root = self._host_state.tasks.get(self._host_state.table.root)
         return math.inf if root is None or root.deferred_checkpoint is None else self._next_write_at
 
     def flush(self, now: float) -> None:
         """Write the root's deferred checkpoint, if it has one."""
         root = self._host_state.tasks.get(self._host_state.table.root)
         if root is not None and (record := root.deferred_checkpoint) is not None:
-            root.deferred_checkpoint, self._next_write_at = None, now + self._host_state.program.checkpoint_interval_s
+            root.deferred_checkpoint = None
+            self._next_write_at = now + self._host_state.program.checkpoint_interval_s
             self._begin_write(root, record)
 
     def _begin_write(self, task: RunningTask, record: CheckpointRecord, is_rewrite: bool = False) -> None:
@@ -233,14 +230,14 @@ class CheckpointBarrier:
         task.pending_writes, task.writes_begun = previous.pending_writes, len(previous.pending_writes)
         if record is None:
             record = CheckpointRecord(
-                task.peer.task,
-                task.peer.role,
-                -1,
-                0.0,
-                b"",
-                b"",
-                b"",
-                (),
+                task=task.peer.task,
+                role=task.peer.role,
+                label=-1,
+                job_now=0.0,
+                machine=b"",
+                pending_commands=b"",
+                spool=b"",
+                blobs=(),
                 root_safe_label=self._host_state.lockstep_safe_label,
                 format=FORMAT,
             )
@@ -273,7 +270,9 @@ class CheckpointBarrier:
 
     def _release_replicated(self, now: float) -> None:
         """With `Program.replicate_first`, release the commands of the tasks whose replicas have arrived."""
-        for task in list(self._host_state.tasks.values()) if self._host_state.program.replicate_first else ():
+        if not self._host_state.program.replicate_first:
+            return
+        for task in list(self._host_state.tasks.values()):
             if task.held_commands and not self._host_state.awaits_replica(task.peer.task):
                 self._release_held(now, task)
 
@@ -285,21 +284,20 @@ class CheckpointBarrier:
         A checkpoint of the root is announced as safe when its replica has arrived, or at once if none can be kept.
         """
         host_state = self._host_state
-        if (
-            not host_state.replication.offer(now, host_state.table, record, resend)
-            and record.task == host_state.table.root
-        ):
+        awaits_replica = host_state.replication.offer(now, host_state.table, record, resend)
+        if not awaits_replica and record.task == host_state.table.root:
             self._announce_safe(now, record.label)
         self._release_replicated(now)
 
     def on_acked(self, now: float, key: Any, node: str) -> None:
-        """Handle the acknowledgement of a message by `node`. For a replica, it means that the replica is on its disk."""
+        """Handle the acknowledgement of a message by `node`. A replica is acknowledged once it is on the disk."""
         host_state = self._host_state
         self._on_settled(now, key, node, accepted=True)
         if (replica := host_state.replication.on_acked(key, node)) is not None:
-            host_state.problems.pop(replica[0], None)
-            if replica[0] == host_state.table.root:
-                self._announce_safe(now, replica[1])
+            task, label = replica
+            host_state.problems.pop(task, None)
+            if task == host_state.table.root:
+                self._announce_safe(now, label)
         self._send_replicas(now)
 
     def _send_replicas(self, now: float) -> None:
@@ -357,7 +355,8 @@ class CheckpointBarrier:
         """
         host_state = self._host_state
         host_state.root_safe_label = label
-        host_state.rollbacks = host_state.rollbacks if rollbacks is None else rollbacks
+        if rollbacks is not None:
+            host_state.rollbacks = rollbacks
         host_state.update_endpoint_header(now)
         for task in host_state.tasks.values():
             task.spool.drop_up_to(label)

@@ -20,9 +20,8 @@ def page_out(host_state: HostState, record: CheckpointRecord) -> None:
     for blob in record.blobs:
         if is_large(blob.size):
             running_ops = [compute for task in host_state.tasks.values() for compute in task.running_ops.values()]
-            host_state.refs.page_out(
-                blob, {(compute.task, handle.name) for compute in running_ops for handle in compute.into.values()}
-            )
+            busy = {(compute.task, handle.name) for compute in running_ops for handle in compute.into.values()}
+            host_state.refs.page_out(blob, busy)
 
 
 def collect_garbage(host_state: HostState) -> None:
@@ -53,20 +52,14 @@ def collect_garbage(host_state: HostState) -> None:
                 handles.add((name, ref.name))
             else:
                 digests.add(ref.digest)
-    for ref in refs_in(
-        [
-            event.message
-            for events in host_state.early_events.values()
-            for event in events
-            if isinstance(event, Delivered)
-        ]
-    ):
+    early_events = [event for events in host_state.early_events.values() for event in events]
+    for ref in refs_in([event.message for event in early_events if isinstance(event, Delivered)]):
         if isinstance(ref, Blob):
             digests.add(ref.digest)
     for message in [*host_state.parked, *host_state.replica_messages.values()]:
         digests |= {meta.digest for meta in message.content.blobs}
-    for record_digests in [record.digests() for record in (*host_state.persisting, *host_state.undone_writes)]:
-        digests |= record_digests
+    for record in (*host_state.persisting, *host_state.undone_writes):
+        digests |= record.digests()
     host_state.expected_replica_blobs = {
         task: expected_digests
         for task, expected_digests in host_state.expected_replica_blobs.items()

@@ -102,7 +102,8 @@ def _store_outputs(
     host_state: HostState, compute: Compute, outputs: dict[str, Any], metrics: Metrics, seconds: float
 ) -> OpCompleted:
     """Store the outputs of a completed op, and return its event."""
-    task, result = host_state.tasks.get(compute.task), None
+    task = host_state.tasks.get(compute.task)
+    result = None
     refs: dict[str, Ref] = {}
     if task is not None and task.epoch == compute.epoch:
         for name, value in outputs.items():
@@ -221,15 +222,16 @@ class Host:
         An older view is ignored, and the current view starts or stops no task.
         """
         host_state, view = self._host_state, desired.placement.view
-        if view <= host_state.table.view:
-            if view == host_state.table.view and desired.stored_rounds != host_state.acked_round:
+        if view < host_state.table.view:
+            return
+        if view == host_state.table.view:
+            if desired.stored_rounds != host_state.acked_round:
                 self.on_history_seen(desired.stored_rounds)
             # A restarted coordinator has a new encryption key, which the grant brings even within the same view.
-            if view == host_state.table.view and desired.grant is not None:
+            if desired.grant is not None:
                 self.endpoint.on_table_changed(now)
-            if view == host_state.table.view and (
-                self._serving.deploy(desired.deployment) or desired.grant is not None
-            ):
+            deployment_changed = self._serving.deploy(desired.deployment)
+            if deployment_changed or desired.grant is not None:
                 self._run_until_idle(now)
             return
         host_state.event_log.record(now, "placement", "", view)
@@ -265,14 +267,8 @@ class Host:
         host_state = self._host_state
         contact_seconds = {peer.task: nodes[peer.node] for peer in host_state.table.live_peers() if peer.node in nodes}
         for name, task in host_state.tasks.items():
-            host_state.post(
-                name,
-                Nearby(
-                    {other: seconds_left for other, seconds_left in contact_seconds.items() if other != name},
-                    task.job_now(now),
-                    link,
-                ),
-            )
+            others = {other: seconds_left for other, seconds_left in contact_seconds.items() if other != name}
+            host_state.post(name, Nearby(others, task.job_now(now), link))
         self._run_until_idle(now)
 
     def on_history_seen(self, acked_round: int) -> None:
@@ -505,7 +501,8 @@ class Host:
 
     def _run_until_idle(self, now: float) -> None:
         """Handle messages and events until none is left, then collect garbage if that is worthwhile."""
-        host_state, sent_before_checkpoint = self._host_state, False
+        host_state = self._host_state
+        sent_before_checkpoint = False
         # The endpoint goes first, with its messages, acknowledgements and refusals. Each iteration then handles one
         # event of one task with all its commands, which may give the endpoint more to do.
         while True:
@@ -533,7 +530,8 @@ class Host:
 
     def _handle_endpoint_outputs(self, now: float, outputs: list[EndpointOutput]) -> bool:
         """Dispatch the endpoint's outputs. Return whether a refused message should be retried."""
-        host_state, retry = self._host_state, False
+        host_state = self._host_state
+        retry = False
         for output in outputs:
             match output:
                 case PublishFrame():

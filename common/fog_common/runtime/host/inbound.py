@@ -96,10 +96,8 @@ class InboundRouter:
         if table.incarnation(envelope.node) > envelope.incarnation:
             host_state.refuse(envelope, "dead_incarnation")
             return
-        has_newer_safe_label = (envelope.rollbacks, envelope.root_safe_label) > (
-            host_state.rollbacks,
-            host_state.root_safe_label,
-        )
+        announced = (envelope.rollbacks, envelope.root_safe_label)
+        has_newer_safe_label = announced > (host_state.rollbacks, host_state.root_safe_label)
         stale = envelope.view < table.view_of(envelope.node)
         if has_newer_safe_label and not stale and table.upstream_nodes.get(envelope.node) == envelope.incarnation:
             self._barrier.set_root_safe_label(now, envelope.root_safe_label, envelope.rollbacks)
@@ -295,11 +293,8 @@ class InboundRouter:
         host_state = self._host_state
         peer = host_state.table.peers.get(record.task)
         received_blobs = {(meta.digest, meta.size) for meta in envelope.content.blobs}
-        if (
-            peer is None
-            or record.role != peer.role
-            or {(blob.digest, blob.size) for blob in {*record.blobs} - {*base_blobs}} != received_blobs
-        ):
+        needed_blobs = {(blob.digest, blob.size) for blob in {*record.blobs} - {*base_blobs}}
+        if peer is None or record.role != peer.role or needed_blobs != received_blobs:
             raise WireError(f"checkpoint of {record.task}: not of its role, or its blobs did not come with it")
         host_state.codec.check(record, host_state.refs.blobs)
 
@@ -317,13 +312,11 @@ class InboundRouter:
         records = [record for record in reversed(host_state.persisting) if record.task == name]
         records += filter(None, [host_state.checkpoint_index.newest(name)])
         newest = max(records, key=lambda record: record.label, default=None)
-        older = (
-            host_state.checkpoint_index.oldest_between(name, after, newest.label)
-            if newest and after is not None
-            else None
-        )
-        newest = older or newest
-        blobs, label = (newest.blobs, newest.label) if newest else ((), -1)
+        older = None
+        if newest and after is not None:
+            older = host_state.checkpoint_index.oldest_between(name, after, newest.label)
+        chosen = older or newest
+        blobs, label = (chosen.blobs, chosen.label) if chosen else ((), -1)
         address = host_state.table.address_of(envelope.node)
         if address is None:
             host_state.refuse(envelope, "not_placed")
@@ -334,12 +327,9 @@ class InboundRouter:
             if not host_state.refs.blobs.pin(blobs):
                 host_state.endpoint.postpone(envelope)  # a newer checkpoint has just replaced its blobs
                 return
-            self._fetch_replies[envelope.node, name] = (
-                label,
-                host_state.outbox.send_to_host(
-                    now, address, Replica(newest, older is not None) if newest else Missing(name), blobs
-                ),
-            )
+            reply: Replica | Missing = Replica(chosen, more=older is not None) if chosen else Missing(name)
+            reply_key = host_state.outbox.send_to_host(now, address, reply, blobs)
+            self._fetch_replies[envelope.node, name] = (label, reply_key)
             if key is not None:
                 host_state.outbox.cancel(key)
         host_state.endpoint.accept(envelope)

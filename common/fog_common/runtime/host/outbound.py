@@ -90,9 +90,8 @@ class OutboundRouter:
         host_state, name = self._host_state, task.peer.task
         peer = host_state.table.peers.get(to)
         if peer is not None and peer.live and peer.node != host_state.me.node:
-            for send in task.spool.take_ready(
-                to, MAX_SPOOLED_IN_FLIGHT - host_state.outbox.count_spooled_in_flight(name, to)
-            ):
+            free_window = MAX_SPOOLED_IN_FLIGHT - host_state.outbox.count_spooled_in_flight(name, to)
+            for send in task.spool.take_ready(to, free_window):
                 self._send_remote(now, name, send, host_state.table.address(peer))
 
     def _send_remote(self, now: float, name: str, send: Send, to: Address) -> None:
@@ -123,10 +122,9 @@ class OutboundRouter:
         ]
         if not peers:
             return
-        # Send one by one if nobody subscribes to this broadcast, or if it has data rows, which any subscriber could read.
-        if not host_state.program.may_broadcast(task.peer.role, broadcast.role) or isinstance(
-            broadcast.message, RowMessage
-        ):
+        # Send one by one if the broadcast has no subscribers, or has data rows, which any subscriber could read.
+        has_subscribers = host_state.program.may_broadcast(task.peer.role, broadcast.role)
+        if not has_subscribers or isinstance(broadcast.message, RowMessage):
             for peer in peers:
                 self.send(now, task, Send(peer.task, broadcast.message, latest=broadcast.latest))
             return
@@ -141,11 +139,8 @@ class OutboundRouter:
             )
         if not members:
             return
-        scope = (
-            host_state.me.site
-            if all(address.site == host_state.me.site for address in members.values())
-            else topics.ALL_SITES
-        )
+        within_site = all(address.site == host_state.me.site for address in members.values())
+        scope = host_state.me.site if within_site else topics.ALL_SITES
         host_state.outbox.broadcast(now, name, with_blobs, scope, members)
 
     def _finish(self, now: float, task: RunningTask, finish: Finish) -> None:
@@ -168,11 +163,8 @@ class OutboundRouter:
         task.finished, task.failure_reason = True, finish.why
         task.wake_at = None
         if task.peer.task == self._host_state.table.root:
-            kept_models = (
-                {str(round_number): ref for round_number, ref in task.machine.kept_models().items()}
-                if finish.refs
-                else {}
-            )
+            models_by_round = task.machine.kept_models() if finish.refs else {}
+            kept_models = {str(round_number): ref for round_number, ref in models_by_round.items()}
             task.pending_result = msgspec.structs.replace(finish, refs={**finish.refs, **kept_models})
             self.submit_result(now, task)
         self._host_state.mark_report_changed(urgent=True)

@@ -76,10 +76,8 @@ class PlacementHandler:
         # 2. Abandon messages to those that are gone.
         self._abandon_messages(departed)
         for peer in joined:
-            if peer.task in old_table.peers and (old_table.peers[peer.task].node, old_table.peers[peer.task].since) == (
-                peer.node,
-                peer.since,
-            ):
+            old_peer = old_table.peers.get(peer.task)
+            if old_peer is not None and (old_peer.node, old_peer.since) == (peer.node, peer.since):
                 host_state.endpoint.peer_returned(peer.node)
         self._close_removed_ingress(old_table)
 
@@ -135,13 +133,8 @@ class PlacementHandler:
             )
         host_state.undelivered.forget_moved(peers)
         live = {(peer.node, peer.incarnation) for peer in peers.values() if peer.live}
-        for node in sorted(
-            {
-                peer.node
-                for peer in departed
-                if (peer.node, peer.incarnation) not in live and peer.node != host_state.me.node
-            }
-        ):
+        lost_nodes = {peer.node for peer in departed if (peer.node, peer.incarnation) not in live}
+        for node in sorted(lost_nodes - {host_state.me.node}):
             host_state.endpoint.forget_peer(node)
 
     def _close_removed_ingress(self, old_table: PlacementTable) -> None:
@@ -158,9 +151,8 @@ class PlacementHandler:
         for name in running:
             for peer in departed:
                 if peer.task != name:
-                    host_state.post(
-                        name, Left(peer, peer.task in table.peers and table.peers[peer.task].live, table.view)
-                    )
+                    is_replaced = peer.task in table.peers and table.peers[peer.task].live
+                    host_state.post(name, Left(peer, is_replaced, table.view))
             for peer in joined:
                 if peer.task != name:
                     host_state.post(name, Joined(peer, table.view))
@@ -172,14 +164,12 @@ class PlacementHandler:
 
     def _resend_replicas(self, now: float, old_table: PlacementTable, root_restarted: bool) -> None:
         host_state = self._host_state
+        replication = host_state.replication
         for name in host_state.tasks:
-            may_be_lost = host_state.replication.has_unconfirmed(name) and not host_state.replication.is_arriving(
-                name, host_state.table.replica_holder(name)
-            )
+            holder = host_state.table.replica_holder(name)
+            may_be_lost = replication.has_unconfirmed(name) and not replication.is_arriving(name, holder)
             unconfirmed = may_be_lost or (root_restarted and name == host_state.table.root)
-            holder_changed = old_table.view > 0 and old_table.replica_holder(name) != host_state.table.replica_holder(
-                name
-            )
+            holder_changed = old_table.view > 0 and old_table.replica_holder(name) != holder
             if holder_changed:
                 host_state.problems.pop(name, None)  # it concerned the previous holder
             if (unconfirmed or holder_changed) and (newest := host_state.checkpoint_index.newest(name)) is not None:
@@ -222,22 +212,21 @@ class PlacementHandler:
         task = host_state.tasks[root] = RunningTask(
             task.peer, machine, time_origin, host_state.next_epoch(), closed_rounds, Spool(host_state.refs.blobs)
         )
-        task.stopping, task.pending_writes, task.writes_begun = True, pending_writes, len(pending_writes)
+        task.stopping = True
+        task.pending_writes, task.writes_begun = pending_writes, len(pending_writes)
         if record is not None:
             task.checkpoint_label = record.label
             if not pending_writes:
                 self._barrier.replicate(now, record)
-        no_model = Finish(why=f"{reason}; there was no model yet")
-        self._barrier.perform(
-            now,
-            task,
-            [no_model] if record is None else machine.stop(reason, host_state.table.live_peers(), task.job_now(now)),
-        )
+        if record is None:
+            self._barrier.perform(now, task, [Finish(why=f"{reason}; there was no model yet")])
+        else:
+            self._barrier.perform(now, task, machine.stop(reason, host_state.table.live_peers(), task.job_now(now)))
 
     # -- starting a task -------------------------------------------------------------------
 
     def _open_task(self, now: float, peer: Peer) -> None:
-        """Start a task from this disk or from scratch, unless its checkpoint must first be fetched from another node."""
+        """Start a task from this disk or from scratch, unless its checkpoint must be fetched first."""
         host_state = self._host_state
         if source := host_state.fetches.source(host_state.table, peer):
             self.fetch_checkpoint(now, peer.task, source)
@@ -305,7 +294,8 @@ class PlacementHandler:
             record = None  # a newer checkpoint has just taken its place on the disk
         host_state.drop_task(name)
         if name == host_state.table.root:
-            host_state.root_safe_label, host_state.rollbacks = -1, host_state.rollbacks + 1
+            host_state.root_safe_label = -1
+            host_state.rollbacks += 1
             host_state.acked_round_at_rollback = (
                 host_state.acked_round if record is None or record.label < host_state.acked_round else None
             )
@@ -320,9 +310,11 @@ class PlacementHandler:
 
         `previous` is the instance that has rolled back. It is None at the first start, and after a crash or a move.
         """
-        host_state, epoch, name = self._host_state, self._host_state.next_epoch(), peer.task
+        host_state, name = self._host_state, peer.task
+        epoch = host_state.next_epoch()
         host_state.checkpoint_index.drop_above(name, -1 if record is None else record.label)
-        spool, has_state = Spool(host_state.refs.blobs), record is not None and record.label >= 0
+        spool = Spool(host_state.refs.blobs)
+        has_state = record is not None and record.label >= 0
         if record is not None and has_state:
             task = RunningTask(
                 peer,
@@ -358,23 +350,15 @@ class PlacementHandler:
         pages = [
             content for page in record.spool_pages if (content := host_state.refs.blobs.get(page.digest)) is not None
         ]
-        for send in [
-            *(send for page in pages for send in host_state.codec.decode_sends(page)),
-            *host_state.codec.decode_spool(record),
-        ]:
+        paged_sends = [send for page in pages for send in host_state.codec.decode_sends(page)]
+        for send in paged_sends + host_state.codec.decode_spool(record):
             self._outbound.perform(now, task, send)
         self._barrier.perform(now, task, host_state.codec.decode_pending_commands(record))
         if task.pending_rollback is not None:
             self.roll_back(now, task)
             return
-        host_state.post(
-            name,
-            Restored(
-                record.label,
-                host_state.table.live_peers(),
-                previous.pending_rollback.why if previous and previous.pending_rollback else "",
-            ),
-        )
+        rollback_reason = previous.pending_rollback.why if previous and previous.pending_rollback else ""
+        host_state.post(name, Restored(record.label, host_state.table.live_peers(), rollback_reason))
         self._post_tree_changed(name)
         host_state.count("restored_total")
         host_state.post_early_events(name)

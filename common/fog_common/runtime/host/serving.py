@@ -45,14 +45,10 @@ class ServingHandler:
     def deploy(self, deployment: Deployment | None) -> bool:
         """Pass the deployment to the serving task if it has changed, and return whether it was passed on."""
         if self._task is None:
-            self._task = next(
-                (
-                    task
-                    for task in self._host_state.tasks.values()
-                    if task.machine.serving() is not None and not task.finished
-                ),
-                None,
-            )
+            for task in self._host_state.tasks.values():
+                if task.machine.serving() is not None and not task.finished:
+                    self._task = task
+                    break
         if self._task is None:
             return False
         self._host_state.event_log.omit_details()
@@ -72,11 +68,12 @@ class ServingHandler:
     def notify_shutdown(self, placement: Placement | None = None) -> bool:
         """Tell the task that it is about to end, unless the new placement keeps it here. Return whether it was told."""
         host_state, task = self._host_state, self._task
-        if task is None or (
-            placement is not None
-            and PlacementTable(host_state.me, host_state.incarnation, placement).keeps_running(task.peer)
-        ):
+        if task is None:
             return False
+        if placement is not None:
+            new_table = PlacementTable(host_state.me, host_state.incarnation, placement)
+            if new_table.keeps_running(task.peer):
+                return False
         host_state.post(task.peer.task, ShuttingDown())
         return True
 
@@ -95,11 +92,9 @@ class ServingHandler:
             for request_id in sorted(self._open_requests):
                 self.perform(Respond(request_id, None))
             host_state.counters = self.counters
-            self._task, self._posted_deployment, self.served_versions = (
-                None,
-                None,
-                ServedVersions(self.served_versions.model),
-            )
+            self._task = None
+            self._posted_deployment = None
+            self.served_versions = ServedVersions(self.served_versions.model)
         if self._versions_changed and not host_state.queue:
             self._versions_changed = False
             collect_garbage(host_state)

@@ -44,7 +44,7 @@ class EventLog:
         self._log = _DISABLED_LOG
 
     def omit_details(self) -> None:
-        """Record only the kind of each event from now on, because the events of a serving task contain users' inputs."""
+        """Record only the kind of each event from now on, because a serving task's events contain users' inputs."""
         self._detailed = False
 
     def record(self, now: float, kind: str, task: str, detail: Any = "") -> None:
@@ -117,11 +117,10 @@ class ParkedMessages:
         """Park a message. Return False if its node's quota is used up."""
         count, size = self._usage_by_node.get(message.node, (0, 0))
         size += MESSAGE_OVERHEAD_BYTES + len(message.content.body) + sum(meta.size for meta in message.content.blobs)
-        if count and (
-            count >= MAX_PARKED_PER_NODE
-            or size > max(MIN_PARKED_BYTES_PER_NODE, MAX_PARKED_BYTES // len(self._usage_by_node))
-        ):
-            return False
+        if count:
+            quota_bytes = max(MIN_PARKED_BYTES_PER_NODE, MAX_PARKED_BYTES // len(self._usage_by_node))
+            if count >= MAX_PARKED_PER_NODE or size > quota_bytes:
+                return False
         self._usage_by_node[message.node] = count + 1, size
         self._messages.append(message)
         return True
@@ -266,7 +265,7 @@ class HostState:
     # -- events ----------------------------------------------------------------------------
 
     def post(self, name: str, event: Event) -> None:
-        """Queue an event for a local task. If the task has not started, a message waits and other events are dropped."""
+        """Queue an event for a local task. Until the task starts, messages wait and other events are dropped."""
         task = self.tasks.get(name)
         if task is not None:
             self.queue.append((name, task.epoch, event))
@@ -414,15 +413,10 @@ class HostState:
                 violations.append(
                     f"{name}: {len(task.pending_writes)} labels on their way to the disk, {pending_count} Saves not done"
                 )
-            if (
-                task.held_commands
-                and min(write_number for write_number, _ in task.held_commands) <= task.writes_done
-                and not self.awaits_replica(name)
-            ):
+            awaited_writes = [write_number for write_number, _ in task.held_commands]
+            if awaited_writes and min(awaited_writes) <= task.writes_done and not self.awaits_replica(name):
                 violations.append(f"{name}: a message is held back by a Save that is done")
-            if [write_number for write_number, _ in task.held_commands] != sorted(
-                write_number for write_number, _ in task.held_commands
-            ):
+            if awaited_writes != sorted(awaited_writes):
                 violations.append(f"{name}: held messages are out of order")
             if not task.cancelled_ops <= task.running_ops.keys():
                 violations.append(f"{name}: a cancelled op is not among its ops")

@@ -39,17 +39,17 @@ def replica_of(record: CheckpointRecord) -> CheckpointRecord:
 
 def build_replica_message(replica: CheckpointRecord, base: CheckpointRecord | None) -> tuple[Replica, tuple[Blob, ...]]:
     """Return the message for a replica holder that has `base`, and the blobs that must travel with it."""
-    if (
-        base is None
-        or replica.replica_machine is None
-        or len(content := checkpoints.encode(replica)) > MAX_DELTA_RECORD_BYTES
-    ):
+    if base is None or replica.replica_machine is None:
         return Replica(replica), replica.blobs
-    compressor, base_blobs = zlib.compressobj(zdict=_zlib_dictionary(base)), set(base.blobs)
+    content = checkpoints.encode(replica)
+    if len(content) > MAX_DELTA_RECORD_BYTES:
+        return Replica(replica), replica.blobs
+    compressor = zlib.compressobj(zdict=_zlib_dictionary(base))
+    delta = compressor.compress(content) + compressor.flush()
+    base_blobs = set(base.blobs)
+    new_blobs = tuple(blob for blob in replica.blobs if blob not in base_blobs)
     stub = CheckpointRecord(replica.task, replica.role, replica.label, 0.0, b"", b"", b"", ())
-    return Replica(stub, base_label=base.label, delta=compressor.compress(content) + compressor.flush()), tuple(
-        blob for blob in replica.blobs if blob not in base_blobs
-    )
+    return Replica(stub, base_label=base.label, delta=delta), new_blobs
 
 
 def apply_delta(replica: Replica, base: CheckpointRecord) -> CheckpointRecord:

@@ -51,11 +51,10 @@ class CheckpointFetcher:
         previous, table_source = self._pending.get(task), table.checkpoint_source(task)
         if previous is not None and previous.key is not None:
             self._outbox.cancel(previous.key)
-        tried_views, timed_out_nodes = (
-            (previous.tried_views, previous.timed_out_nodes)
-            if previous is not None and previous.table_source == table_source
-            else ({}, ())
-        )
+        tried_views: dict[str, int] = {}
+        timed_out_nodes: tuple[str, ...] = ()
+        if previous is not None and previous.table_source == table_source:
+            tried_views, timed_out_nodes = previous.tried_views, previous.timed_out_nodes
         address = table.address_of(source)
         key = self._outbox.send_to_host(now, address, Fetch(task, after)) if address is not None else None
         others = tuple(node for node in timed_out_nodes if node != source)
@@ -96,11 +95,9 @@ class CheckpointFetcher:
         pending = self._pending.get(task)
         if pending is None:
             return ""
-        return (
-            replica_holder
-            if replica_holder and replica_holder not in pending.tried_views
-            else next(iter(pending.timed_out_nodes), "")
-        )
+        if replica_holder and replica_holder not in pending.tried_views:
+            return replica_holder
+        return next(iter(pending.timed_out_nodes), "")
 
     def end(self, task: str) -> bool:
         """Close the fetch, because the checkpoint is here or does not exist. Return False if none was open."""

@@ -172,14 +172,11 @@ class Replication:
 
     def _older_unreplicated(self, record: CheckpointRecord, replica_holder: str) -> CheckpointRecord | None:
         """Return the checkpoint that a lockstep method must replicate before this one, or None."""
+        if record.root_safe_label is None:
+            return None
         confirmed = self._last_replica_at(replica_holder, record.task)
-        return (
-            None
-            if record.root_safe_label is None
-            else self._checkpoint_index.oldest_between(
-                record.task, -1 if confirmed is None else confirmed.label, record.label
-            )
-        )
+        confirmed_label = -1 if confirmed is None else confirmed.label
+        return self._checkpoint_index.oldest_between(record.task, confirmed_label, record.label)
 
     def _last_replica_at(self, replica_holder: str, task: str) -> CheckpointRecord | None:
         node, record = self._last_confirmed.get(task, ("", None))

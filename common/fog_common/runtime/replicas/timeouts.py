@@ -42,11 +42,9 @@ class ProgressTimeouts:
         self._online = False
 
     def next_timer(self) -> float:
-        return (
-            min((since for _, since, _ in self._waits.values())) + TIMEOUT_S
-            if self._waits and self._online
-            else math.inf
-        )
+        if not self._waits or not self._online:
+            return math.inf
+        return min(since for _, since, _ in self._waits.values()) + TIMEOUT_S
 
     def take_expired(self, now: float) -> list[tuple[str, str]]:
         """End the waits that have timed out and return their (task, node). Renew those that have made progress."""
