@@ -1,4 +1,5 @@
-"""Fog learning: a tree of clusters. Read `method.py` first; `root.py`, `aggregator.py` and `trainer.py` hold the machines of its three roles.
+"""Fog learning, which averages models in a tree of clusters. Read `method.py` first.
 
-`root_channel.py` and `aggregator_channel.py` add to a cluster's channels what only these roles do with compression.
+`root.py`, `aggregator.py` and `trainer.py` hold the state machines of the three roles. `root_channel.py` and
+`aggregator_channel.py` hold the parts of compression that are specific to those two roles.
 """

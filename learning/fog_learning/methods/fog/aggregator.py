@@ -1,4 +1,4 @@
-"""The aggregator of fog: an inner node of the tree (protocol and ops: fog_learning.methods.fog.method)."""
+"""The aggregator of fog, an inner node of the tree. `method.py` describes the protocol and its ops."""
 
 from __future__ import annotations
 
@@ -54,7 +54,16 @@ from fog_learning.protocols.tree.round_call import Cohort
 
 
 class Aggregator(MultiTimerMachine, kw_only=True):
-    """The head of one cluster and a member of its parent's. For each call it runs `period` rounds with its members, and answers with their mean."""
+    """The state machine of an inner node, which heads one cluster and is a member of its parent's cluster.
+
+    For each call of its parent, it runs `period` rounds with its own members. These are its *sub-rounds*, and each
+    starts from the result of the one before. It then encodes the last result if the link is compressed, saves a
+    checkpoint, and answers.
+
+    It works on one call at a time, `current_call`, and a newer call replaces it. If its cluster is empty or its round
+    fails, it tells the parent with a NoUpdate. After a crash it answers a repeated call from its checkpoint, or runs
+    the sub-rounds again.
+    """
 
     plan: Plan
     block_schedule: BlockSchedule = field(name="blocks")
@@ -64,28 +73,28 @@ class Aggregator(MultiTimerMachine, kw_only=True):
     newest_round: int = field(default=0, name="newest")
     current_call: Call | None = field(default=None, name="doing")
     full_model: Ref | None = field(default=None, name="base")
-    """deep: the newest whole model from the root."""
+    """With `method.deep`, the newest model from the root that has all blocks."""
     full_model_round: int = field(default=-1, name="basis")
-    """The root's round of `base`; -1: members that lack blocks cannot use it."""
+    """The root's round that produced `full_model`, or -1 if members that lack blocks cannot use that model."""
     awaits_full_model: bool = field(default=False, name="lacks")
-    """This node waits for a whole model that it asked for."""
+    """Whether this node has asked for a full model and is waiting for it."""
     subrounds_done: int = field(default=0, name="block")
-    """Finished in-block rounds of the parent's round."""
+    """The number of finished sub-rounds of the current call."""
     period: int = 1
-    """In-block rounds of a parent's round."""
+    """The number of sub-rounds for each call."""
     examples_by_slot: dict[int, int] = field(default_factory=dict, name="counts")
-    """Examples by slot of all in-block rounds so far: a slot may be in one of them and miss another."""
+    """The examples of each slot in any sub-round so far. A slot may take part in one sub-round and miss another."""
     reported_empty: bool = field(default=False, name="deserted")
-    """The parent knows that the cluster is empty."""
+    """Whether the parent has been told that the cluster is empty."""
     checkpoint_label: int = field(default=0, name="saved")
     waiting_since: float = field(default=0.0, name="since")
     compressed: CompressedMemberChannel | UnsetType = field(default=UNSET, name="coding")
-    """With `residual`, the state of `channel`."""
+    """Together with `residual`, the stored state of `channel`."""
     evaluation: EvaluationSums | UnsetType = UNSET
-    """Of the parent's weights, which only the first in-block round evaluates."""
+    """The evaluation of the parent's weights, which only the first sub-round makes."""
     residual: HeadResidual | UnsetType = UNSET
     summed_metrics: Metrics | UnsetType = field(default=UNSET, name="sums")
-    """The numbers that add up over the in-block rounds."""
+    """The running totals of the metrics that add up over sub-rounds."""
 
     @property
     def channel(self) -> AggregatorChannel:
@@ -103,9 +112,10 @@ class Aggregator(MultiTimerMachine, kw_only=True):
             case list() as commands:
                 return commands
         commands = self._dispatch_event(event, now)
+        # The head may have saved a checkpoint of its own.
         self.checkpoint_label = max(
             [self.checkpoint_label, *(command.label for command in commands if isinstance(command, SaveCheckpoint))]
-        )  # the head may have saved
+        )
         return commands
 
     def _dispatch_event(self, event: Event, now: float) -> list[Command]:
@@ -132,11 +142,11 @@ class Aggregator(MultiTimerMachine, kw_only=True):
                 self.head.enable_mobility()
             case Joined(peer) if peer.parent == self.task_id:
                 return self._after_head_step(self.head.on_joined(peer, now), now)
-            case Joined() if (
-                self.head.secure_sum and self.head.secure_sum.is_set_final
-            ):  # a trainer that has moved away may still hold shares
+            # A trainer that has moved to another cluster may still hold key shares.
+            case Joined() if self.head.secure_sum and self.head.secure_sum.is_set_final:
                 return self.head.handle_channel_event(event, now)
-            case Left(peer, False) if peer.parent == self.task_id:  # in order: Joined comes with its new instance
+            # An orderly departure is ignored, because a Joined event follows for the new instance.
+            case Left(peer, False) if peer.parent == self.task_id:
                 return self._after_head_step(self.head.on_left(peer, now), now)
             case Delivered(sender, message) if isinstance(message, HeadBoundMessage):
                 return self._after_head_step(self.head.receive_message(sender, message, now), now)
@@ -164,7 +174,7 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         return []
 
     def state_for_replica(self) -> Self | None:
-        """Leave the models out after an encoded update, unless the head needs the round's weights for a masked sum."""
+        """Return the state without models after an encoded update, unless a masked sum needs the round's weights."""
         if (
             not self.member.update_ids
             or self.head.channel.is_collecting
@@ -199,10 +209,9 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         return tuple(peer.task for peer in roster if peer.parent == self.task_id)
 
     def _on_call(self, call: Call, now: float) -> list[Command]:
-        """Take a call of the parent; an older round that is still open here was closed there without this cluster."""
-        if (
-            call.lineage > self.member.lineage and call.chosen_slots != self.head.call_state.cohort.chosen_slots
-        ):  # work with other slots does not serve this call
+        """Handle a call of the parent. If an older round is still open here, the parent has closed it without us."""
+        # Work that was done with other slots cannot answer this call.
+        if call.lineage > self.member.lineage and call.chosen_slots != self.head.call_state.cohort.chosen_slots:
             self.current_call, self.member.weights = None, None
         match self.member.classify_call(call, self.current_call, self.newest_round):
             case "elsewhere":
@@ -216,7 +225,7 @@ class Aggregator(MultiTimerMachine, kw_only=True):
             case "begin":
                 self.awaits_full_model = not self._store_full_model(call)
                 if self.awaits_full_model:
-                    self.newest_round = min(self.newest_round, call.round_number - 1)  # the answer is the same call
+                    self.newest_round = min(self.newest_round, call.round_number - 1)  # the parent repeats this call
                     return [
                         Send(call.head, MissingBlocksRequest(call.round_number, call.lineage), keep=call.root_round)
                     ]
@@ -238,13 +247,12 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         return []
 
     def _store_full_model(self, call: Call) -> bool:
-        """Keep the call's whole model; returns whether there is one for members that lack their blocks in this round."""
+        """Keep the call's full model, and return whether there is one for members that lack blocks in this round."""
         if not self.block_schedule.deep:
             return True
         last_full_round = self.block_schedule.last_full_round_before(call.root_round)
-        if (
-            call.is_full_model
-        ):  # in a whole round no member lacks blocks, and the weights may be those of the parent's block
+        # In a full round no member lacks blocks, and the weights may come from a sub-round of the parent.
+        if call.is_full_model:
             self.full_model, self.full_model_round = (
                 call.weights,
                 -1 if self.block_schedule.is_full_round(call.root_round) else last_full_round,
@@ -278,7 +286,7 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         )
 
     def _after_head_step(self, commands: list[Command], now: float) -> list[Command]:
-        """Answer the parent if the cluster's round has failed or ended, or the cluster is empty."""
+        """Start the next sub-round or answer the parent, if the head's round has ended, failed or has no members."""
         call, result = self.current_call, self.head.result
         if call is None:
             return commands
@@ -306,7 +314,8 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         self.head.result = None
         if not self.subrounds_done:
             self.evaluation, self.summed_metrics = self.head.evaluation_sums(), UNSET
-        if call.evaluate == "only":  # no checkpoint: a new instance is called again
+        # An evaluation needs no checkpoint, because a restarted instance is called again.
+        if call.evaluate == "only":
             self.current_call, self.waiting_since, self.member.observations, self.member.evaluation = (
                 None,
                 now,
@@ -326,7 +335,8 @@ class Aggregator(MultiTimerMachine, kw_only=True):
                 name: metrics[name] for name in (CONSENSUS_BOUND, TRAINING_S) if name in metrics
             } or UNSET
             return [*commands, *self._after_head_step(self._open_subround(result.weights, now), now)]
-        if self.plan.has_subrounds:  # the weight counts all in-block rounds, not the last alone
+        # The aggregate is weighted by the slots of all sub-rounds, not only those of the last.
+        if self.plan.has_subrounds:
             result = replace(
                 result, examples=sum(self.examples_by_slot.values()), slots=Slots.of(*self.examples_by_slot)
             )

@@ -1,4 +1,8 @@
-"""How models and aggregates travel through an aggregator: plain, or compressed with a residual of its own (ADR 41). Pure."""
+"""How models and aggregates travel through an aggregator: uncompressed, or compressed with error feedback (ADR 41).
+
+An *aggregate* is the mean of the aggregator's cluster, and its *residual* is the part that compression left out.
+`protocols/tree/compressed.py` explains reference models and receipts.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +23,14 @@ from fog_learning.protocols.tree.member import ClusterMember
 from fog_learning.protocols.tree.messages import Call, ClusterResult, ModelCatchUpRequest
 
 MAX_KEPT_RESIDUALS: Final = 2
-"""Residuals that a head keeps of aggregates that have counted, and as many of others; a root that falls back needs the older ones."""
+"""How many residuals of counted aggregates a head keeps, and how many of uncounted ones.
+
+The older ones are needed if the root rolls back.
+"""
 
 
 class KeptResidual(Struct, frozen=True):
-    """The residual behind one aggregate."""
+    """The residual that remained after one aggregate was encoded."""
 
     round: int
     update_id: UpdateId = field(name="stamp")
@@ -32,20 +39,23 @@ class KeptResidual(Struct, frozen=True):
 
 
 class HeadResidual(Struct):
-    """Error feedback at a head (ADR 41), which goes on from the residual behind its last aggregate that has counted.
+    """Error feedback at a cluster head (ADR 41).
 
-    Any later one is undone as a whole, because the members take their own updates back. The residual stands for as many examples as its aggregate.
+    Each round continues from the residual of the last aggregate that the root counted. Later aggregates are discarded
+    entirely, because the members return their uncounted updates to their own residuals. A residual has the same weight
+    in examples as its aggregate.
     """
 
     has_learner: bool = field(name="learner")
-    """The job has a Learner, which does not run here: the first model comes whole from the parent."""
+    """Whether the job has a Learner. It does not run here, so the parent must send the initial model in full."""
     history: list[KeptResidual] = field(default_factory=list, name="carried")
     start: KeptResidual | None = None
-    """Of the open round; None: zeros."""
+    """The residual from which the open round starts, where None stands for zeros."""
     aggregate: ClusterResult | None = None
     """The cluster's result, while it is being encoded."""
 
     def open_round(self, receipt: Receipt | None) -> None:
+        """Choose the residual to start from by the root's receipt, and drop those that can no longer be needed."""
         counted_keys = receipt.counted[-MAX_KEPT_RESIDUALS:] if receipt is not None else ()
         residual_by_key = {(each.round, each.update_id.fingerprint): each for each in self.history}
         self.start = residual_by_key.get(counted_keys[-1]) if counted_keys else None
@@ -57,30 +67,33 @@ class HeadResidual(Struct):
 
 
 class AggregatorChannel(Struct):
-    """Takes whole models from the parent, and sends the cluster's mean as it is. Its docstrings describe the interface."""
+    """The plain channel, which receives full models and sends the mean as it is. It documents the interface."""
 
     def receive(self, event: Event, member: ClusterMember, now: float) -> ReceiveResult:
-        """Take any event before the aggregator does."""
+        """Inspect an event before the aggregator handles it."""
         return PLAIN_MEMBER_CHANNEL.receive(event, member, now)
 
     def begin_call(self, call: Call) -> None:
-        """Begin to work on a call of the parent."""
+        """Prepare to work on a call of the parent."""
 
     def encode(self, call: Call, aggregate: ClusterResult, tag: Tag) -> RunOp | None:
-        """Return the op that makes an update of the cluster's result; None if that travels as it is."""
+        """Return the op that encodes the cluster's result as an update, or None if the result is sent as it is."""
         return None
 
     def on_encoded(self, call: Call, event: OpCompleted, now: float) -> tuple[ClusterResult, dict[str, UpdateId]]:
-        """Take the end of that op. Returns the result with the update in place of its weights, and the stamps of all senders in it."""
+        """Return the result with the encoded update in place of its weights, and the ids of all updates in it."""
         raise TypeError("a plain channel encodes nothing")
 
     def state_for_replica(self) -> tuple[CompressedMemberChannel, HeadResidual] | None:
-        """Return the channel's state for the replica of a checkpoint; None if a replica holds the whole aggregator."""
+        """Return the channel's state for the replica of a checkpoint, or None if replicas hold the full state."""
         return None
 
 
 class CompressedAggregatorChannel(AggregatorChannel):
-    """Follows the root's reference model, and is the ModelSource of the links below it. Those of the lowest layers may be plain."""
+    """Rebuilds the root's reference model, and is the ModelSource for the links to this aggregator's members.
+
+    In the lowest layers, those links may be uncompressed.
+    """
 
     parent_link: CompressedMemberChannel
     residual: HeadResidual
@@ -108,7 +121,7 @@ class CompressedAggregatorChannel(AggregatorChannel):
         return Downlink(member_links.base, self.parent_link.client.follower.log, call.up_scheme if call else None)
 
     def record_sent(self, member: str, model: ModelDelivery | None) -> None:
-        """Only the root measures links."""
+        """Do nothing, because only the root measures links."""
 
     def encode(self, call: Call, aggregate: ClusterResult, tag: Tag) -> RunOp | None:
         if (base := _reference_model_of(call)) is None:
@@ -148,7 +161,7 @@ class CompressedAggregatorChannel(AggregatorChannel):
         return aggregate, update_ids | {self.head.task_id: update_id}
 
     def state_for_replica(self) -> tuple[CompressedMemberChannel, HeadResidual]:
-        """Without models and residuals. The parent sends the model again, and the root names the loss."""
+        """Leave out models and residuals. The parent resends the model, and the root reports the lost residual."""
         client, has_learner = self.parent_link.client, self.residual.has_learner
         client = replace(
             client,
@@ -162,5 +175,5 @@ PLAIN_AGGREGATOR_CHANNEL: Final = AggregatorChannel()
 
 
 def _reference_model_of(call: Call) -> HeldModel | None:
-    """Return the reference model of a Call that stands for a CodedClusterCall; None for any other."""
+    """Return the reference model of a Call that was made from a CodedClusterCall, or None for any other Call."""
     return HeldModel(call.model.digest, call.weights, call.model.last_change) if call.model else None

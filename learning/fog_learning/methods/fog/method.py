@@ -1,30 +1,38 @@
-"""Fog learning (Hosseinalipour et al. 2020): aggregation at every layer of a tree, averaging sideways inside its clusters.
+"""Fog learning (Hosseinalipour et al. 2020), which aggregates at every layer of a tree of clusters.
 
-The placement makes the tree: each task names its parent (Peer.parent; trainers without one belong to the server). An inner
-node heads the cluster of its children, and is a member of its parent's cluster. Each cluster averages `vertical` (all members
-send up) or `d2d` (the members agree among themselves, one vector goes up); `auto` chooses by cost and notes the reason.
-Every aggregate carries its slots and its sum of examples; parents merge disjoint sets only. With `mode: vertical` this is
-federated averaging in a tree: the result equals that of the flat star, to rounding.
+The placement defines the tree. Each task names its parent in `Peer.parent`, and trainers without one belong to the
+server. An inner node heads the cluster of its children, and is a member of its parent's cluster. In `vertical` mode,
+all members of a cluster send their updates to the head. In `d2d` (device-to-device) mode, they average among themselves
+and one model goes up. `auto` chooses by cost and reports the reason. Every aggregate carries its slots and its example
+count, and a parent merges only disjoint sets of slots. With `mode: vertical`, the result equals that of flat federated
+averaging, up to rounding.
 
-Ops: `init`, `train`, `evaluate` as in fedavg, but the number `without` names the blocks that the update of `train` lacks, and `evaluate` takes
-them from `own`; in protocols/tree, head.py and consensus_head.py list those of the head, consensus_member.py those of the members.
+The ops `init`, `train` and `evaluate` are those of fedavg. In addition, the param `without` names the blocks that
+`train` leaves out of its update, and `evaluate` takes those blocks from its input `own`. In `protocols/tree`, `head.py`
+and `consensus_head.py` list the ops of a head, and `consensus_member.py` those of a member.
 
-Schedules: `clusters` is the fraction of a parent's clusters that take part in a round; `period` the number of in-block rounds that an
-inner node runs with its children for each update that it sends up, for all layers or for each. `deep` names blocks that are averaged
-only every `deep_every` rounds of the root (periods layer by layer): in between they stay with the trainers, and neither calls nor
-updates carry them. The root and the heads keep the newest whole model for members that have no such blocks of their own, and to rate
-and hand out a model at any time.
+Three settings reduce the traffic:
 
-With `evaluation.where: federated` a call may ask the trainers to run `evaluate_local` on its weights first. Each head adds up the results that come
-with the updates (protocols/tree/evaluation.py). An extra round after the last only evaluates, and calls all trainers.
+- `clusters` is the fraction of a parent's clusters that take part in a round.
+- `period` is the number of sub-rounds that an inner node runs with its children for each update that it sends up. It
+  can be set for all layers or for each.
+- `deep` names blocks that are averaged only every `deep_every` rounds of the root. In between they stay on the
+  trainers, and neither calls nor updates carry them. The root and the heads keep the newest full model, both for
+  members that lack those blocks and so that a model can be evaluated or handed out at any time.
 
-A server optimiser, or the job's `strategy`, runs at the root alone, on the mean of the whole tree.
+With `evaluation.where: federated`, a call may ask the trainers to run `evaluate_local` on its weights first. Each head
+adds up the results that come with the updates (`protocols/tree/evaluation.py`). After the last round, an extra round
+calls all trainers and only evaluates.
 
-With `participation` the root chooses among all trainers, and each head calls only the members that have a chosen slot, or have one below them.
+A server optimiser, or the job's `strategy`, runs only at the root, on the mean of the entire tree.
 
-With `compression` the clusters that `compressed` names are vertical, and their links carry coded changes (ADR 41). Heads pass the root's changes
-on as they are, and code their cluster's mean with a residual of their own. With `up: auto` the root chooses a codec for each of its members, and
-all links below that member use it. The ops are those of fog_learning.compression.descriptor.
+With `participation`, the root samples from all trainers. Each head calls only the members that hold a chosen slot, or
+have one below them.
+
+With `compression`, the clusters that `compressed` names are vertical, and their links carry encoded changes (ADR 41).
+Heads forward the root's changes unaltered, and encode their cluster's mean with their own error feedback. With `up:
+auto`, the root chooses a codec for each of its members, and all links below that member use it. The ops are those of
+`fog_learning.compression.descriptor`.
 """
 
 from __future__ import annotations
@@ -94,6 +102,7 @@ from fog_learning.strategies.commands import ServerStrategy
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
+    """Build the state machine for one task of the job."""
     if peer.role == "planner" and plan.movement_settings is not None:
         return plan.movement_settings.build_planner(plan.nominal_steps)
     if peer.role == sharing.ROLE.name:
@@ -149,7 +158,7 @@ def _build_root(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer: P
     if job.contributions:
         head.intake.aggregation, head.mode_chooser.mode = job.root_averaging, "vertical"
     if job.participation is not None or job.topology == "auto":
-        head.own_lineage = (0, 0, 0)  # see Line
+        head.own_lineage = (0, 0, 0)  # Lineage explains the third number
     return Root(
         plan=plan,
         block_schedule=block_schedule,
@@ -222,6 +231,7 @@ def planner_count(job: JobFile, plan: Plan) -> int:
 
 
 def check(job: JobFile, plan: Plan) -> None:
+    """Raise ConfigError if the job combines settings that fog cannot run together."""
     if job.privacy.secure:
         _check_secure(job, plan)
     sharing.check_sharing(job)
@@ -276,9 +286,8 @@ def check(job: JobFile, plan: Plan) -> None:
         raise ConfigError(
             "method.deep_every: name the blocks that are averaged less often in method.deep, or remove the key"
         )
-    if (
-        plan.deep and MODELS.get(str(job.model.get("name"))) is not None
-    ):  # a user's own module is checked on a node, by the preflight
+    # A user's own model is checked on a node, by the preflight.
+    if plan.deep and MODELS.get(str(job.model.get("name"))) is not None:
         _check_deep(job, plan)
     uses_d2d = _effective_mode(job, plan) != "vertical" and (job.compression is None or plan.compressed != "all")
     check_decentralised_rule(
@@ -330,7 +339,7 @@ def _check_secure(job: JobFile, plan: Plan) -> None:
 
 
 def _check_compression(job: JobFile, plan: Plan) -> None:
-    """ConfigError for keys that do not work with the section `compression`, or only with it."""
+    """Raise ConfigError for keys that conflict with the `compression` section, or that need it."""
     if (section := job.compression) is None:
         refuse_ineffective_keys(plan, "method", ("compressed",), "this job has no section compression")
         return
@@ -363,6 +372,7 @@ def _check_compression(job: JobFile, plan: Plan) -> None:
 
 
 def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
+    """Yield the keys that have no effect in this job, each with the reason."""
     yield from plan.idle_optimizer_keys()
     is_star = job.given_topology.layers == []
     if is_star:
@@ -384,7 +394,7 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
     ):
         if job.topology != "auto":
             yield entry
-        elif entry.section != "method.costs":  # the choice of the tree reads them
+        elif entry.section != "method.costs":  # `topology: auto` uses the costs to choose the tree
             yield replace(entry, keys=tuple(key for key in entry.keys if key != "costs"))
     if plan.deep_every == 1:
         yield IneffectiveKeys(
@@ -396,7 +406,11 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
 
 
 def _ineffective_cluster_keys(plan: Plan, all_compressed: bool) -> Iterator[IneffectiveKeys]:
-    """coded: all clusters are compressed. `stall_s` and `costs` also say how long a member waits for weights that a neighbour relays."""
+    """Yield the keys about averaging inside a cluster that have no effect.
+
+    `all_compressed` says that every cluster is compressed. `stall_s` and `costs` matter even in vertical mode, because
+    they set how long a member waits for weights that a neighbour relays.
+    """
     relays = plan.downlink == "relay" and not all_compressed
     if all_compressed:
         non_default_keys = (
@@ -450,6 +464,7 @@ def _check_deep(job: JobFile, plan: Plan) -> None:
 
 
 def preflight(model: ModelFacts, plan: Plan) -> list[str]:
+    """Return the problems of `method.deep` with the model as a node has built it."""
     if problems := model.unknown_block_errors("deep", plan.deep):
         return problems
     if plan.deep and not set(model.weighted_blocks) - set(plan.deep):
@@ -464,7 +479,7 @@ def _head_copies(job: JobFile, spec: ModelSpec, is_root: bool = False) -> float:
 
 
 def _trainer_copies(job: JobFile, spec: ModelSpec) -> float:
-    """A member holds its call and its last update."""
+    """Return how many copies of the model a trainer holds. Two of them are its call and its last update."""
     return training_copies(job, spec) + 2 + _extra_copies(job, joins_consensus=True)
 
 
@@ -475,6 +490,7 @@ def _extra_copies(job: JobFile, joins_consensus: bool) -> float:
 
 
 def variant(job: JobFile) -> Method | None:
+    """Return the descriptor for the job's mix of features, or None if the plain one applies."""
     if job.privacy.secure:
         return SECURE if job.compression is None else SECURE_COMPRESSED
     if job.rounds is not None:

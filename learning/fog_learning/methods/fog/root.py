@@ -1,4 +1,4 @@
-"""The root of fog (protocol and ops: fog_learning.methods.fog.method)."""
+"""The root of fog's tree. `method.py` describes the protocol and its ops."""
 
 from __future__ import annotations
 
@@ -54,10 +54,29 @@ from fog_learning.strategies.commands import ServerStrategy
 
 
 class Root(MultiTimerMachine, kw_only=True):
-    """Heads the top cluster, and makes its rounds final.
+    """The state machine at the top of the tree, which heads the top cluster and makes each round final.
 
-    A round goes through these phases, of which a job may skip the middle ones: the head runs it, the updates are valued (`contributions`), the
-    strategy takes its step, and the channel codes the new weights. Then the root saves, and calls the next round.
+    It holds the global model, the log of rounds, and a ClusterHead that runs each round with the members.
+
+    Phases:
+
+    - `starting`: The initial weights are being created.
+    - `idle`: The cluster has no members. A round opens when one joins.
+    - `running`: The head runs the round until it has the mean of the tree. If the sampled trainers cannot produce one,
+      the root samples more and calls the round again.
+    - `valuing`: An op estimates each update's contribution, if the job asks for that.
+    - `stepping`: The server optimiser or strategy makes the next model from the mean, if the job has one.
+    - `coding`: The channel encodes the change of the model, if the job uses compression.
+    - `rating`: The last round has closed, and the root waits for the outstanding evaluations before it finishes.
+    - `stopping`: The job was stopped early, and ops assemble a full model as its result.
+
+    After `running` and the three optional phases that follow it, the root closes the round, saves a checkpoint, and
+    opens the next. The checkpoint comes before the next round's calls. A central evaluation (the op tag "rated") may
+    overlap the next round. With federated evaluation, each round evaluates the model of the one before, and an extra
+    round evaluates the result.
+
+    After a crash, the root resumes from its checkpoint and calls the open round again under a newer lineage, so that
+    answers to its earlier instance do not count. If it resumes from a replica without models, it first rebuilds them.
     """
 
     plan: Plan
@@ -66,24 +85,24 @@ class Root(MultiTimerMachine, kw_only=True):
     task_id: str = field(name="me")
     head: ClusterHead
     sampler: ClientSampler | None = None
-    """None: all trainers take part in every round."""
+    """The client sampler, or None if all trainers take part in every round."""
     phase: Literal["starting", "idle", "running", "valuing", "stepping", "coding", "rating", "stopping"] = "starting"
     weights: Ref | None = None
     full_model: Ref | None = field(default=None, name="base")
-    """deep: the newest whole model; `weights` after a round that averaged all blocks."""
+    """With `method.deep`, the newest model that has all blocks. After a round that averaged all, it is `weights`."""
     waiting_since: float = field(default=0.0, name="since")
     remote_evaluation: RemoteEvaluation | None = field(default=None, name="remote")
     compressed: CompressedServerChannel | UnsetType = field(default=UNSET, name="coding")
     first_weights: FirstWeightsRequest | UnsetType = UNSET
     strategy: ServerStrategy | UnsetType = UNSET
-    """UNSET: the mean of the tree is the next model."""
+    """The server optimiser or strategy. If it is UNSET, the mean of the tree is the next model."""
     senders: SenderTable | UnsetType = UNSET
-    """With `compressed`, the state of `channel`."""
+    """Together with `compressed`, the stored state of `channel`."""
     step_chooser: StepChooser | UnsetType = field(default=UNSET, name="pace")
     contributions: ContributionEstimator | UnsetType = field(default=UNSET, name="valuation")
-    """With `step_chooser`, the state of `hooks`."""
+    """Together with `step_chooser`, the stored state of `hooks`."""
     tree_number: int | UnsetType = field(default=UNSET, name="tree")
-    """As in Regrouped."""
+    """The number from the last TreeChanged event."""
 
     @property
     def channel(self) -> RootChannel:
@@ -100,12 +119,16 @@ class Root(MultiTimerMachine, kw_only=True):
 
     @property
     def evaluates_federated(self) -> bool:
-        """Whether the trainers evaluate: each round the weights of the one before, and an extra round the result."""
+        """Whether the trainers evaluate the models on their held-out rows."""
         return self.round_log.evaluation.where == "federated"
 
     @property
     def result_weights(self) -> Ref:
-        """The weights that are evaluated, and are the result. With compression, trainers can evaluate only their reference model."""
+        """The weights that are evaluated and become the job's result.
+
+        With compression, trainers can evaluate only the reference model that they have rebuilt from the encoded
+        changes.
+        """
         assert self.weights is not None
         return self.channel.server.as_received(self.weights) if self.evaluates_federated else self.weights
 
@@ -159,7 +182,7 @@ class Root(MultiTimerMachine, kw_only=True):
                 return self._open_round(now) if self.phase == "idle" else self._after_head_step(join_commands, now)
             case Left(peer, False) if self._is_member(peer):
                 return self._after_head_step(self.head.on_left(peer, now), now)
-            case Joined():  # the round may need a substitute
+            case Joined():  # a stalled round may now be able to sample another trainer
                 return self._after_head_step([], now)
             case Delivered(sender, message) if isinstance(message, HeadBoundMessage):
                 return self._after_head_step(self._receive_message(sender, message, now), now)
@@ -233,7 +256,7 @@ class Root(MultiTimerMachine, kw_only=True):
         return tuple(peer.task for peer in roster if self._is_member(peer))
 
     def _track_membership(self, event: Event) -> None:
-        """Tell the root's parts which tasks are live, in whatever cluster."""
+        """Tell the sampler, the hooks, the channel and the subtree index which tasks are live, in any cluster."""
         match event:
             case Started(roster) | Restored(_, roster):
                 if self.sampler is not None:
@@ -271,7 +294,7 @@ class Root(MultiTimerMachine, kw_only=True):
         return self._call_members(now)
 
     def _advance_lineage(self) -> None:
-        """Answers to the calls so far do not count any more."""
+        """Raise the lineage, so that answers to the calls so far no longer count."""
         view, incarnation, call_count = self.head.own_lineage
         self.head.own_lineage = (view, incarnation, call_count + 1)
 
@@ -306,9 +329,10 @@ class Root(MultiTimerMachine, kw_only=True):
             self.block_schedule.excluded_blocks(round_number),
             evaluate,
         )
-        return self._after_head_step(calls, now)  # no chosen trainer may have a live head
+        return self._after_head_step(calls, now)  # it may be that no chosen trainer has a live head
 
     def _after_head_step(self, commands: list[Command], now: float) -> list[Command]:
+        """Append to the head's `commands` whatever follows if its round has stalled, failed or produced a result."""
         result = self.head.result
         is_training_round = self.round_log.round <= self.round_log.rounds
         if (
@@ -333,7 +357,7 @@ class Root(MultiTimerMachine, kw_only=True):
         return [*commands, *(self._contribution_ops(result) or self._apply_strategy_or_publish(result, now))]
 
     def _contribution_ops(self, result: ClusterResult) -> list[Command]:
-        """Return the op that values the members' updates, if this round has one."""
+        """Return the op that estimates the contributions of the members' updates, if this round has one."""
         assert self.weights is not None
         member_models, rows = result.member_models or (), self.head.intake.subtrees.rows_by_slot
         updates = [
@@ -349,7 +373,7 @@ class Root(MultiTimerMachine, kw_only=True):
         return [self._strategy_op(self.strategy, result)] if self.strategy else self._publish_weights(result, now)
 
     def _strategy_op(self, strategy: ServerStrategy, result: ClusterResult) -> RunOp:
-        """Return the op that makes the next weights of the tree's mean. A cluster's update has no slot."""
+        """Return the op that makes the next weights from the tree's mean. Only single-slot updates name their slot."""
         assert self.weights is not None
         self.phase, member_models = (
             "stepping",
@@ -368,7 +392,7 @@ class Root(MultiTimerMachine, kw_only=True):
         return replace(run, refs=refs, numbers={**run.numbers, **slot_params})
 
     def _publish_weights(self, result: ClusterResult, now: float) -> list[Command]:
-        """Close the round, once its weights are ready to be sent."""
+        """Start encoding the new weights if the channel needs to, and otherwise close the round."""
         is_sent = not self.round_log.is_last_round or self.evaluates_federated
         if is_sent and (
             ops := self.channel.publish(result.weights, self.round_log.round, result.metrics.get("loss", 0.0))
@@ -416,13 +440,14 @@ class Root(MultiTimerMachine, kw_only=True):
                 *metric_commands,
                 *self._open_round(now),
             ]
+        # The evaluation overlaps the next round.
         return [
             *close_commands,
             SaveCheckpoint(round_number),
             *metric_commands,
             *self._open_round(now),
             *evaluation_ops,
-        ]  # the evaluation overlaps the next round
+        ]
 
     def _round_record(self, result: ClusterResult, now: float) -> RoundRecord:
         """Tell the sampler and the hooks how the round went, and return its record."""
@@ -439,12 +464,15 @@ class Root(MultiTimerMachine, kw_only=True):
 
     @property
     def _has_all_blocks(self) -> bool:
-        """Whether `weights` hold all blocks; otherwise `full_model` has the deep ones."""
+        """Whether `weights` holds all blocks. Otherwise the deep blocks are in `full_model`."""
         return self.full_model in (None, self.weights)
 
     @property
     def _evaluates_before_checkpoint(self) -> bool:
-        """An op behind the Save would put the weights into a replica that is meant to lack them."""
+        """Whether the evaluation op must precede the checkpoint.
+
+        An op that follows it would put the weights into a replica that is meant to leave them out.
+        """
         return self.channel.server.rebuilds_models and self.remote_evaluation is None
 
     def _evaluation_op(self, round_number: int) -> RunOp:
@@ -471,7 +499,10 @@ class Root(MultiTimerMachine, kw_only=True):
         return [*commands, *self.round_log.finish(self.weights)]
 
     def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
-        """deep: put the newest weights and the deep blocks of the newest whole model together; otherwise as any root."""
+        """Finish the job early with the newest weights.
+
+        If they lack the deep blocks, first complete them from the newest full model.
+        """
         skipped_evaluations = self.round_log.skip_evaluations() if self.remote_evaluation else []
         if rebuild_ops := self._rebuild_weights():
             self.phase, self.round_log.over = "stopping", False
@@ -501,7 +532,7 @@ class Root(MultiTimerMachine, kw_only=True):
     # -- the replica of a checkpoint, which may lack the models (ADR 40) ---------------------
 
     def state_for_replica(self) -> Self | None:
-        """Without the models that the channel rebuilds. Only the job's last weights stay."""
+        """Return the state without the models that the channel can rebuild. Only the job's final weights are kept."""
         if (replica_state := self.channel.state_for_replica()) is None:
             return None
         weights, strategy = (
@@ -513,14 +544,14 @@ class Root(MultiTimerMachine, kw_only=True):
         )
 
     def _rebuild_weights(self) -> list[Command]:
-        """Return the op that makes the models which a replica lacks; [] for the root's own checkpoint."""
+        """Return the op that rebuilds the models which a replica lacks. The root's own checkpoint needs none."""
         self.weights, ops = self.channel.rebuild(self.weights)
         if ops and self.phase == "running":
             self.head.call_state.weights = self.weights
         return ops
 
     def _ops_after_restore(self, label: int) -> list[Command]:
-        """Return the ops that stood before the checkpoint."""
+        """Return the ops to run after a restore: the rebuild, and an evaluation that preceded the checkpoint."""
         commands = self._rebuild_weights()
         is_due = (
             self._evaluates_before_checkpoint

@@ -1,4 +1,7 @@
-"""How the root's models reach its cluster: whole, or as coded changes (ADR 41). Pure."""
+"""How the root's models reach its cluster: in full, or as compressed changes (ADR 41).
+
+`protocols/tree/compressed.py` explains reference models and receipts.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +23,17 @@ from fog_learning.protocols.tree.subtrees import SubtreeIndex
 
 
 class SenderTable(Struct):
-    """The trainers and heads that send compressed updates, as clients of the root's channel. The root alone says which updates count (ADR 41)."""
+    """Registers the trainers and heads that send compressed updates as clients of the root's channel.
+
+    Only the root decides which updates count, so it keeps receipts for senders in every layer (ADR 41).
+    """
 
     uncompressed_layers: int = field(name="plain_layers")
-    """The clusters of so many layers, counted from the data, are not compressed."""
+    """The number of layers, counted from the trainers upwards, whose clusters are not compressed."""
     client_ids: dict[str, int] = field(default_factory=dict, name="numbers")
-    """`sender_key` -> its number as a client."""
+    """The client id of each sender, by `sender_key`."""
     is_uncompressed: dict[str, bool] = field(default_factory=dict, name="plain")
-    """Head -> whether its members send plain updates."""
+    """For each head, whether its members send uncompressed updates."""
 
     def client_id(self, key: str) -> int:
         return self.client_ids.setdefault(key, len(self.client_ids))
@@ -35,7 +41,7 @@ class SenderTable(Struct):
     def receipts_for_round(
         self, receipts: ReceiptTracker, subtrees: SubtreeIndex, chosen_slots: Slots | None
     ) -> dict[str, Receipt]:
-        """Return those of all senders that may take part in a round. chosen: its slots; None: all."""
+        """Return the receipts of all senders that may take part in a round with `chosen_slots` (None for all)."""
         head_by_slot = (
             subtrees.parent_by_slot
             if chosen_slots is None
@@ -52,53 +58,59 @@ class SenderTable(Struct):
 
 
 class RootChannel(Struct):
-    """Has nothing to prepare, because the head's calls carry the weights as they are. Its docstrings describe the interface."""
+    """The root's channel without compression, which has nothing to prepare. Its docstrings describe the interface."""
 
     server: ServerChannel
-    """Makes the first model, takes the ends of SERVER_OP_DESCRIPTIONS, and knows which model the members hold."""
+    """Creates the initial model, handles the ops in SERVER_OP_DESCRIPTIONS, and knows which model the members hold."""
 
     def receive(self, event: Event, now: float) -> list[Command]:
-        """Take any event before the root does."""
+        """Inspect an event before the root handles it."""
         return []
 
     def add_peers(self, peers: Iterable[Peer], members: Iterable[Peer]) -> None:
-        """Note live tasks of the whole tree, and those of them that are the root's own members."""
+        """Record live tasks anywhere in the tree. `members` are those of `peers` that are in the root's own cluster."""
 
     def open_round(self, chosen_slots: Slots | None) -> None:
-        """Prepare the calls of a round. chosen: its slots; None: all."""
+        """Prepare the calls of a round in which `chosen_slots` take part, where None means all."""
 
     def record_arrival(self, member: str, update: MemberUpdate, now: float) -> None:
-        """Note an update that counts in the open round."""
+        """Record an update that counts in the open round."""
 
     def publish(self, weights: Ref, round_number: int, loss: float) -> list[Command]:
-        """Prepare a round's new weights for sending. If this returns ops, the round closes when `server.ran` returns weights."""
+        """Prepare a round's new weights for sending.
+
+        If this returns ops, the round closes when `server.on_op_completed` returns weights.
+        """
         return []
 
     def close_round(self, round_number: int) -> None:
-        """Note that the round has counted the head's answers."""
+        """Record that the round has counted the updates that the head accepted."""
 
     def state_for_replica(self) -> CompressedServerChannel | None:
-        """Return the channel's state for the replica of a checkpoint; None if a replica holds the whole root."""
+        """Return the channel's state for the replica of a checkpoint, or None if replicas hold the full state."""
         return None
 
     def rebuild(self, weights: Ref | None) -> tuple[Ref | None, list[Command]]:
-        """Go on from a checkpoint or its replica: return the root's weights, and the op that makes the models which a replica lacks."""
+        """Return the root's weights after a restore, and the op that rebuilds the models if a replica lacked them."""
         return weights, []
 
     def status_note(self) -> str:
-        """Return a remark for the user, or ''."""
+        """Return a note for the user, or an empty string."""
         return ""
 
 
 class CompressedRootChannel(RootChannel):
-    """Codes the changes of the model, and is the ModelSource of the root's links. With `up: auto`, it chooses a codec for each of them."""
+    """Encodes the changes of the model, and is the ModelSource for the links to the root's members.
+
+    With `up: auto`, it also chooses a codec for each of those links.
+    """
 
     server: CompressedServerChannel
     senders: SenderTable
     member_links: CompressedHeadChannel
     head: ClusterHead
     now: float = 0.0
-    """Of the event that `receive` has taken."""
+    """The job time of the event that was last passed to `receive`."""
 
     def receive(self, event: Event, now: float) -> list[Command]:
         self.now = now
@@ -136,7 +148,9 @@ class CompressedRootChannel(RootChannel):
         return Downlink(reference.current, reference.log, schemes[0] if schemes else None)
 
     def record_sent(self, member: str, model: ModelDelivery | None) -> None:
-        """Answers are timed from the opening of the round, so only a call at that moment measures the link."""
+        """Record the size of a call. Answers are timed from the round's start, so only a call sent then measures a
+        link.
+        """
         self.server.record_call_size(
             self._client_ids([member]), model if self.now == self.head.closing_policy.opened_at else None
         )
@@ -178,7 +192,7 @@ class CompressedRootChannel(RootChannel):
         return self.server.status_note(self._client_ids(self.head.children))
 
     def _client_ids(self, members: Iterable[str]) -> list[int]:
-        """Return the chooser's numbers of those members that are live; none without a chooser."""
+        """Return the client ids of those `members` that are live. Without a codec chooser, return none."""
         children = self.head.children if self.server.chooser else {}
         return [self.senders.client_id(sender_key(children[name].slot, name)) for name in members if name in children]
 

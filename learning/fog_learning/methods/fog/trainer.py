@@ -1,4 +1,4 @@
-"""The trainer of fog: a node with data (protocol and ops: fog_learning.methods.fog.method)."""
+"""The trainer of fog, a leaf of the tree that holds data. `method.py` describes the protocol and its ops."""
 
 from __future__ import annotations
 
@@ -56,7 +56,16 @@ def _to_evaluation_sums(evaluation_metrics: Metrics | UnsetType) -> EvaluationSu
 
 
 class LeafTrainer(MultiTimerMachine, kw_only=True):
-    """Trains on the weights of its head's newest call, one call at a time, and saves before it answers."""
+    """The state machine of a node with data, which trains on the weights of its head's newest call.
+
+    For each call it evaluates the weights if asked to, trains, and encodes the update if the link is compressed. It
+    then saves a checkpoint and answers. It works on one call at a time. If a newer call arrives meanwhile, the finished
+    update is late and is not sent. Ops are tagged with `training_count`, so that the results of abandoned work are
+    ignored.
+
+    With `method.deep`, most rounds leave the *deep blocks* of the model on the trainers. Ops take and return them under
+    the name `own`. A *full round* is one that averages all blocks.
+    """
 
     plan: Plan
     block_schedule: BlockSchedule = field(name="blocks")
@@ -65,29 +74,29 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
     newest_round: int = field(default=0, name="newest")
     current_call: Call | None = field(default=None, name="doing")
     training_count: int = field(default=0, name="begun")
-    """Number of trainings begun; a training may begin again while an earlier one still runs."""
+    """The number of trainings started. A training may be restarted while an earlier one is still running."""
     next_call: Call | None = field(default=None, name="next")
-    """The newest call that came during a training; older ones are dropped."""
+    """The newest call that arrived during a training. Older ones are dropped."""
     deep_blocks_before: Ref | None = field(default=None, name="own")
-    """deep: the blocks that stay here between two whole rounds, as they were before the newest training that counted."""
+    """The deep blocks as they were before the last completed training."""
     deep_blocks_after: Ref | None = field(default=None, name="grown")
-    """deep: the same blocks after that training."""
+    """The deep blocks after that training."""
     last_trained_round: tuple[int, int] = field(default=(0, 0), name="at")
-    """(root's round, round) of that training."""
+    """The (root's round, cluster's round) of that training."""
     deep_blocks_round: int = field(default=-1, name="basis")
-    """The whole round from which `own` and `deep_blocks_after` come; -1: this node has no such blocks."""
+    """The full round from which the stored deep blocks descend, or -1 if this node has none."""
     deep_blocks_in_use: Ref | None = field(default=None, name="using")
-    """The own blocks with which the running training began."""
+    """The deep blocks with which the running training started."""
     awaits_full_model: bool = field(default=False, name="lacks")
-    """This node asked for a whole model, without which it cannot join the round."""
+    """Whether this node has asked for a full model, without which it cannot join the round."""
     checkpoint_label: int = field(default=0, name="saved")
     waiting_since: float = field(default=0.0, name="since")
     row_queue: RowQueue | None = field(default=None, name="stock")
-    """Rows that arrive during the job and may move; None: the slot's rows are all here, and stay."""
+    """The rows that arrive during the job and may move between nodes. It is None if the slot's rows are fixed."""
     sharer: SampleSharer | None = None
-    """Rows that nodes share; None: each trains on its own."""
+    """The exchange of shared rows between nodes, or None if each node trains only on its own."""
     compressed: CompressedMemberChannel | UnsetType = field(default=UNSET, name="coding")
-    """A part of `channel`."""
+    """The state of compression, which is a part of `channel`."""
     learner_state: LearnerState | UnsetType = field(default=UNSET, name="state")
     evaluation_metrics: Metrics | UnsetType = field(default=UNSET, name="scores")
     """The evaluation of the weights of `current_call` on the held-out rows."""
@@ -186,14 +195,17 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         return self.newest_round
 
     def state_for_checkpoint(self) -> Self | None:
-        """The checkpoint only tells which head has this round's update, so that no second cluster counts it."""
+        """Return the state without models, if a repeated call is enough to compute the update again.
+
+        The checkpoint then only records which head has this round's update, so that no second cluster counts it.
+        """
         if not self._is_repeatable:
             return None
         return replace(self, newest_round=self.newest_round - 1, member=self.member.without_models())
 
     @property
     def _is_repeatable(self) -> bool:
-        """Whether a call is all that it takes to make the update again. Neighbours that average need it without a call."""
+        """Whether the update can be computed again from a call alone. A d2d consensus needs it without a new call."""
         stateful = (
             self.row_queue
             or self.sharer
@@ -227,9 +239,9 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
     def _begin_call(self, call: Call) -> list[Command]:
         deep_blocks = None if call.is_full_model else call.base or self._deep_blocks_for(call)
         self.awaits_full_model = not call.is_full_model and deep_blocks is None
-        if (
-            self.awaits_full_model
-        ):  # the answer is the same call; for an earlier head this task may have done a later one
+        # The head will repeat this call with a full model. The repeat must not be dropped as outdated, even if this
+        # task has done a later round for an earlier head.
+        if self.awaits_full_model:
             self.newest_round = min(self.newest_round, call.round_number - 1)
             return [Send(call.head, MissingBlocksRequest(call.round_number, call.lineage), keep=call.root_round)]
         if sent_update := self.channel.find_for_resend(call):
@@ -263,9 +275,8 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         self.evaluation_metrics = evaluation_metrics
         if call.evaluate != "only":
             return []
-        self.member.evaluation = _to_evaluation_sums(
-            evaluation_metrics
-        )  # the head takes no answer without examples; here their number weighs nothing
+        # The head refuses an answer without examples, so the input below claims one. The count is not used as a weight.
+        self.member.evaluation = _to_evaluation_sums(evaluation_metrics)
         self.member.store_input(call, call.weights, 1, Slots.of(self.slot), {})
         return [*self.channel.send_input(call, self.member), *self._begin_next_call(now)]
 
@@ -289,7 +300,10 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         return [RunOp("train", refs, ("trained", call.round_number, self.training_count), params)]
 
     def _deep_blocks_for(self, call: Call) -> Ref | None:
-        """Own blocks for a call without them; None without any. A repeated round begins with the same blocks as the first time."""
+        """Return the local deep blocks for a call that lacks them, or None if this node has none that fit.
+
+        A repeated round starts from the same blocks as it did the first time.
+        """
         if self.deep_blocks_round != self.block_schedule.last_full_round_before(call.root_round):
             return None
         return (
@@ -311,7 +325,7 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
             else (self.row_queue.generation, *self.row_queue.finish_training(examples))
         )
         next_call_commands = self._begin_next_call(now)
-        if next_call_commands:  # the head has closed this round or begun it anew, so the update would not count
+        if next_call_commands:  # the head has closed or restarted this round, so the update would not count
             return [ReportMetric("updates", 1, "late"), *next_call_commands]
         if self.learner_state:
             self.learner_state.commit()
@@ -338,9 +352,8 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
             call, weights, examples, Slots.of(self.slot), reported_metrics(metrics), (), generation, borrowed_rows
         )
         answer_commands = self.channel.send_input(call, self.member)
-        if (
-            self._is_repeatable and isinstance(call.weights, Blob) and is_large(call.weights.size)
-        ):  # a spool would hold the last two in memory
+        # Do not spool a large update that can be computed again, because the spool would hold the last two in memory.
+        if self._is_repeatable and isinstance(call.weights, Blob) and is_large(call.weights.size):
             answer_commands = [
                 replace(each, keep=None, latest=True) if isinstance(each, Send) else each for each in answer_commands
             ]
@@ -362,7 +375,10 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         return [] if call is None else self._begin_call(call)
 
     def _on_encoded(self, call: Call, sent_update: SentUpdate, now: float) -> list[Command]:
-        """An update that is late already is saved and not sent; it returns to the residual like any other that has not counted."""
+        """Save a checkpoint, and send the encoded update unless it is already late.
+
+        A late update returns to the error-feedback residual, like any other that was not counted.
+        """
         if self.learner_state:
             self.learner_state.commit()
         sent_update.evaluation, is_late = self.evaluation_metrics or {}, self.next_call is not None

@@ -1,8 +1,8 @@
-"""The observer's collection of the peers' last models, whose mean by examples is the result of gossip. Pure.
+"""How gossip's observer collects the peers' last models, whose mean weighted by examples is the job's result.
 
-Peers are asked in the order of their slots, a few at a time, and their models are added in that order. So the observer holds few models however
-many peers there are, and the rounding of the sum does not depend on the network. None of this is checkpointed: the peers keep their models, and an
-observer that is restored collects them again.
+The observer asks a few peers at a time, in the order of their slots, and adds their models in that order. It therefore
+holds only a few models however many peers there are, and the rounding of the sum does not depend on the network. None
+of this is checkpointed. The peers keep their models, and a restored observer collects them again.
 """
 
 from __future__ import annotations
@@ -18,51 +18,61 @@ from fog_common.wire.text import printable
 from fog_learning.methods.gossip.messages import ModelRequest
 
 MAX_MODELS_IN_FLIGHT: Final = 4
-"""Models that are on their way, or wait to be added, at one time."""
+"""How many models may be in transit, or waiting to be added, at one time."""
 RESULT_TAG: Final = "result"
-"""First part of the tags of its ops."""
+"""The first element of the tags of the collector's ops."""
 
 
 class FinalModelCollector(Struct):
+    """Requests the peers' models, checks them, and adds them up one at a time.
+
+    The observer passes events in, and calls `advance` after each to get the next commands. Once no peer is awaited and
+    at least one model has been added, a last op computes the mean.
+    """
+
     round: int
     wait_s: float
-    """For the model of one peer."""
+    """How many seconds to wait for one peer's model."""
     template_from_peer: bool = field(name="borrows")
-    """The observer cannot make the job's first weights. It checks a model against the layout from the preflight, and later ones against that model."""
+    """Whether a peer's model serves as `template`, because the observer cannot create the job's initial weights.
+
+    That model is first checked against the layout that the preflight found.
+    """
     waiting_since: float = field(name="since")
     queue: list[str] = field(default_factory=list, name="due")
-    """Peers whose models are still to be added, in that order."""
+    """The peers whose models are still to be added, in that order."""
     request_deadlines: dict[str, float] = field(default_factory=dict, name="asked")
-    """Peer -> time until which its model is awaited."""
+    """The time until which each requested model is awaited."""
     received_models: dict[str, tuple[Ref, int]] = field(default_factory=dict, name="come")
-    """Peer -> its model and its examples. While `is_op_running`, the ops work on that of the first peer that is due."""
+    """Each peer's model and example count. While `is_op_running`, the op works on the first peer in `queue`."""
     return_deadlines: dict[str, float] = field(default_factory=dict, name="away")
-    """Peer -> time until which its return is awaited."""
+    """The time until which each peer that has left is expected back."""
     outcomes: dict[str, PeerModelOutcome] = field(default_factory=dict, name="parts")
     """What became of each peer's model so far."""
     first_refusal: str = field(default="", name="refusal")
-    """Why the first model that was refused does not fit."""
+    """Why the first refused model was refused, or an empty string."""
     template: Ref | None = field(default=None, name="like")
+    """The model against whose tensor names and shapes the others are checked. Ops call it `like`."""
     running_sum: Ref | None = field(default=None, name="sum")
     is_op_running: bool = field(default=False, name="busy")
     is_closed: bool = field(default=False, name="closed")
-    """The mean is begun, and takes no further model."""
+    """Whether the op that computes the mean has started, so that no further model is accepted."""
 
     def on_joined(self, name: str) -> None:
-        """Ask a peer, unless its model is here. A request to an earlier instance is lost."""
+        """Queue a request to a peer, unless its model has arrived. A request to its earlier instance is lost."""
         self.return_deadlines.pop(name, None)
         self.request_deadlines.pop(name, None)
         if self._needs_model_of(name) and name not in self.queue:
             self.queue.append(name)
 
     def on_left(self, name: str, now: float) -> None:
-        """Wait a little for a peer, since a worker that restarts is soon back."""
+        """Wait a short while for a peer that has left, since a worker that restarts is soon back."""
         if self._needs_model_of(name):
             self._record_outcome(name, "away")
             self.return_deadlines[name] = now + min(RESTART_GRACE_S, self.wait_s)
 
     def receive_model(self, name: str, weights: Ref | None, examples: int) -> None:
-        """Take a peer's first answer, even a late one. weights: None if it has no model that it has trained."""
+        """Accept a peer's first answer, even a late one. `weights` is None if the peer has no model that it trained."""
         if not self._needs_model_of(name):
             return
         self.return_deadlines.pop(name, None)
@@ -75,7 +85,7 @@ class FinalModelCollector(Struct):
             self.queue.append(name)
 
     def on_op_ended(self, event: OpCompleted | OpFailed) -> str | None:
-        """Take the end of an op for the first model that is due. Returns why the job cannot go on, or None."""
+        """Handle the end of the op for the first model in the queue. Return why the job cannot continue, or None."""
         name, self.is_op_running = self.queue[0], False
         if isinstance(event, OpCompleted) and event.tag[1] == "like":
             self.template = event.refs["weights"]
@@ -91,7 +101,7 @@ class FinalModelCollector(Struct):
         return None
 
     def advance(self, now: float) -> list[Command]:
-        """Give up peers whose time is over, ask the next ones, and begin the next op. The last op has the tag (TAG, "mean")."""
+        """Give up on overdue peers, ask the next ones, and start the next op. The last op computes the mean."""
         for name in [name for name, deadline_at in self.request_deadlines.items() if now >= deadline_at]:
             self._record_outcome(name, "silent")
         self.return_deadlines = {
@@ -107,7 +117,7 @@ class FinalModelCollector(Struct):
 
     @property
     def is_empty(self) -> bool:
-        """Whether nobody is awaited, and no model has counted."""
+        """Whether no peer is awaited and no model has been added."""
         return not self.queue and not self.return_deadlines and self.running_sum is None
 
     def wake_times(self) -> list[float]:

@@ -1,4 +1,7 @@
-"""The plan of gossip and the messages between its peers and its observer."""
+"""The plan of gossip (the `method` section of its job file), and the messages of its peers and its observer.
+
+`method.py` explains memberships and syncs.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from fog_learning.protocols.tree.consensus_member import ContactTimes, Epoch
 from fog_learning.protocols.tree.messages import Consensus
 
 MAX_SPOOLED_SKETCHES: Final = 32
-"""Newest reports that a peer's spool keeps with their sketches."""
+"""How many of the newest unsent reports keep their sketches in a peer's spool."""
 
 
 class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -24,57 +27,68 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     prox_mu: NonNegative = 0.0
     """The weight of FedProx's proximal term in the local loss. 0 turns it off."""
     consensus: Consensus = Consensus(graph="ring", turns=1)
-    """The `graph` that links the peers within each site, and the number of `turns` in an exchange. One turn gives decentralised SGD. Neighbouring
-    sites are linked by one pair of peers. This method does not accept `shrink`, `max_error` or `max_turns`."""
+    """The `graph` that links the peers within each site, and the number of `turns` in an exchange. One turn gives
+    decentralised SGD. Neighbouring sites are linked by one pair of peers. This method does not accept `shrink`,
+    `max_error` or `max_turns`.
+    """
     tracking: bool = False
-    """Turns on gradient tracking (K-GT, Liu et al. 2023). Each peer corrects its gradients by how they differ from its neighbours', which removes the
-    bias from unequal data. It doubles the bytes of an exchange, and needs plain SGD."""
+    """Turns on gradient tracking (K-GT, Liu et al. 2023). Each peer corrects its gradients by how they differ from its
+    neighbours', which removes the bias from unequal data. It doubles the bytes of an exchange, and needs plain SGD.
+    """
     sketch_every: Annotated[int, Meta(ge=1)] = 1
     """The number of rounds between measurements of the distance between the peers' models."""
     consensus_step: Fraction | None = None
-    """With `compression`, how far a peer moves in one turn towards the compressed copies of its neighbours' models. Too large a step diverges. If it
-    is left out, it is twice the fraction of `topk` or `ternary` but at most 0.5, 0.5 for `quantize` with 1 or 2 bits, and otherwise 1. With
-    `lowrank`, you must set it."""
+    """With `compression`, how far a peer moves in one turn towards the compressed copies of its neighbours' models. Too
+    large a step diverges. If it is left out, it is twice the fraction of `topk` or `ternary` but at most 0.5, 0.5 for
+    `quantize` with 1 or 2 bits, and otherwise 1. With `lowrank`, you must set it.
+    """
     wait_s: Annotated[float, Meta(gt=0, le=86_400)] = 300.0
-    """How many seconds the observer waits for an online peer's last model, or for its part of a federated evaluation, before it goes on without it.
-    Four models travel at a time, so raise it if those take longer on your slowest link."""
+    """How many seconds the observer waits for an online peer's last model, or for its part of a federated evaluation,
+    before it goes on without it. Four models travel at a time, so raise it if those take longer on your slowest link.
+    """
 
 
 # -- messages ------------------------------------------------------------------------------
 
 PeerInstance = tuple[ShortStr, NonNegativeInt, NonNegativeInt]
-"""(task, view in which it was placed, incarnation) of a peer."""
+"""One run of a peer: its task id, the view in which it was placed, and its incarnation (restart count)."""
 DeadLink = tuple[PeerInstance, PeerInstance]
-"""The two ends of a dead link, in order. A cut holds as long as both instances live."""
+"""The two ends of a dead link, sorted. The link stays dead as long as both instances live."""
 
 
 class SyncAnnouncement(Struct, frozen=True, tag="Here", omit_defaults=True):
-    """Peer -> all peers, when the crew has changed. next: the sender's next round; new: the sender has never trained."""
+    """Peer -> all peers: the sender's progress, after the membership has changed. A newcomer has finished no round."""
 
     membership_id: NonNegativeInt = field(name="crew")
     next_round: Round = field(name="next")
     is_newcomer: bool = field(name="new")
     sync_number: NonNegativeInt = field(default=0, name="meeting")
-    """Number of the meeting; all peers follow the highest. A second one of the same crew: a peer was wrongly declared dead, and only its
-    neighbours learned of it."""
+    """The number of the sync. All peers follow the highest.
+
+    One membership can have a second sync if a peer was wrongly declared dead and only its neighbours learned of it.
+    """
     dead_links: Annotated[tuple[DeadLink, ...], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=(), name="cuts")
-    """Links that the sender leaves out."""
+    """The links that the sender leaves out."""
     examples: NonNegativeInt = 1
-    """n of the sender: all peers derive the same weights from those of all."""
+    """The sender's example count. From the counts of all, every peer derives the same mixing weights."""
     initial_digest: NonNegativeInt = field(default=0, name="first")
-    """With compression: digest of the sender's model while that is its first one; otherwise 0."""
+    """With compression, the digest of the sender's model while that is still its initial one. Otherwise it is 0."""
 
 
 class ContactReport(Struct, frozen=True, tag="InRange"):
-    """Peer that moves -> all peers, before each exchange, so that all derive the same graph. share_s: the sender's time for one share."""
+    """Mobile peer -> all peers: who is in range. It precedes each exchange, so that all derive the same graph."""
 
     epoch: Epoch
     contacts: ContactTimes
     share_s: NonNegativeFloat = 0.0
+    """The seconds that the sender needs to send its model to one neighbour."""
 
 
 class SilentNeighbours(Struct, frozen=True, tag="Silent"):
-    """Peer -> all peers: the neighbours in `missing` are silent for too long. A neighbour that has sent its share long ago declares the link dead."""
+    """Peer -> all peers: the neighbours in `missing` have been silent for too long.
+
+    If one of them sent its share long ago, it declares the link dead.
+    """
 
     membership_id: NonNegativeInt = field(name="crew")
     round: Round
@@ -83,14 +97,14 @@ class SilentNeighbours(Struct, frozen=True, tag="Silent"):
 
 
 class NewcomerModel(Struct, frozen=True, tag="Model"):
-    """Peer -> newcomer: the model from which the newcomer goes on."""
+    """Peer -> newcomer: the model from which the newcomer continues."""
 
     membership_id: NonNegativeInt = field(name="crew")
     weights: Ref
 
 
 class RoundReport(ExpiringMessage, frozen=True, tag="Report"):
-    """Peer -> observer: the sender has finished a round. examples = 0: it skipped the round, because the other peers were ahead."""
+    """Peer -> observer: the sender has finished a round or, with 0 examples, skipped it to catch up with the others."""
 
     round: Round
     examples: NonNegativeInt
@@ -99,30 +113,31 @@ class RoundReport(ExpiringMessage, frozen=True, tag="Report"):
     sketch: Ref | None = None
     is_exact: bool = field(default=False, name="exact")
     first_skipped_round: Round = field(default=0, name="first")
-    """First of the skipped rounds, which end with `round`; 0: the report covers `round` alone."""
+    """The first of the skipped rounds, which end with `round`. It is 0 if the report covers only `round`."""
 
     def expired_form(self, newer_count: int, keep: int) -> RoundReport:
-        """Every round is in the history, but an observer that is far behind keeps few sketches."""
+        """Return the report without its sketch if it is old. The history needs every round, but few sketches."""
         return self if self.sketch is None or newer_count < MAX_SPOOLED_SKETCHES else replace(self, sketch=None)
 
 
 class PeerFailed(Struct, frozen=True, tag="Trouble"):
-    """Peer -> observer: the sender cannot go on. why: the reason, for a person."""
+    """Peer -> observer: the sender cannot continue, for a `reason` that is shown to the user."""
 
     reason: Text = field(name="why")
 
 
 class ModelRequest(Struct, frozen=True, tag="Ask"):
-    """Observer -> peer: request for the peer's model."""
+    """Observer -> peer: send your current model."""
 
     round: Round
 
 
 class ModelReply(Struct, frozen=True, tag="Told"):
-    """Peer -> observer: the sender's present model. round: that of the request; at: the last in which the sender trained the model, 0 if it has not."""
+    """Peer -> observer: the sender's current model, in answer to the request for `round`."""
 
     round: Round
     weights: Ref
     last_trained_round: Round = field(name="at")
+    """The last round in which the sender trained this model, or 0 if it never has."""
     examples: NonNegativeInt = 0
-    """n of the sender; 0 from a release that does not tell it."""
+    """The sender's example count. It is 0 from a release that does not report it."""

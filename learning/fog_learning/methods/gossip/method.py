@@ -1,40 +1,51 @@
-"""Decentralised SGD without a server (Lian et al. 2017; Hosseinalipour et al. 2020, fully decentralised learning).
+"""Decentralised SGD without a server (Lian et al. 2017, and Hosseinalipour et al. 2020).
 
-Every peer trains on its own data, then averages with its neighbours for a few turns; each peer has a model of its own.
-Neighbours are chosen inside a site; neighbouring sites are linked by one pair of peers each (`protocols.tree.graphs.over_sites`).
-The observer does not take part: it keeps the history, and asks one peer for its model now and then to evaluate it. The result is the mean of the
-peers' last models, weighted by their examples (`final_model.py`), and the last round's evaluation is that of the result.
+Every peer has its own model. It trains on its own data, and then averages with its neighbours for a few iterations.
+Neighbours are chosen inside a site, and adjacent sites are linked by one pair of peers (`graphs.multi_site_graph`). The
+observer does not take part in training. It keeps the history, and now and then asks one peer for its model to evaluate
+it. The result is the mean of the peers' last models, weighted by their examples (`final_model.py`), and the last
+round's evaluation is that of the result.
 
-A **crew** is the set of live peers (with their incarnations) and of dead links. If a neighbour is silent for `stall_s`, a peer asks for it
-through all peers; if the neighbour sent its share long ago, the link between the two is dead and is left out. Whenever the crew changes, all
-peers meet: each announces its next round, all go on from the newest round, a newcomer takes the model of an older peer, and the exchange
-that was running begins again from its inputs. Messages of another crew do not count.
+**Membership.** A membership is the set of live peer instances together with the dead links between them. If a neighbour
+is silent for `stall_s`, a peer broadcasts that to all peers. If the neighbour sent its share (its model for this
+iteration) long ago, the link between the two is dead and is left out. Whenever the membership changes, all peers
+*sync*. Each announces its next round, all continue from the newest round, and a newcomer takes the model of an older
+peer. The exchange that was running restarts from its inputs. Messages of another membership are ignored.
 
-All peers together minimise sum_i n_i f_i, n_i being the examples of peer i. Its mass is y_i = (n_i + mean of all n) / 2, and x_i = y_i w_i.
-A round adds n_i (w_i' - w_i) to x_i, w_i' being the trained weights, and mixes: w_i <- sum_j W_ij x_j / y_j, with the weights of
-`protocols.tree.graphs.metropolis` for these masses. As y_i W_ij = y_j W_ji, mixing keeps sum_i x_i and every y_i: no peer's training counts for more
-where its neighbours have more examples, and a new crew needs no new start, since y follows from the n_i of its peers (`SyncAnnouncement`) and x from their
-models. On a full graph a turn is federated averaging. The masses lie between two extremes: with the same y_i for all, a peer with many examples
-moves by n_i / y_i times its training, which drives the peers apart where that is above 2 (here it is always below); with y_i = n_i it would
-hardly listen to its neighbours.
+**Weighting.** Together the peers minimise sum_i n_i f_i, where n_i is the example count of peer i. Its mass is y_i =
+(n_i + mean of all n) / 2, and x_i = y_i w_i. A round adds n_i (w_i' - w_i) to x_i, where w_i' are the trained weights.
+It then mixes w_i <- sum_j W_ij x_j / y_j, with `graphs.metropolis_weights` for these masses. Since y_i W_ij = y_j W_ji,
+mixing preserves sum_i x_i and every y_i. A peer's training therefore does not count for more where its neighbours have
+more examples. A new membership needs no fresh start either, because y follows from the announced n_i, and x from the
+models. On a full graph, one iteration is federated averaging.
 
-The peers trust each other. A share that is not finite or does not fit the model is refused, and its link is left out; with `aggregation: {rule:
-clipped, clip: C}` a neighbour moves a model by a bounded step in each turn. But a hostile peer can end the job (`PeerFailed`), cut links between
-others, and move the result by giving the observer any finite model of the right shape as its own.
+The masses lie between two extremes. A peer moves by n_i / y_i times its training step, which drives the peers apart if
+it is above 2. With equal masses that could happen to a peer with many examples, whereas here the factor is always below
+2. With y_i = n_i, such a peer would hardly be influenced by its neighbours.
 
-tracking (Liu et al. 2023, "Decentralized gradient tracking with local steps", K-GT with eta_s = 1): K local steps of lr on g_i + c_i from w_i
-to w_i', z_i = (w_i - w_i') / (K lr). The tracked quantity is n_i z_i: with a_i = n_i / y_i it is mixed as a_i z_i, and
-c_i += sum_j W_ij a_j z_j / a_i - z_i. The sum of the n_i c_i stays 0, so that the peers rest only where sum_i n_i grad f_i = 0; when the crew
-changes, or a peer skips a round, all begin again with c_i = 0.
+**Trust.** The peers trust each other. A share that is not finite or does not match the model is refused, and its link
+is left out. With `aggregation: {rule: clipped, clip: C}`, a neighbour can move a model by only a bounded step in each
+iteration. But a hostile peer can end the job (`PeerFailed`), cut links between others, and move the result by giving
+the observer any finite model of the right shape.
 
-compression: the peers exchange coded changes of public copies of their models (CHOCO-Gossip, `protocols.tree.share_channel`). The copies begin again in
-every meeting: at the first weights if all peers name the same digest, otherwise with one uncompressed turn.
+**Gradient tracking** is K-GT with eta_s = 1 (Liu et al. 2023, "Decentralized gradient tracking with local steps"). A
+peer takes K local steps of size lr along g_i + c_i, from w_i to w_i', and sets z_i = (w_i - w_i') / (K lr). The tracked
+quantity is n_i z_i. With a_i = n_i / y_i it is mixed as a_i z_i, and c_i += sum_j W_ij a_j z_j / a_i - z_i. The sum of
+the n_i c_i stays 0, so the peers come to rest only where sum_i n_i grad f_i = 0. When the membership changes or a peer
+skips a round, all reset the correction c_i to 0.
 
-Ops: `init`, `train`, `evaluate`, `evaluate_local`, `accumulate`, `mean` as in fedavg;
-`init` with the number `slot` gives `examples`, too; `pair` (with n = 1 and gain = a_i), `mix`, `settle`,
-`sketch` as in consensus_member.py; `spread` as in consensus_head.py.
-tracking: `train` takes `correction` (c_i; absent: 0) and the number `tracking`, its `weights`
-hold z_i, too; `track` takes settled, trained and correction, and the number gain, and gives weights (without z) and correction.
+**Compression.** The peers exchange encoded changes of public copies of their models (CHOCO-Gossip, in
+`protocols.tree.share_channel`). The copies restart in every sync. They start from the initial weights if all peers
+announce the same digest, and otherwise with one uncompressed iteration.
+
+**Ops.**
+
+- `init`, `train`, `evaluate`, `evaluate_local`, `accumulate` and `mean` are those of fedavg. Given the param `slot`,
+  `init` also reports `examples`.
+- `pair` (with n = 1 and gain = a_i), `mix`, `settle`, `sketch` and `spread` are in `protocols.tree.ops.consensus`.
+- With tracking, `train` also takes the input `correction` (c_i, or 0 if it is absent) and the param `tracking`, and its
+  `weights` include z_i. The op `track` takes `settled`, `trained`, `correction` and the param `gain`. It returns
+  `weights` without z, and the new `correction`.
 """
 
 from __future__ import annotations
@@ -81,7 +92,7 @@ def _compression_scheme(job: JobFile) -> Scheme | None:
 
 
 def build_public_copies(job: JobFile, plan: Plan, slot: int) -> PublicCopies | None:
-    """Those of a new peer; None without compression."""
+    """Return the compression state of a new peer, or None if the job has no compression."""
     if (scheme := _compression_scheme(job)) is None:
         return None
     step = plan.consensus_step or default_consensus_step(scheme)
@@ -90,7 +101,7 @@ def build_public_copies(job: JobFile, plan: Plan, slot: int) -> PublicCopies | N
 
 
 def check_compression(job: JobFile, plan: Plan) -> None:
-    """ConfigError for keys that do not work with public copies, or only with them."""
+    """Raise ConfigError for keys that conflict with compressed gossip, or that need it."""
     if job.compression is not None:
         if job.compression.up in ("auto", "sign"):
             raise ConfigError(
@@ -128,6 +139,7 @@ def check_compression(job: JobFile, plan: Plan) -> None:
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
+    """Build the state machine for one task of the job."""
     if peer.role == EVALUATOR:
         return Evaluator()
     if peer.role == "observer":
@@ -151,6 +163,7 @@ def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
 
 
 def check(job: JobFile, plan: Plan) -> None:
+    """Raise ConfigError if the job has settings that gossip cannot run with."""
     check_decentralised_rule(job, "the peers of gossip")
     if plan.tracking and (job.train.optimizer != "sgd" or job.train.momentum):
         optimiser = job.train.optimizer if job.train.optimizer != "sgd" else f"momentum {job.train.momentum:g}"
@@ -191,7 +204,7 @@ def variant(job: JobFile) -> Method | None:
 
 
 def _peer_copies(job: JobFile, spec: ModelSpec) -> float:
-    return training_copies(job, spec) + MIXING_COPIES + 4  # and the shares of neighbours that are a round ahead
+    return training_copies(job, spec) + MIXING_COPIES + 4  # 4 for shares of neighbours that are a round ahead
 
 
 METHOD = Method(

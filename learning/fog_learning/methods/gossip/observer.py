@@ -1,4 +1,4 @@
-"""The observer of gossip keeps the history, evaluates one peer's model now and then, and makes the result of the last models of all."""
+"""The observer of gossip, which keeps the history, evaluates a peer's model now and then, and builds the result."""
 
 from __future__ import annotations
 
@@ -44,16 +44,24 @@ from fog_learning.protocols.rounds.strikes import MAX_EXAMPLES
 from fog_learning.protocols.rounds.train_metrics import LOSS, mean_metrics, train_metrics
 
 MAX_SKETCHES: Final = 128
-"""Sketches that the observer keeps of rounds to come, or more if the peers' graph may let one peer run so far ahead of another. After an outage
-the reports of hundreds of rounds come in any order: rounds further ahead stay without their consensus error, and the state stays small."""
+"""How many sketches (small random projections of the peers' models) the observer keeps for future rounds.
+
+It keeps more if the peers' graph lets one peer run further ahead of another. After an outage, the reports of hundreds
+of rounds arrive in any order. Rounds further ahead then get no consensus error, which keeps the state small.
+"""
 
 MAX_EVALUATION_LAG: Final = 16
-"""Rounds by which an evaluated model may be newer than the round that shows its evaluation. After an outage the peers are far ahead: older rounds stay
-without an evaluation, and later ones do not wait for it."""
+"""By how many rounds an evaluated model may be newer than the round whose record shows the evaluation.
+
+After an outage the peers are far ahead. Older rounds then get no evaluation, and later ones do not wait for it.
+"""
 
 CONSENSUS_ERROR: Final = "consensus_error"
 REQUEST_ID_GAP: Final = 1 << 20
-"""A stopped observer begins at a checkpoint, after which it may have made requests. It skips their tickets, whose answers are of other models."""
+"""How many request ids a stopped observer skips.
+
+It resumes from a checkpoint, after which it may have made requests whose answers describe other models.
+"""
 
 
 class PeerData(Struct, array_like=True):
@@ -61,12 +69,12 @@ class PeerData(Struct, array_like=True):
 
     slot: int
     declared_rows: int
-    """As the table says; 0: unknown."""
+    """The row count in the placement, or 0 if it is unknown."""
     reported_examples: int = 0
-    """As its newest report with any says."""
+    """The example count in the peer's newest report that had any."""
 
     def weight(self, claimed_examples: int) -> int:
-        """The examples by which its model counts: no more than the table gives it."""
+        """Return the example count by which the peer's model is weighted, which is capped at its declared rows."""
         return min(
             claimed_examples or self.reported_examples or self.declared_rows or 1,
             self.declared_rows or MAX_EXAMPLES - 1,
@@ -74,33 +82,41 @@ class PeerData(Struct, array_like=True):
 
 
 class Observer(Machine):
-    """The root of gossip. It closes a round when all live peers have reported it, and no peer waits for that."""
+    """The root task of gossip, which records the peers' progress. No peer ever waits for it.
+
+    It closes a round and saves a checkpoint once all live peers have reported that round. It then measures the
+    consensus error from the peers' sketches. If the round is due for evaluation, it asks a random peer for its model
+    and evaluates that (the op tag "rated"). Until then the round's record stays in `round_log.unrated`.
+
+    After the last round, `collector` averages the models of all peers. The job finishes when that result has been
+    evaluated. After a crash, the observer repeats its open model requests and starts the final collection again.
+    """
 
     round_log: RoundLog = field(name="ledger")
     seed: int
     live_peer_progress: dict[str, int] = field(default_factory=dict, name="peers")
-    """Live peer -> the newest round up to which all its reports have come."""
+    """For each live peer, the newest round up to which all its reports have arrived."""
     progress_by_peer: dict[str, int] = field(default_factory=dict, name="told")
-    """The same for all peers so far, including those that left."""
+    """The same for all peers so far, including those that have left."""
     early_spans: dict[str, list[tuple[int, int]]] = field(default_factory=dict, name="ahead")
-    """(first, last) of rounds whose reports came before earlier ones: after an outage reports come in any order."""
+    """For each peer, the (first, last) rounds of reports that overtook earlier ones, as they may after an outage."""
     reports: dict[int, dict[str, RoundReport]] = field(default_factory=dict)
     model_requests: dict[int, str] = field(default_factory=dict, name="asked")
-    """Round before the last -> the peer whose model is evaluated; '' if there was no peer to ask."""
+    """The peer that was asked for its model, for each round before the last. It is empty if no peer was live."""
     result: Ref | None = None
     waiting_since: float = field(default=0.0, name="since")
     remote_evaluation: RemoteEvaluation | None = field(default=None, name="remote")
     wait_s: float = Plan().wait_s
     peer_data: dict[str, PeerData] = field(default_factory=dict, name="owners")
-    """Of all peers so far."""
+    """What is known about the data of every peer so far."""
     instance_id: int = field(default=0, name="instance")
-    """A number of this instance of the observer, for its tickets."""
+    """Identifies this instance of the observer in the ids of its evaluation requests."""
     collector: FinalModelCollector | None = field(default=None, name="collection")
     evaluations: PeerEvaluations | None = None
 
     @property
     def round(self) -> int:
-        """Rounds that all live peers have finished."""
+        """The number of rounds that all live peers have finished."""
         return self.round_log.round
 
     def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
@@ -116,7 +132,8 @@ class Observer(Machine):
             )
         self.round_log.rounds, self.model_requests, self.evaluations = self.round, {}, None
         reopen_commands = self.round_log.reopen(self.round, now)
-        record = self.round_log.unrated[self.round]  # it may have the evaluation of one peer's model
+        # The record may hold the evaluation of a single peer's model, so keep only its training metrics.
+        record = self.round_log.unrated[self.round]
         training_metrics = {
             name: value for name, value in record.numbers.items() if name in (LOSS, CONSENSUS_ERROR)
         } | train_metrics(record.numbers)
@@ -142,7 +159,7 @@ class Observer(Machine):
                     for round_number in list(self.model_requests)
                     for command in self._request_model(round_number)
                 ]
-                # ops for rounds before the checkpoint are lost, so these rounds stay without their numbers
+                # The ops for rounds before the checkpoint are lost, so those rounds get no consensus error.
                 awaited_rounds = {
                     *self.model_requests,
                     *(request.round for request in (self.remote_evaluation.requests if self.remote_evaluation else ())),
@@ -202,16 +219,16 @@ class Observer(Machine):
                     round_number
                 ):
                     return self._on_evaluated(round_number, {})
+                # This only labels whose model is evaluated, so no metric is reported for it.
                 self.round_log.add_metrics(
                     round_number, result_origin.encode_single_peer(self.peer_data[sender].slot, last_trained_round)
-                )  # a label, for which there is no gauge
+                )
                 self.round_log.hold_model(round_number, weights)
                 return self._start_evaluation(round_number, weights, now)
             case Delivered(sender, EvaluationResult() as answer) if self.evaluations is not None:
                 self.evaluations.receive_answer(sender, answer, now)
-            case Delivered(sender, PeerFailed(reason)) if (
-                sender in self.live_peer_progress
-            ):  # otherwise its neighbours wait for ever
+            # Fail the job, or the peer's neighbours would wait for ever.
+            case Delivered(sender, PeerFailed(reason)) if sender in self.live_peer_progress:
                 return self.round_log.fail(f"{sender} cannot continue: {reason}")
             case OpCompleted(("spread", round_number), _, metrics):
                 return self._on_error_measured(int(round_number), metrics["error"], now)
@@ -312,9 +329,8 @@ class Observer(Machine):
                     for i, report in enumerate(sketched_reports)
                     if report.sketch is not None
                 }
-                params: dict[str, float | int | str] = {
-                    f"m{i}": 1 for i in range(len(sketched_reports))
-                }  # the sketches are those of the models
+                # The sketches are of the models themselves, so every mass is 1.
+                params: dict[str, float | int | str] = {f"m{i}": 1 for i in range(len(sketched_reports))}
                 params["exact"] = int(all(report.is_exact for report in sketched_reports))
                 commands.append(RunOp("spread", refs, ("spread", self.round), params))
             else:
@@ -362,7 +378,7 @@ class Observer(Machine):
         return [command for round_number in lost for command in self._request_model(round_number)]
 
     def _start_final_collection(self, now: float) -> None:
-        """Begin the result. A peer that has finished the last round and has left since may be back soon."""
+        """Start collecting the result. Peers that finished the last round and then left are awaited for a while."""
         has_learner = self.round_log.metrics is not UNSET and self.round_log.metrics.has_learner
         self.collector, self.result = (
             FinalModelCollector(self.round, self.wait_s, has_learner and not self.round_log.evaluation.at_root, now),
@@ -375,7 +391,7 @@ class Observer(Machine):
                 self.collector.on_left(name, now)
 
     def _advance_pending_work(self, now: float) -> list[Command]:
-        """Go on with the federated evaluations and the collection, and set the alarm for them."""
+        """Advance the federated evaluations and the final collection, and set the timer for their deadlines."""
         commands: list[Command] = []
         for round_number, metrics_by_peer in (
             self.evaluations.pop_finished(now).items() if self.evaluations and not self.round_log.over else ()
@@ -414,25 +430,24 @@ class Observer(Machine):
                 return [RunOp("evaluate", {"weights": weights}, ("rated", round_number), {"round": round_number})]
             case "federated":
                 self.evaluations = self.evaluations or PeerEvaluations(self.wait_s)
+                # The result has the id 0, because a stopped job's last round may already have evaluated another model.
                 request_id = (
                     self.instance_id,
                     round_number if round_number < self.round_log.rounds else 0,
-                )  # a stopped job's last round may have had another model
+                )
                 return self.evaluations.begin(request_id, round_number, weights, self.live_peer_progress, now)
             case _:
                 return self._on_evaluated(round_number, {})
 
     def _on_evaluated(self, round_number: int, metrics: Metrics) -> list[Command]:
-        if (
-            not metrics and (record := self.round_log.unrated.get(round_number)) is not None
-        ):  # it has evaluated nobody's model
+        # If no model was evaluated, the record must not name a peer as its source.
+        if not metrics and (record := self.round_log.unrated.get(round_number)) is not None:
             self.round_log.unrated[round_number] = replace(record, numbers=without_breakdowns(record.numbers))
         commands = self.round_log.record_evaluation(round_number, metrics)
         if not commands or self.round_log.unrated or self.result is None or self.collector is None:
             return commands
-        if (
-            self.round_log.classes is not UNSET and self.round_log.classes[0] != self.round
-        ):  # they are of one peer's model
+        # Per-class results of an earlier round describe one peer's model, not the job's result.
+        if self.round_log.classes is not UNSET and self.round_log.classes[0] != self.round:
             self.round_log.classes = UNSET
         (finish,) = self.round_log.finish(self.result)
         assert isinstance(finish, Finish)

@@ -1,4 +1,4 @@
-"""A peer of gossip: a node with data (protocol and ops: fog_learning.methods.gossip.method)."""
+"""A peer of gossip, which trains on its own data and averages with its neighbours. `method.py` has the protocol."""
 
 from __future__ import annotations
 
@@ -62,7 +62,10 @@ from fog_learning.protocols.tree.graphs import (
 )
 
 TRANSFER_TIMEOUT_FACTOR: Final = 20.0
-"""A model may take so many times as long as its link's rate allows, because a slow link is often down as well, and slower up than down."""
+"""How many times longer than its link's rate suggests a model may take to arrive.
+
+A slow link is often down as well, and is slower upstream than downstream.
+"""
 _OP_DESCRIPTIONS = {
     "init": "creating the initial weights",
     "trained": "training",
@@ -79,13 +82,41 @@ def instance_of(peer: Peer) -> PeerInstance:
 
 
 def membership_id_of(peers: Iterable[Peer], dead_links: Iterable[DeadLink] = ()) -> int:
-    """Number of this set of instances and cuts (a crc32): two sets share a number with a chance of 1 in 4 billion."""
+    """Return the id of a membership, which is a set of peer instances and dead links.
+
+    The id is a CRC-32, so two memberships share one with a chance of 1 in 4 billion.
+    """
     parts = [f"{peer.task}/{peer.since}/{peer.incarnation}" for peer in sorted(peers, key=lambda peer: peer.task)]
     return zlib.crc32(";".join([*parts, *(str(dead_link) for dead_link in sorted(dead_links))]).encode())
 
 
 class GossipPeer(MultiTimerMachine, kw_only=True):
-    """In each round it trains, averages with its neighbours, saves, and reports to the observer. When peers come or go, all meet first."""
+    """The state machine of one peer. In each round it trains, averages with its neighbours, and reports.
+
+    The *membership* is the set of live peer instances and dead links. Whenever it changes, all peers *sync*: each
+    broadcasts its progress, and they agree on the round from which to continue.
+
+    Phases:
+
+    - `starting`: An op creates the initial weights.
+    - `meeting`: A sync is in progress, until every peer has announced its next round. A peer that is behind skips to
+      the newest round. A change of membership returns the peer to this phase.
+    - `fetching`: A newcomer waits for the model of an older peer.
+    - `training`: The local training runs.
+    - `linking`: Mobile peers broadcast who is in range, until all have done so and the graph is known.
+    - `mixing`: The peer exchanges *shares* (its model in each iteration) with its neighbours.
+    - `settling`: Ops turn the mixed value into weights, update the tracking correction, and sketch the model. The peer
+      then saves a checkpoint, reports to the observer, and starts the next round.
+    - `done`: All rounds are finished. The peer still takes part in syncs and answers the observer.
+
+    Invariants:
+
+    - All peers derive the same graph and mixing weights from the membership and the announcements.
+    - Shares and announcements of another membership are not used.
+    - The trained weights are kept until the round ends, so an interrupted exchange restarts without training again.
+
+    After a crash, the peer resumes from the checkpoint of its last finished round and starts a sync.
+    """
 
     plan: Plan
     task_id: str = field(name="me")
@@ -93,55 +124,58 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
     seed: int
     rounds: int
     observer: str = "observer"
-    """Task id; this default serves while the observer is away at the start."""
+    """The observer's task id. The default is used if the observer is not live when this peer starts."""
     phase: Literal["starting", "meeting", "fetching", "training", "linking", "mixing", "settling", "done"] = "starting"
     peers: dict[str, Peer] = field(default_factory=dict)
     membership_id: int = field(default=0, name="crew")
     announcements: dict[str, SyncAnnouncement] = field(default_factory=dict, name="here")
-    """Peer -> its word in the present meeting."""
+    """Each peer's announcement in the current sync."""
     sync_number: int = field(default=0, name="meeting")
-    """Number of the present meeting: the highest that this peer has begun or heard of."""
+    """The number of the current sync, which is the highest that this peer has started or seen."""
     early_model_requests: dict[int, str] = field(default_factory=dict, name="asked")
-    """Round -> the observer that asked for a model before there was one."""
+    """The observer that asked for a model before there was one, by the round of its request."""
     received_model: NewcomerModel | None = field(default=None, name="gift")
-    """Another peer's model for this newcomer; it may come before this peer needs it."""
+    """Another peer's model for this newcomer. It may arrive before this peer needs it."""
     rounds_done: int = field(default=0, name="done")
-    """Rounds finished by this peer."""
+    """The number of rounds that this peer has finished or skipped."""
     is_newcomer: bool = field(default=True, name="new")
-    """This peer has not finished a round yet."""
+    """Whether this peer has neither finished a round nor adopted another peer's model yet."""
     weights: Ref | None = None
     unmixed_weights: Ref | None = field(default=None, name="input")
-    """Weights trained in the round after `rounds_done`, not mixed yet."""
+    """The trained weights of the round after `rounds_done`, before they are averaged with the neighbours."""
     correction: Ref | None = None
-    """tracking: c_i, added to each gradient; None: 0."""
+    """With gradient tracking, the correction c_i that is added to each gradient. None stands for zero."""
     examples: int = 0
-    """n_i: training rows of the slot."""
+    """The number of training rows in this peer's slot, n_i."""
     loss: float | None = 0.0
     training_count: int = field(default=0, name="begun")
     consensus: ConsensusState = field(default_factory=ConsensusState, name="mixing")
     dead_links: list[DeadLink] = field(default_factory=list, name="cuts")
-    """Dead links, including those of instances that this peer does not know yet."""
+    """The dead links, including those of instances that this peer does not know yet."""
     timed_iteration: tuple[int, int, int] = field(default=(0, 0, 0), name="waited")
-    """(meeting, round, turn) whose shares this peer waits for."""
+    """The (sync number, round, iteration) whose shares this peer is waiting for."""
     shares_awaited_since: float = field(default=0.0, name="waits_since")
     stall_deadline_at: float | None = field(default=None, name="stuck_at")
-    """Job time at which this peer asks for silent neighbours."""
+    """The job time at which this peer reports its silent neighbours."""
     waiting_since: float = field(default=0.0, name="since")
     initial_digest: int = field(default=0, name="first")
-    """With compression: digest of the first weights; 0 once an exchange has changed them."""
+    """With compression, the digest of the initial weights. It is 0 once an exchange has changed them."""
     metrics: Metrics | UnsetType = UNSET
-    """A Learner's `train_NAME` of the last training."""
+    """The `train_NAME` metrics that a Learner reported in the last training."""
     learner_state: LearnerState | UnsetType = field(default=UNSET, name="state")
     skipped_rounds: int = field(default=0, name="skipped")
-    """Rounds up to `rounds_done` that have passed since this peer last trained its model."""
+    """How many rounds, up to `rounds_done`, have passed since this peer last trained its model."""
     nearby: Nearby | UnsetType = UNSET
-    """If the peers move."""
+    """If the peers are mobile, the latest event that says who is in range."""
     contact_reports: dict[str, list[ContactReport]] | UnsetType = field(default=UNSET, name="in_range")
-    """Peer -> its words for this exchange and the next."""
+    """Each peer's contact reports for this exchange and the next."""
     size_bytes: int | UnsetType = UNSET
-    """Of the model."""
+    """The size of the model."""
     is_training: bool = field(default=False, name="training")
-    """The training `training_count` still runs, and serves the round after `rounds_done`. It outlasts meetings, which may come more often than it could end."""
+    """Whether training number `training_count` is still running, for the round after `rounds_done`.
+
+    A training continues through syncs, because they may come too often for it to finish between two of them.
+    """
 
     def handle_event(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -195,7 +229,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
                     if self.learner_state and self.learner_state.latest is not None
                     else {}
                 )
-                final_params = {FINAL_PARAM: 1} if request_id[1] == 0 else {}  # the observer's number for the result
+                final_params = {FINAL_PARAM: 1} if request_id[1] == 0 else {}  # the id 0 stands for the job's result
                 return [
                     RunOp(
                         "evaluate_local",
@@ -311,10 +345,13 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             observer, ModelReply(round_number, self.weights, self.rounds_done - self.skipped_rounds, self.examples)
         )
 
-    # -- the crew has changed --------------------------------------------------------------
+    # -- the membership has changed --------------------------------------------------------
 
     def _start_sync(self, now: float, sync_number: int = 0) -> list[Command]:
-        """Begin again with these peers; ends of ops for the old crew are ignored. meeting: that of another peer; 0: call a new one."""
+        """Abandon the running exchange and start a sync. The results of that exchange's ops are ignored.
+
+        `sync_number` is that of another peer's sync to join, or 0 to start a new one.
+        """
         instance_by_task = {peer.task: (peer.since, peer.incarnation) for peer in self.peers.values()}
         self.dead_links = [
             dead_link
@@ -334,7 +371,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         return [] if self.weights is None else self._announce_progress(now)
 
     def _announce_progress(self, now: float) -> list[Command]:
-        """Say in the present meeting where this peer is."""
+        """Broadcast this peer's progress for the current sync."""
         self.phase = "meeting"
         initial_digest = self.initial_digest if self.is_newcomer and not self.rounds_done else 0
         announcement = SyncAnnouncement(
@@ -350,7 +387,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         return [Broadcast("peer", announcement, latest=True), *self._finish_sync_if_ready(now)]
 
     def _on_announcement(self, sender: str, announcement: SyncAnnouncement, now: float) -> list[Command]:
-        """Follow a peer into a later meeting: it begins again after a change that perhaps only it has seen."""
+        """Record an announcement, and join its sync if it is later. Perhaps only the sender saw the change."""
         if announcement.sync_number < self.sync_number or (
             announcement.sync_number == self.sync_number and sender in self.announcements
         ):
@@ -362,7 +399,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         return [*commands, *(self._finish_sync_if_ready(now) if self.phase == "meeting" else [])]
 
     def _finish_sync_if_ready(self, now: float) -> list[Command]:
-        """Go on from the newest round once all peers have announced theirs."""
+        """Continue from the newest round, once all peers have announced theirs."""
         if not self.peers.keys() <= self.announcements.keys():
             return []
         target_round = max(announcement.next_round for announcement in self.announcements.values())
@@ -371,17 +408,14 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             announcement.initial_digest == self.initial_digest for announcement in self.announcements.values()
         ):
             self.consensus.channel.restart(self.weights)
-        if any(
-            announcement.next_round < target_round for announcement in self.announcements.values()
-        ):  # all peers see this, so all corrections begin anew
+        # If any peer skips a round, all peers see that and reset their corrections.
+        if any(announcement.next_round < target_round for announcement in self.announcements.values()):
             self.correction = None
-        if (
-            self.rounds_done + 1 < target_round
-        ):  # the other peers are ahead: the trained, unmixed weights become this peer's model
+        # If the other peers are ahead, skip to their round. The unmixed weights become this peer's model.
+        if self.rounds_done + 1 < target_round:
             first_skipped_round, self.rounds_done = self.rounds_done + 1, target_round - 1
-            trained_weights = (
-                None if self.plan.tracking else self.unmixed_weights
-            )  # with tracking it holds z_i, too, and the step is lost
+            # With tracking, the unmixed weights also hold z_i, so their training step is discarded.
+            trained_weights = None if self.plan.tracking else self.unmixed_weights
             self.weights, self.unmixed_weights, self.is_training = trained_weights or self.weights, None, False
             self.skipped_rounds = (
                 self.rounds_done - first_skipped_round + (0 if trained_weights else self.skipped_rounds + 1)
@@ -409,12 +443,12 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
     # -- dead links ------------------------------------------------------------------------
 
     def _active_dead_links(self) -> list[DeadLink]:
-        """Cuts between the present peers."""
+        """Return the dead links whose two ends are both live instances."""
         live = {instance_of(peer) for peer in self.peers.values()}
         return [dead_link for dead_link in self.dead_links if set(dead_link) <= live]
 
     def _merge_dead_links(self, dead_links: Iterable[DeadLink], now: float) -> list[Command]:
-        """Take over cuts of other peers; if one concerns the present crew, all peers meet again."""
+        """Add these dead links to the known ones, and start a sync if that changes the membership."""
         if new_links := set(dead_links) - set(self.dead_links):
             previously_active = self._active_dead_links()
             self.dead_links = sorted({*self.dead_links, *new_links})
@@ -423,7 +457,11 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
 
     @property
     def _stall_s(self) -> float:
-        """Silence after which a link may be dead. A peer on a slow link holds up its neighbours, and they hold up theirs."""
+        """The seconds of silence after which a link may be dead.
+
+        This depends on the slowest link of any peer, because that peer holds up its neighbours, and they hold up
+        theirs.
+        """
         slowest_bytes_s = min(
             (peer.link.bandwidth_bytes_s or math.inf for peer in self.peers.values()), default=math.inf
         )
@@ -433,7 +471,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         )
 
     def _on_timer(self, now: float) -> list[Command]:
-        """Ask all peers for silent neighbours, again after every `stall_s`."""
+        """Report silent neighbours to all peers, and repeat the report while they stay silent."""
         if self.stall_deadline_at is None or now < self.stall_deadline_at:
             return []
         missing = self.consensus.missing_neighbours()
@@ -451,7 +489,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         )
 
     def _on_reported_silent(self, sender: str, silent: SilentNeighbours, now: float) -> list[Command]:
-        """`sender` lacks our share of a turn. If we sent it, and have waited for `stall_s` since, the link between us is dead."""
+        """Declare the link to `sender` dead if it lacks a share that this peer sent at least `_stall_s` seconds ago."""
         has_sent_share = (self.rounds_done + 1, self.consensus.iteration, self.consensus.phase == "waiting") > (
             silent.round,
             silent.iteration,
@@ -534,7 +572,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         }
 
     def _on_contact_report(self, sender: str, report: ContactReport, now: float) -> list[Command]:
-        """Begin the exchange once all peers have named their contacts."""
+        """Record a contact report, and start the exchange once all peers have sent theirs."""
         self.contact_reports = self.contact_reports or {}
         self.contact_reports[sender] = [
             *(each for each in self.contact_reports.get(sender, ()) if each.epoch != report.epoch),
@@ -570,7 +608,11 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         )
 
     def _epoch(self) -> Epoch:
-        """Public copies begin again in each meeting, and peers that move have other links then, so that a share serves only its own."""
+        """Return the id of the current exchange, which its shares carry.
+
+        With compression or mobile peers, the id includes the sync number. Each sync restarts the public copies and may
+        change the links, so a share is valid only in its own sync.
+        """
         return (
             (self.rounds_done + 1, self.membership_id)
             if self.consensus.channel.is_stateless and not self.nearby
@@ -578,14 +620,18 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         )
 
     def _masses(self) -> list[float]:
-        """y_i of all peers, in their order: half of all examples is divided by n_i, the other half evenly. n_i: at most what the table says."""
+        """Return the mass y_i of every peer, in the order of `peers`.
+
+        Half of the total is divided in proportion to the example counts, and the other half evenly. An announced count
+        is capped at the one in the placement.
+        """
         examples = [
             min(self.announcements[name].examples, peer.examples or MAX_EXAMPLES) for name, peer in self.peers.items()
         ]
         return [(n + sum(examples) / len(examples)) / 2 for n in examples]
 
     def _gain(self) -> float:
-        """n_i / y_i of this peer: below 2."""
+        """Return this peer's n_i / y_i, the factor that scales its training step. It is below 2."""
         return self.announcements[self.task_id].examples / self._masses()[list(self.peers).index(self.task_id)]
 
     def _after_consensus_step(self, commands: list[Command], now: float) -> list[Command]:

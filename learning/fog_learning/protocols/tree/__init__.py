@@ -1,5 +1,8 @@
-"""Clusters that average upwards or among neighbours, for `fog` and `gossip`. Read `head.py` and `member.py` first.
+"""The protocol of a cluster of nodes that average their models, used by `fog` and `gossip`.
 
-Both send through `channel.py`, whose other forms are in `compressed.py` and `secure.py`.
-Gossip uses only `consensus_member.py`, `share_channel.py`, `graphs.py` and `ops/`.
+A cluster has one head and several members. The members either send their updates to the head, or average among
+themselves by consensus. Read `head.py` and `member.py` first. Both send through `channel.py`, whose compressed and
+secure variants are in `compressed.py` and `secure.py`.
+
+Gossip has no head, and uses only `consensus_member.py`, `share_channel.py`, `graphs.py` and `ops/`.
 """

@@ -1,6 +1,7 @@
-"""How calls and updates travel between a head and its members (ADR 82). Pure.
+"""The channels through which calls and updates travel between a cluster head and its members (ADR 82).
 
-The classes here are the plain forms, and their docstrings describe the interface. `compressed.py` and `secure.py` have the other forms.
+A channel hides compression and secure aggregation from the state machines. The classes here are the plain channels, and
+their docstrings describe the interface. The other variants are in `compressed.py` and `secure.py`. None does I/O.
 """
 
 from __future__ import annotations
@@ -34,16 +35,19 @@ from fog_learning.protocols.tree.subtrees import SubtreeIndex
 from fog_learning.strategies.commands import accept_update_op, merge_updates_op
 
 ReceiveResult: TypeAlias = Call | list[Command] | None
-"""What a member's channel makes of an event: a call whose weights are here, or its own commands. None: the event is for the machine."""
+"""What a member's channel returns for an event.
+
+It is a Call whose weights are available, the channel's own commands, or None if the machine should handle the event.
+"""
 
 
 class HeadChannel(Struct):
-    """The head's end: sends whole models, and takes each update as it is."""
+    """The head's end of a plain channel, which sends full models and takes each update as it is."""
 
     def send_calls(
         self, calls: Mapping[str, Call], children: Mapping[str, Child], subtrees: SubtreeIndex, latest: bool = True
     ) -> list[Command]:
-        """Return the messages that carry these calls, which are given by member. latest: as in Send."""
+        """Return the messages that carry `calls`, which are keyed by member. `latest` is passed on to Send."""
         return [Send(name, call, latest=latest) for name, call in calls.items()]
 
     def add_update_op(
@@ -57,7 +61,10 @@ class HeadChannel(Struct):
         tag: Tag,
         excluded_blocks: str,
     ) -> tuple[RunOp, Ref | None]:
-        """Return the op that checks a member's update, and the member's model; None if the op adds the update to `running_sum` instead."""
+        """Return the op that checks a member's update, and the member's model.
+
+        The model is None if the op adds the update to `running_sum`, so that the head need not keep it.
+        """
         return accept_update_op(
             aggregation, (update.weights, update.examples), template, running_sum, tag, excluded_blocks
         ), None if aggregation.is_streaming else update.weights
@@ -71,25 +78,25 @@ class HeadChannel(Struct):
         tag: Tag,
         excluded_blocks: str,
     ) -> RunOp:
-        """Return the op that makes one model of what `take` has kept or added up."""
+        """Return the op that merges the kept `models`, or the `running_sum`, into one model."""
         return merge_updates_op(aggregation, models, template, running_sum, tag, excluded_blocks=excluded_blocks)
 
     def status_note(self) -> str:
-        """Return the word by which the head's note names this form of the links, or ''."""
+        """Return the word that names this kind of channel in the head's status note, or an empty string."""
         return ""
 
-    # -- masked updates, which stay on their nodes until the round closes. A plain channel has none. --
+    # -- secure aggregation: masked updates stay on their nodes until the round closes. A plain channel has none. --
 
     def masks_member(self, child: Child) -> bool:
-        """Whether this member only reports that it is ready, and gives its update to `begin_masked_sum`."""
+        """Whether this member answers a call only with Ready, and contributes its update to the masked sum."""
         return False
 
     def is_masked(self, slots: Slots) -> bool:
-        """Whether an answer for these slots is such a report."""
+        """Whether an answer for these slots stands for a masked update."""
         return False
 
     def reset(self) -> None:
-        """Give up the sum that is being collected."""
+        """Abandon the masked sum that is being collected."""
 
     def begin_masked_sum(
         self,
@@ -99,7 +106,11 @@ class HeadChannel(Struct):
         ready_members: Mapping[str, MemberInput],
         now: float,
     ) -> list[Command]:
-        """Begin to collect the sum of these members' masked updates. label: of the checkpoint that will hold it."""
+        """Start collecting the sum of the masked updates of `ready_members`.
+
+        `instance` is the head's (view, incarnation), and `checkpoint_label` labels the checkpoint that will hold the
+        sum.
+        """
         return []
 
     @property
@@ -107,13 +118,17 @@ class HeadChannel(Struct):
         return False
 
     def can_handle(self, event: Event) -> bool:
-        """Whether the event is a message or an op of `begin_masked_sum`."""
+        """Whether the event is a message or an op result that belongs to the masked sum."""
         return False
 
     def handle(
         self, event: Event, children: Mapping[str, Child], template: Ref | None, now: float
     ) -> tuple[list[Command], SumUnmasked | AttemptAbandoned | AggregationFailed | None]:
-        """Take such an event, or Joined, Left or Woke. Returns commands, and how `begin_masked_sum` has ended. like: None if the round only evaluates."""
+        """Handle an event that `can_handle` accepts, or a Joined, Left or TimerFired event.
+
+        Return the commands, and the outcome if the masked sum has ended. `template` is None if the round only
+        evaluates.
+        """
         return [], None
 
     def round_metrics(self, inputs: Iterable[MemberInput]) -> Metrics:
@@ -126,51 +141,51 @@ class HeadChannel(Struct):
     def waiting(
         self, is_stalled: bool, answer_count: int, empty_members: tuple[str, ...], since: float
     ) -> Waiting | None:
-        """Return what the sum waits for. deserted, empty: as in ClusterHead."""
+        """Return what the masked sum is waiting for. `is_stalled` and `empty_members` are those of ClusterHead."""
         return None
 
     def problem_note(self) -> str | None:
-        """Return what has gone wrong with the sums, for the user, or None."""
+        """Return a note for the user on what has gone wrong with the masked sums, or None."""
         return None
 
 
 class MemberChannel(Struct):
-    """The member's end: takes calls with whole models, and sends the trained weights as they are."""
+    """The member's end of a plain channel, which receives full models and sends the trained weights as they are."""
 
     @property
     def is_stateless(self) -> bool:
-        """Whether the channel needs no checkpoint to make the same update again."""
+        """Whether the channel can produce the same update again without a checkpoint."""
         return True
 
     def receive(self, event: Event, member: ClusterMember, now: float) -> ReceiveResult:
-        """Take any event before the machine does."""
+        """Inspect an event before the machine handles it."""
         match event:
             case Delivered(sender, Call(model=UnsetType()) as call) if member.accepts_from(sender, call):
                 return call
         return None
 
     def find_for_resend(self, call: Call) -> SentUpdate | None:
-        """Return the update that was encoded for this round and model already."""
+        """Return the update that has already been encoded for this round and model, if there is one."""
         return None
 
     def skip_training_op(self, call: Call, tag: Tag) -> RunOp | None:
-        """Return the op of `encode` if the trainer is to send what it has held back, without training."""
+        """Return an op to run in place of training, if the trainer should only send its error-feedback residual."""
         return None
 
     def encode(self, call: Call, trained_weights: Ref, tag: Tag, examples: int, metrics: Metrics) -> RunOp | None:
-        """Return the op that makes an update of the trained weights; None if they travel as they are."""
+        """Return the op that encodes the trained weights as an update, or None if they are sent as they are."""
         return None
 
     def on_encoded(self, call: Call, event: OpCompleted, now: float) -> SentUpdate:
-        """Take the end of that op. The machine must save before it sends the update."""
+        """Return the update that the encoding op has made. The machine must save a checkpoint before it sends it."""
         raise TypeError("a plain channel encodes nothing")
 
     def send_input(self, call: Call, member: ClusterMember) -> list[Command]:
-        """Return the messages that give the member's input to the head."""
+        """Return the messages that send the member's input to the head."""
         return member.send_input(call)
 
     def metric_commands(self, metrics: Metrics) -> list[Command]:
-        """Return the gauges of a training that the node may show."""
+        """Return the commands that report those training metrics which the node may reveal."""
         return report_loss(metrics)
 
 

@@ -1,7 +1,9 @@
-"""The compressed forms of a cluster's channels (ADR 41), which let head and members go on with ordinary Calls. Pure.
+"""The compressed channels of a cluster (ADR 41), which let the head and its members keep working with plain Calls.
 
-Only the root codes models. A head sends each Call as a CodedClusterCall with the root's changes as they are, decodes the updates, and passes stamps up
-and receipts down. A member follows the root's reference model, and turns each CodedClusterCall back into a Call.
+Only the root encodes models. Its *reference model* is the model that every node can rebuild from the encoded changes. A
+head sends each Call as a CodedClusterCall that carries the root's changes unaltered, and decodes its members' updates.
+It passes the ids of the updates up, and the root's *receipts*, which say which updates were counted, down. A member
+rebuilds the reference model and turns each CodedClusterCall back into a Call.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ from fog_learning.protocols.tree.subtrees import SubtreeIndex
 
 
 class Downlink(NamedTuple):
-    """The reference model that a member is to follow, the changes that have led to it, and with `up: auto` the codec of its update."""
+    """The reference model for a member, the changes that led to it, and with `up: auto` the codec for its update."""
 
     model: HeldModel
     change_log: ChangeLog
@@ -56,37 +58,45 @@ class Downlink(NamedTuple):
 
 
 class ModelSource(Protocol):
-    """Where a head's channel gets its models: the root codes them, and an aggregator receives them from its parent."""
+    """Where a head's channel gets its models. The root encodes them, and an aggregator gets them from its parent."""
 
     def downlink(self, member: str) -> Downlink: ...
 
     def record_sent(self, member: str, model: ModelDelivery | None) -> None:
-        """Note a message to the member. model: that of a call; None for the answer to its Lagging."""
+        """Record a message to the member. `model` is what a call delivers, or None for a catch-up reply."""
 
 
 def sender_key(slot: int, task: str) -> str:
-    """The name of a sender in stamps and receipts: its slot, or the task of a head."""
+    """Return the key of a sender in update ids and receipts: a trainer's slot, or a head's task id."""
     return task if slot < 0 else str(slot)
 
 
 class CompressedHeadChannel(HeadChannel, dict=True):
-    """Passes the root's coded changes on, and decodes the members' updates. Each step of its machine must begin with `receive`."""
+    """The head's end, which forwards the root's encoded changes and decodes the members' updates.
+
+    Each step of the machine that owns it must begin with `receive`.
+    """
 
     allowed_schemes: list[Scheme] = field(name="allowed")
-    """The codecs of the members' updates."""
+    """The codecs that the members' updates may use."""
     base: HeldModel | None = None
     """The reference model of the newest round."""
     receipts: dict[str, Receipt] = field(default_factory=dict)
-    """For the senders below this head, by `sender_key`."""
+    """The receipts for the senders below this head, by `sender_key`."""
     sent_digests: dict[str, int] = field(default_factory=dict, name="told")
-    """Member -> digest of the last model that it was sent."""
+    """The digest of the last model that was sent to each member."""
     update_ids: dict[str, dict[str, UpdateId]] = field(default_factory=dict, name="stamps")
-    """Member -> the stamps of its update in this round."""
+    """The ids that came with each member's update in this round."""
     deferred_catch_ups: dict[str, int] | None = field(default=None, name="held_back")
-    """Member -> its Lagging, while an op makes `base`; None at all other times."""
+    """The digests in the members' catch-up requests, kept while an op rebuilds `base`. It is None at all other times.
+    """
 
     def receive(self, event: Event, source: ModelSource, children: Mapping[str, Child]) -> list[Command]:
-        """Take any event before the head does. A Lagging before the first round has no answer: the next call says `again`."""
+        """Inspect an event before the head handles it, and answer catch-up requests.
+
+        A request that arrives before the first round is not answered. The next call has `rejoined` set, so the member
+        asks again.
+        """
         self._source = source  # not a field, so that the checkpoint holds the models only once
         match event:
             case Restored():
@@ -103,7 +113,6 @@ class CompressedHeadChannel(HeadChannel, dict=True):
         return []
 
     def open_round(self, base: HeldModel, receipts: Mapping[str, Receipt]) -> None:
-        """Begin a round."""
         self.base, self.receipts, self.update_ids = base, dict(receipts), {}
 
     def status_note(self) -> str:
@@ -114,7 +123,7 @@ class CompressedHeadChannel(HeadChannel, dict=True):
     def send_calls(
         self, calls: Mapping[str, Call], children: Mapping[str, Child], subtrees: SubtreeIndex, latest: bool = True
     ) -> list[Command]:
-        """No member passes a CodedClusterCall on, so each one may replace an earlier one."""
+        """Send the calls in encoded form. No member relays such a call, so each may replace an earlier one."""
         receipts_by_member = self._receipts_by_member(children, subtrees) if calls else {}
         return [
             Send(name, self._coded_call(name, call, receipts_by_member.get(name, {})), latest=True)
@@ -124,7 +133,7 @@ class CompressedHeadChannel(HeadChannel, dict=True):
     def _receipts_by_member(
         self, children: Mapping[str, Child], subtrees: SubtreeIndex
     ) -> dict[str, dict[str, Receipt]]:
-        """Member -> its receipt and those of the senders below it."""
+        """Return, for each member, its receipt and those of the senders below it."""
         member_by_key = {sender_key(child.slot, name): name for name, child in children.items()}
         receipts_by_member: dict[str, dict[str, Receipt]] = {}
         for key, receipt in self.receipts.items():
@@ -135,7 +144,7 @@ class CompressedHeadChannel(HeadChannel, dict=True):
         return receipts_by_member
 
     def _coded_call(self, name: str, call: Call, receipts: dict[str, Receipt]) -> CodedClusterCall:
-        """A member whose model is unknown gets the last change, and asks if that is not enough."""
+        """Encode a call. A member whose model is unknown gets the last change, and asks for more if it needs to."""
         downlink, is_model_unknown = self._source.downlink(name), name not in self.sent_digests
         last_change = downlink.change_log.changes.get(downlink.model.digest)
         delivery = self._delivery_since(
@@ -180,7 +189,7 @@ class CompressedHeadChannel(HeadChannel, dict=True):
         tag: Tag,
         excluded_blocks: str,
     ) -> tuple[RunOp, Ref | None]:
-        """Also keep the stamps of those senders for which the member may speak."""
+        """Return the op that decodes an update, and keep the update ids of the senders that the member may report."""
         slots = {str(slot) for slot in update.slots}
         self.update_ids[name] = {
             key: update_id
@@ -210,30 +219,31 @@ class CompressedHeadChannel(HeadChannel, dict=True):
         return merge_decoded_op(aggregation, models, template, running_sum, tag)
 
     def update_ids_of(self, members: Iterable[str]) -> dict[str, UpdateId]:
-        """Return the stamps of all senders in the updates of these members."""
+        """Return the update ids of all senders that have contributed to the updates of these members."""
         return {key: update_id for name in sorted(members) for key, update_id in self.update_ids[name].items()}
 
 
 class CompressedMemberChannel(MemberChannel):
-    """Follows the root's reference model, and encodes a trainer's updates.
+    """The member's end, which rebuilds the root's reference model and encodes a trainer's updates.
 
-    It also takes plain calls, because a job may leave its lowest clusters plain, and a trainer may move between the two kinds.
+    It also accepts plain calls, because a job may leave its lowest clusters uncompressed, and a trainer may move
+    between the two kinds of cluster.
     """
 
     client: CompressedClientChannel = field(name="channel")
     head: str = ""
     call: CodedClusterCall | None = None
-    """The newest call of `head`."""
+    """The newest call from `head`."""
     is_call_pending: bool = field(default=False, name="due")
-    """The owner has not got that call yet."""
+    """Whether `call` has yet to be handed to the machine."""
     is_rebuilding: bool = field(default=False, name="running")
-    """An op of `client` is making the model."""
+    """Whether an op of `client` is rebuilding the model."""
     awaits_catch_up: bool = field(default=False, name="asked")
-    """A Lagging is not answered yet."""
+    """Whether a ModelCatchUpRequest is still unanswered."""
 
     @property
     def receipts(self) -> dict[str, Receipt]:
-        """Those of the newest call."""
+        """The receipts in the newest call."""
         return {} if self.call is None else self.call.receipts
 
     @property
@@ -278,7 +288,7 @@ class CompressedMemberChannel(MemberChannel):
         return self._follow_reference_model()
 
     def _follow_reference_model(self) -> Call | list[Command]:
-        """Return the newest call once its model is here, and until then the next op or request that leads to the model."""
+        """Return the newest call once its model is available. Until then, return the op or request to get it."""
         call = self.call
         if call is None or not self.is_call_pending or self.is_rebuilding:
             return []

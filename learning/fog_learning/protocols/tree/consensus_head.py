@@ -1,13 +1,18 @@
-"""One consensus of a cluster, from the side of its head: links and turns of the members, their error, the hand-in of the result.
+"""The head's side of a consensus: it assigns links and iterations, measures the error, and fetches the result.
 
-| op     | inputs              | numbers in     | outputs | numbers out |
-|--------|---------------------|----------------|---------|-------------|
-| spread | sketch0, sketch1 …  | m0, m1 …, exact |        | error       |
+`consensus_member.py` explains epochs, and the value y and mass m that each member holds.
 
-error: max over the members of |y_i/m_i - sum(y)/sum(m)|, Euclidean norm over all parameters. exact = 1: from the values themselves;
-otherwise from their sketches, times sqrt(2): an upper bound of the true error, at most twice as large, with a chance of failure below 1 in 10^4.
+| op     | inputs             | params          | outputs | metrics |
+|--------|--------------------|-----------------|---------|---------|
+| spread | sketch0, sketch1 … | m0, m1 …, exact |         | error   |
 
-Members that move may fall into several parts. Each part agrees by itself, and the head averages one result of each.
+The consensus error is the largest |y_i/m_i - sum(y)/sum(m)| of any member, in the Euclidean norm over all parameters.
+With `exact` = 1 it is computed from the values themselves. Otherwise it is computed from their sketches (random
+projections) and multiplied by sqrt(2). That gives an upper bound of at most twice the true error, which fails with a
+probability below 1 in 10^4.
+
+The graph of mobile members may have several connected components. Each then agrees separately, and the head averages
+one result from each.
 """
 
 from __future__ import annotations
@@ -49,11 +54,19 @@ from fog_learning.strategies.commands import accept_update_op, merge_updates_op
 DEFAULT_TOLERANCE: Final = 0.4
 """The default of `consensus.tolerance`."""
 RELATIVE_ROUNDING_ERROR: Final = 2.0**-20
-"""Of a model's norm: what sixteen roundings to float32 can move it, on its way to the root. No turn lowers this."""
+"""How far sixteen roundings to float32 on the way to the root can move a model, as a fraction of its norm.
+
+More iterations cannot reduce this error.
+"""
 
 
 class ConsensusLeader(Struct):
-    """The state of the newest epoch. An epoch begins from the members' inputs; the head decides when."""
+    """The head's state of the newest consensus epoch. ClusterHead decides when an epoch starts.
+
+    `begin_epoch` starts the members from their inputs. Once `record_done` has all their reports, `measure_error` runs.
+    Then either `add_iterations_if_needed` extends the epoch, or `request_result` fetches the result in one or more
+    slices. If the graph has several components, each component's result takes the place of a slice.
+    """
 
     task_id: str = field(name="me")
     seed: int
@@ -62,31 +75,34 @@ class ConsensusLeader(Struct):
     epoch: Epoch = ()
     epoch_count: int = field(default=0, name="epochs")
     members: tuple[str, ...] = ()
-    """Members of the epoch, in index order of its graph."""
+    """The members of the epoch, in the order of their indices in its graph."""
     broken_links: list[tuple[str, str]] = field(default_factory=list, name="broken")
-    """Sorted pairs of members that do not reach each other; a pair stays out until one of them is a new instance."""
+    """The sorted pairs of members that cannot reach each other.
+
+    A link is tried again when one of its ends restarts, or when a new round needs it to connect the cluster.
+    """
     iterations: int = field(default=0, name="turns")
     done_reports: dict[str, ConsensusDone] = field(default_factory=dict, name="settled")
     slice_senders: dict[int, str] = field(default_factory=dict, name="pulled")
-    """slice -> member asked for it; '' before a member is."""
+    """The member that was asked for each slice, or an empty string until one is chosen."""
     slices: dict[int, Ref] = field(default_factory=dict)
     error: float = 0.0
     error_metrics: Metrics | UnsetType = field(default=UNSET, name="measured")
-    """All numbers of `error_op`, until the round ends."""
+    """All metrics that `error_op` returned, kept until the round ends."""
     contacts: dict[str, dict[str, float]] | UnsetType = UNSET
-    """If the members move: member -> neighbour -> job time at which it expects to lose that one."""
+    """With mobile members, the job time at which each member expects to lose contact with each of its neighbours."""
     component_by_member: dict[str, int] | UnsetType = field(default=UNSET, name="parts")
-    """Member -> its part of the epoch's graph, if there are several."""
+    """The connected component of each member, if the epoch's graph has several."""
 
     # -- graphs ----------------------------------------------------------------------------
 
     def build_graph(self, n: int) -> Graph:
-        """Graph of n members that all reach each other."""
+        """Return the job's graph for `n` members, assuming that no link is broken."""
         settings = self.settings
         return make_graph(settings.graph, n, self.seed, settings.radius, settings.degree, settings.rewire)
 
     def iterations_for(self, graph: Graph) -> int:
-        """Turns of a consensus on this graph, by the rules of the job; with `auto` an estimate."""
+        """Return how many iterations the job's settings give for this graph. With `auto` it is an estimate."""
         if len(graph) < 2:
             return 0
         settings = self.settings
@@ -103,12 +119,12 @@ class ConsensusLeader(Struct):
         )
 
     def record_contacts(self, name: str, contacts: Mapping[str, float] | UnsetType, now: float) -> None:
-        """Note the contacts of a member that is ready."""
+        """Record how many more seconds a ready member expects each of its neighbours to stay in range."""
         if contacts is not UNSET and self.contacts is not UNSET:
             self.contacts[name] = {other: now + seconds for other, seconds in contacts.items()}
 
     def retry_needed_links(self, names: Sequence[str]) -> None:
-        """Try broken links again that a cluster of these sorted names needs to be connected, so that no member stays out for ever."""
+        """Restore the broken links needed to connect the sorted `names`, so that no member stays out for ever."""
         connected_components = components(remove_edges(full_graph(len(names)), self._broken_edges(names)))
         component_of = {
             names[index]: component_index
@@ -118,15 +134,15 @@ class ConsensusLeader(Struct):
         self.broken_links = [(a, b) for a, b in self.broken_links if component_of.get(a) == component_of.get(b)]
 
     def break_links(self, name: str, missing: tuple[str, ...]) -> None:
-        """The members in `missing` are silent towards `name`: break these links."""
+        """Mark the links between `name` and its silent neighbours `missing` as broken."""
         self.broken_links = sorted({*self.broken_links, *((min(name, other), max(name, other)) for other in missing)})
 
     def restore_links_of(self, name: str) -> None:
-        """The member is a new instance: try its broken links again."""
+        """Restore the broken links of a member that has restarted."""
         self.broken_links = [pair for pair in self.broken_links if name not in pair]
 
     def _broken_edges(self, names: Sequence[str]) -> set[tuple[int, int]]:
-        """The broken pairs as indices into these sorted names."""
+        """Return the broken links as pairs of indices into the sorted `names`."""
         return {(names.index(a), names.index(b)) for a, b in self.broken_links if a in names and b in names}
 
     # -- an epoch --------------------------------------------------------------------------
@@ -134,8 +150,15 @@ class ConsensusLeader(Struct):
     def begin_epoch(
         self, examples: dict[str, int], lineage: Lineage, round_number: int, now: float = 0.0, share_s: float = 0.0
     ) -> list[Command]:
-        """Begin an epoch from the inputs of these members, in round `number`. examples: by name, sorted; line: that of the call, then this
-        instance's. share_s: seconds to send one share."""
+        """Start an epoch from the members' inputs, and return the messages that tell each member its links.
+
+        Args:
+            examples: The example count of each ready member, sorted by name.
+            lineage: The lineage of the call, followed by that of this head's instance.
+            round_number: The round of the cluster.
+            now: The job time.
+            share_s: The seconds that it takes to send one share to a neighbour.
+        """
         names = list(examples)
         graph = self.build_graph(len(names))
         broken_edges = self._broken_edges(names)
@@ -154,7 +177,7 @@ class ConsensusLeader(Struct):
                 }
         elif broken_edges & edges_of(graph):
             graph = remove_edges(graph, broken_edges)
-            component = components(graph)[0]  # members outside the largest part sit this round out
+            component = components(graph)[0]  # members outside the largest component miss this round
             graph, names = subgraph(graph, component), [names[old_index] for old_index in component]
         self.members, self.iterations = (
             tuple(names),
@@ -176,12 +199,12 @@ class ConsensusLeader(Struct):
         ]
 
     def record_done(self, name: str, message: ConsensusDone) -> bool:
-        """A member's turns are done; returns whether those of all members are."""
+        """Record that a member has done its iterations, and return whether all members have."""
         self.done_reports[name] = message
         return len(self.done_reports) == len(self.members)
 
     def error_op(self) -> RunOp:
-        """The op that measures the error; it ends with `tag`."""
+        """Return the op that measures the consensus error. Its tag is `error_op_tag`."""
         reports = [self.done_reports[name] for name in self.members]
         params: dict[str, float | int | str] = {f"m{i}": report.mass for i, report in enumerate(reports)}
         params["exact"] = int(all(report.is_exact for report in reports))
@@ -192,7 +215,10 @@ class ConsensusLeader(Struct):
         )
 
     def measure_error(self, template: Ref, excluded_blocks: str) -> list[Command]:
-        """As `error_op`. With `turns: auto` it also measures the length of the mean update from the weights `template`."""
+        """Return the ops that measure the error. With `turns: auto` they also measure the length of the mean update.
+
+        That length is the distance of the mean from the weights `template`.
+        """
         error_op, base_sketch = self.error_op(), Handle("base-sketch")
         if self.settings.turns != "auto":
             return [error_op]
@@ -211,7 +237,7 @@ class ConsensusLeader(Struct):
         ]
 
     def error_bound(self) -> float:
-        """How far the pulled result is at most from the mean of the members' inputs."""
+        """Return an upper bound on the distance between the fetched result and the mean of the members' inputs."""
         return self._combined_error(self.slice_senders.values()) + self._rounding_error
 
     @property
@@ -222,12 +248,16 @@ class ConsensusLeader(Struct):
         return (self.error_metrics or {}).get(f"error{self.members.index(name)}", self.error)
 
     def _combined_error(self, senders: Iterable[str]) -> float:
-        """Parts are averaged, whereas each slice may hold all of its member's error."""
+        """Return the error of a result that is fetched from these members.
+
+        Components are averaged, so the largest error bounds theirs. Slices are concatenated, and each may hold all of
+        its sender's error.
+        """
         errors = [self._error_of(name) for name in senders]
         return max(errors) if self.component_by_member else math.hypot(*errors)
 
     def _holders(self, slice_index: int) -> list[str]:
-        """Members that hold this slice of the result, or that of this part."""
+        """Return the members that can send this slice of the result, or the result of this component."""
         return [
             name
             for name in sorted(self.done_reports)
@@ -236,7 +266,7 @@ class ConsensusLeader(Struct):
 
     @property
     def _slice_indices(self) -> range:
-        """The parts of the graph, or else the slices of the result."""
+        """The indices of the graph's components if it has several, and otherwise those of the result's slices."""
         return range(
             len(set(self.component_by_member.values()))
             if self.component_by_member
@@ -247,16 +277,16 @@ class ConsensusLeader(Struct):
 
     @property
     def is_result_available(self) -> bool:
-        """Whether the members that are left hold the whole result."""
+        """Whether the remaining members can still send the full result."""
         return all(map(self._holders, self._slice_indices))
 
     @property
     def error_op_tag(self) -> tuple[str | int, ...]:
-        """Tag of the op that measures these turns of this epoch."""
+        """The tag of the op that measures the error after the current iterations of this epoch."""
         return ("spread", self.iterations, *self.epoch)
 
     def add_iterations_if_needed(self) -> list[Command]:
-        """Add turns if the error is too large and all members are still there; otherwise []."""
+        """Extend the epoch if the error is too large and no member is lost. Otherwise return no commands."""
         settings = self.settings
         if self.iterations >= settings.max_turns or len(self.done_reports) < len(self.members):
             return []
@@ -281,13 +311,17 @@ class ConsensusLeader(Struct):
     # -- the result ------------------------------------------------------------------------
 
     def request_result(self, round_number: int, from_one_member: bool = False) -> list[Command]:
-        """Ask for the result. uplink: sample, and `from_one_member`: all of it from one member; diversity: a slice from each."""
+        """Ask the members for the result.
+
+        With `uplink: diversity`, each member sends one slice. With `uplink: sample` or `from_one_member`, one sends all
+        of it.
+        """
         slice_count = 1 if from_one_member else len(self._slice_indices)
         self.slice_senders, self.slices = dict.fromkeys(range(slice_count), ""), {}
         return self._request_slices(list(range(slice_count)), round_number)
 
     def on_member_lost(self, name: str, round_number: int) -> list[Command]:
-        """A member is gone: ask others for its slices, as their values hold its data, too."""
+        """Ask other members for the slices of a lost one. After the consensus, their values include its data too."""
         self.done_reports.pop(name, None)
         return (
             self._request_slices(
@@ -318,7 +352,10 @@ class ConsensusLeader(Struct):
         ]
 
     def _choose_senders(self, slice_indices: Iterable[int], slice_count: int, round_number: int) -> Iterator[str]:
-        """The owner of each slice, or else a random member that holds it. Choosing by error instead could favour one member's data in every round."""
+        """Yield a sender for each slice: the member with the slice's index, or else a random one that holds it.
+
+        Choosing by error instead could favour one member's data in every round.
+        """
         random_holders = self.random_holders(sorted(self.done_reports), round_number)
         for slice_index in slice_indices:
             if self.component_by_member:
@@ -331,7 +368,7 @@ class ConsensusLeader(Struct):
                 )
 
     def random_holders(self, holders: Sequence[str], round_number: int) -> Iterator[str]:
-        """Random members of the sorted `holders` to ask in round `number`, a function of the seed."""
+        """Yield random members of the sorted `holders` for ever. The sequence is fixed by the seed and the round."""
         rng = random.Random(f"uplink/{self.seed}/{self.task_id}/{round_number}/{len(holders)}")
         while True:
             yield rng.choice(holders)
@@ -343,12 +380,12 @@ class ConsensusLeader(Struct):
         return self.slice_senders.get(slice_index) == name and len(self.slice_senders) == slice_count
 
     def store_slice(self, slice_index: int, weights: Ref) -> bool:
-        """Take a slice; returns whether all are there."""
+        """Store a slice, and return whether all slices have arrived."""
         self.slices[slice_index] = weights
         return len(self.slices) == len(self.slice_senders)
 
     def join_op(self, template: Ref, tag: Tag, excluded_blocks: str) -> RunOp:
-        """The op that checks the result beside weights of the same form, and puts its slices together."""
+        """Return the op that assembles the slices and checks the result against the tensors of `template`."""
         if len(self.slices) == 1:
             return RunOp("vet", {"add": self.slices[0], "like": template}, tag, {"without": excluded_blocks})
         return RunOp(
@@ -364,7 +401,10 @@ class ConsensusLeader(Struct):
     def average_components(
         self, examples: Mapping[str, int], template: Ref, tag: Tag, excluded_blocks: str
     ) -> list[Command]:
-        """In place of `join_op`: the ops that average the parts' results. One that is refused fails with the tag ("part", member, *epoch)."""
+        """Return the ops that average the components' results, which run in place of `join_op`.
+
+        If a result is refused, its op fails with the tag ("part", member, *epoch).
+        """
         assert self.component_by_member
         running_sum, aggregation = Handle(f"parts-{self.epoch_count}"), Aggregation()
         examples_by_component = [
@@ -385,7 +425,7 @@ class ConsensusLeader(Struct):
         return [*add_ops, merge_updates_op(aggregation, (), template, running_sum, tag)]
 
     def waiting(self, awaits_result: bool, since: float) -> Waiting:
-        """For the members' turns or, pulling, for the result."""
+        """Describe the wait for the members' iterations or, with `awaits_result`, for the slices of the result."""
         if awaits_result:
             awaited_tasks = tuple(
                 name for slice_index, name in self.slice_senders.items() if slice_index not in self.slices

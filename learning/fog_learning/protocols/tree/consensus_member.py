@@ -1,20 +1,23 @@
-"""One node's part of an average consensus: the turns of one epoch, sans-IO. Used by fog (led by a head) and by gossip.
+"""One node's part in an average consensus, without I/O. `fog` uses it under a cluster head, and `gossip` without one.
 
-An **epoch** fixes members, links, weights and the number of turns. It begins from the inputs (w_i, n_i); if a member or a
-link changes, a new epoch begins from the same inputs and the old one's values are forgotten, so that no data is counted
-twice or lost. In each turn a node sends its y (in the dtype of the model) and m to its neighbours, and adds
-sum_j W_ij (y_j - y_i) of the *sent* values, including its own: rounding on the wire then moves the nodes, never the sum.
+Node i has the input (w_i, n_i), which is its weights and its example count. It holds a *value* y_i, initially n_i w_i,
+and a *mass* m_i, initially n_i. Its estimate of the weighted mean is y_i / m_i. In each iteration (a "turn" in job
+files) it sends its neighbours a *share*: y in the model's dtype, and m. It then adds sum_j W_ij (y_j - y_i), computed
+from the values as they were sent, including its own. Rounding on the wire may therefore move a node, but never changes
+the sum over all nodes.
 
-| op      | inputs                    | numbers in      | outputs      | numbers out |
-|---------|---------------------------|-----------------|--------------|-------------|
-| pair    | weights, before           | n, gain         | value, sent  |             |
-| mix     | value, sent, from0, from1 … | w0, w1 …, m, m0, m1 …, clip | value, sent | change, kept0 …, bad |
-| sketch  | value                     | size, seed      | sketch       | exact       |
-| settle  | value                     | m, part, of     | weights      |             |
+An *epoch* fixes the members, links, mixing weights W and number of iterations. If a member or a link changes, a new
+epoch starts from the same inputs and the old values are forgotten, so that no data is lost or counted twice.
 
-value: y = n w in float64, with `weights_before` y = n (before + gain (w - before)); sent: y in the model's dtype; change: Euclidean norm of what the turn added; sketch: a random linear
-projection of y to `size` numbers (y itself if it is not longer: exact = 1); settle: y / m in the model's dtype, of = 1: as weights,
-of > 1: slice number `part` of `of`, flat.
+| op     | inputs                      | params                      | outputs     | metrics              |
+|--------|-----------------------------|-----------------------------|-------------|----------------------|
+| pair   | weights, before             | n, gain                     | value, sent |                      |
+| mix    | value, sent, from0, from1 … | w0, w1 …, m, m0, m1 …, clip | value, sent | change, kept0 …, bad |
+| sketch | value                       | size, seed                  | sketch      | exact                |
+| settle | value                       | m, part, of                 | weights     |                      |
+
+`pair` makes y from the input, and `mix` does one iteration. `sketch` projects y to a few numbers from which the error
+can be estimated, and `settle` returns y / m. `ops/consensus.py` describes their arguments.
 """
 
 from __future__ import annotations
@@ -28,16 +31,22 @@ from fog_common.wire.types import MAX_FLEET_ITEMS, AnyFloat, NonNegativeFloat, N
 from fog_learning.protocols.tree.share_channel import PLAIN_SHARE_CHANNEL, PublicCopies, ShareChannel
 
 MAX_MASS: Final = 2.0**53
-"""Of any member."""
+"""The upper limit on the mass of any member."""
 MASS_TOLERANCE: Final = 1e-9
 ContactTimes = Annotated[dict[ShortStr, NonNegativeFloat], Meta(max_length=MAX_FLEET_ITEMS)]
-"""Task in range of a node that moves -> seconds for which it is expected to stay so."""
+"""How many more seconds a mobile node expects each task in its range to stay there."""
 Epoch = NonNegativeInts
-"""Ordered name of an epoch: a later epoch replaces an earlier one. fog: the head's line, its view and incarnation, a count, the round."""
+"""The id of an epoch. Ids are ordered, and a later epoch replaces an earlier one.
+
+In `fog` it consists of the call's lineage, the head's view and incarnation, a counter, and the round.
+"""
 
 
 class ConsensusShare(Struct, frozen=True, tag="Share"):
-    """Member -> neighbour: the sender's pair (y, m) before the turn. The receiver drops shares of older epochs and keeps those of newer ones."""
+    """Member -> neighbour: the sender's value and mass before an iteration.
+
+    The receiver drops shares of older epochs, and keeps those of newer ones until it starts that epoch.
+    """
 
     epoch: Epoch
     iteration: Round = field(name="turn")
@@ -46,33 +55,46 @@ class ConsensusShare(Struct, frozen=True, tag="Share"):
 
 
 class ConsensusState(Struct):
-    """State of one member in one epoch."""
+    """One member's state in one epoch of a consensus.
+
+    Phases:
+
+    - `idle`: No epoch is running. `begin_epoch` starts a newer epoch from any phase.
+    - `pairing`: An op makes the value and the first share from the input.
+    - `waiting`: The member has sent its share of this iteration, and waits for that of every neighbour.
+    - `mixing`: An op mixes the shares. The member then returns to `waiting`, unless this was the last iteration.
+    - `settled`: All iterations are done. `extend` can add more.
+
+    An iteration uses exactly one share from each neighbour, of the same epoch and iteration, so both ends of a link mix
+    the same values. Shares that arrive early wait in `inbox`.
+    """
 
     epoch: Epoch = ()
     link_weights: dict[str, float] = field(default_factory=dict, name="links")
-    """Neighbour (task id) -> W_ij, in sorted order."""
+    """The mixing weight W_ij of each neighbour, sorted by task id."""
     iterations: int = field(default=0, name="turns")
-    """Number of turns of the epoch."""
+    """The number of iterations in the epoch."""
     iteration: int = field(default=0, name="turn")
-    """Number of turns done."""
+    """The number of iterations that are done."""
     mass: float = 0.0
-    """m_i."""
     phase: Literal["idle", "pairing", "waiting", "mixing", "settled"] = "idle"
     value: Ref | None = None
     sent_value: Ref | None = field(default=None, name="sent")
     last_change_norm: float = field(default=0.0, name="change")
-    """Euclidean norm of what the last turn added."""
+    """The Euclidean norm of what the last iteration added to the value."""
     inbox: dict[str, list[ConsensusShare]] = field(default_factory=dict)
-    """Unused shares by sender, of this epoch or of one that has not begun here."""
+    """The unused shares of each sender, of this epoch or of one that has not started here yet."""
     clip: float = 0.0
-    """Longest difference between two neighbours' models that counts as it is (He et al. 2022, ClippedGossip); a longer one counts as one of
-    this length, at both ends of the link, so that the sum over all stays. 0: any."""
+    """The length to which the difference between two neighbours' models is clipped, or 0 for no clipping.
+
+    This is ClippedGossip (He et al. 2022). Both ends of a link clip alike, so the sum over all nodes is preserved.
+    """
     max_mass: float = field(default=MAX_MASS, name="most")
-    """Largest n of the members, and so, but for rounding, the largest m in any turn: a share with more does not count."""
+    """The largest example count of any member. Mixing cannot exceed it, so a share with a larger mass is dropped."""
     got_invalid_share: bool = field(default=False, name="spoiled")
-    """A neighbour's share did not fit ours, and counts as one that never came."""
+    """Whether a neighbour's share did not match this node's model. It is treated as if it had never arrived."""
     public_copies: PublicCopies | None = field(default=None, name="copies")
-    """With compression; every epoch then has the same links, and runs to its end."""
+    """The state of compression, if it is used. Every epoch must then have the same links and run to its end."""
 
     @property
     def channel(self) -> ShareChannel:
@@ -89,9 +111,18 @@ class ConsensusState(Struct):
         weights_before: Ref | None = None,
         gain: float = 1.0,
     ) -> list[Command]:
-        """Begin an epoch from the input (weights, n). An epoch that is not newer is ignored.
+        """Start an epoch, unless it is no newer than the current one.
 
-        most: largest n of the members. before: the weights before the training; the input is then before + gain (weights - before).
+        Args:
+            epoch: The id of the epoch.
+            link_weights: The mixing weight of each neighbour.
+            iterations: The number of iterations to do.
+            weights: This node's trained weights.
+            n: This node's example count, which is its initial mass.
+            max_examples: The largest `n` of any member.
+            weights_before: The weights before training. If they are given, the input is weights_before + gain *
+                (weights - weights_before).
+            gain: The factor that scales the change made by training.
         """
         if epoch <= self.epoch:
             return []
@@ -127,14 +158,14 @@ class ConsensusState(Struct):
         ]
 
     def extend(self, iterations: int) -> list[Command]:
-        """Go on until `iterations` turns are done."""
+        """Continue until `iterations` iterations are done in total."""
         if iterations <= self.iterations or self.phase == "idle":
             return []
         self.iterations = iterations
         return self._send_shares() if self.phase == "settled" else []
 
     def receive_share(self, sender: str, share: ConsensusShare) -> list[Command]:
-        """Keep a neighbour's share until its turn; repeated and outdated shares are dropped."""
+        """Keep a neighbour's share until its iteration is due. Duplicate and outdated shares are dropped."""
         if (
             not 0 < share.mass < MAX_MASS
             or share.epoch < self.epoch
@@ -152,12 +183,12 @@ class ConsensusState(Struct):
         if any((other.epoch, other.iteration) == (share.epoch, share.iteration) for other in stored_shares):
             return []
         newest_epoch = max(other.epoch for other in [*stored_shares, share])
-        # of the epochs that have not begun here only the newest can still count
+        # Of the epochs that have not started here yet, only the newest can still be needed.
         self.inbox[sender] = [other for other in [*stored_shares, share] if other.epoch in (self.epoch, newest_epoch)]
         return self._mix_if_ready() if share.epoch == self.epoch else []
 
     def on_op_completed(self, event: OpCompleted) -> list[Command]:
-        """Go on after `pair_op` or `mix_op`; ops of another epoch are ignored."""
+        """Continue after a `pair` or `mix` op. Ops of another epoch are ignored."""
         match event.tag:
             case ("paired", *epoch) if tuple(epoch) == self.epoch and self.phase == "pairing":
                 self.value, self.sent_value = event.refs["value"], event.refs["sent"]
@@ -190,7 +221,7 @@ class ConsensusState(Struct):
         return []
 
     def missing_neighbours(self) -> tuple[str, ...]:
-        """Neighbours whose share of this turn is missing."""
+        """Return the neighbours whose share of this iteration has not arrived."""
         return (
             tuple(name for name in self.link_weights if self._current_share(name) is None)
             if self.phase == "waiting"
@@ -198,17 +229,17 @@ class ConsensusState(Struct):
         )
 
     def stop(self) -> None:
-        """Forget the values; a later epoch may begin."""
+        """Abandon the epoch and forget its values. A later epoch may still start."""
         self.phase, self.value, self.sent_value, self.link_weights, self.inbox = "idle", None, None, {}, {}
 
-    # -- inside --------------------------------------------------------------------------
+    # -- helpers -------------------------------------------------------------------------
 
     def _is_valid_share(self, share: ConsensusShare) -> bool:
-        """Whether a share belongs to this epoch and can be of one of its members."""
+        """Whether a share belongs to this epoch, and has a mass that one of its members could have."""
         return share.epoch == self.epoch and share.mass <= self.max_mass
 
     def _send_shares(self) -> list[Command]:
-        """Send the shares of the next turn, or settle after the last."""
+        """Send the shares of the next iteration, or settle after the last."""
         if self.iteration >= self.iterations:
             self.phase = "settled"
             return []
@@ -258,7 +289,7 @@ class ConsensusState(Struct):
         ]
 
     def _drop_used_shares(self) -> None:
-        """Drop the shares of the finished turn."""
+        """Drop the shares of the finished iteration."""
         for sender in list(self.inbox):
             later_shares = [
                 share
@@ -272,5 +303,5 @@ class ConsensusState(Struct):
 
 
 def sketch_seed(seed: int, epoch: Epoch, iteration: int) -> str:
-    """A new draw each time, so that a bad one does not stay."""
+    """Return the seed of a sketch. It differs each time, so that an unlucky projection is not repeated."""
     return "/".join(str(part) for part in (seed, *epoch, iteration))

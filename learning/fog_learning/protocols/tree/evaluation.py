@@ -1,4 +1,8 @@
-"""Federated evaluation in a tree: each head adds up the evaluations of its members, and the root gets the metrics that a star would. Pure."""
+"""Federated evaluation in a tree.
+
+Each head adds up its members' evaluations, so the root gets the same metrics as if every trainer reported to it
+directly.
+"""
 
 from __future__ import annotations
 
@@ -24,26 +28,29 @@ from fog_learning.core.noisy_accuracy import is_noisy
 from fog_learning.core.source_contributions import MAX_REPORTED_SLOTS
 
 EvaluationMode = Literal["first", "only"]
-"""What a call asks for. first: evaluate its weights, then train from them. only: evaluate them, which are the job's result."""
+"""How a call asks for an evaluation of its weights.
+
+With `first`, the trainers evaluate them and then train. With `only`, they are the job's result, and nobody trains.
+"""
 
 
 class EvaluationSums(Struct, frozen=True, omit_defaults=True):
     """The evaluation of one model on the held-out rows of one trainer, or of all trainers below a head."""
 
     subtotals: Annotated[tuple[Metrics, ...], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=(), name="parts")
-    """As in `core.evaluation_sums`. There are several only if the nodes report different metrics."""
+    """The subtotals of `core.evaluation_sums`. There are several only if the nodes report different metrics."""
     metric_by_slot: Annotated[dict[SlotNumber, AnyFloat], Meta(max_length=MAX_REPORTED_SLOTS)] = field(
         default={}, name="own"
     )
-    """From a head: the most important metric of each of the first slots alone."""
+    """The primary metric of each of the first slots on its own rows. Only a head fills this in."""
     metric_name: ShortStr = field(default="", name="metric")
-    """The name of that metric, in a job that chooses its metrics."""
+    """The name of the primary metric, in a job that chooses its metrics."""
 
     @classmethod
     def add_up(
         cls, answers: Iterable[tuple[Slots, EvaluationSums | UnsetType]], job_metrics: JobMetrics | UnsetType
     ) -> EvaluationSums:
-        """Add up what the members of a cluster sent for their slots."""
+        """Add up the evaluations of a cluster's members, each given with the slots that its sender covers."""
         sums = [evaluation._sanitised(slots, job_metrics) for slots, evaluation in answers if evaluation is not UNSET]
         metric_name = (
             ""
@@ -63,7 +70,7 @@ class EvaluationSums(Struct, frozen=True, omit_defaults=True):
         )
 
     def _sanitised(self, slots: Slots, job_metrics: JobMetrics | UnsetType) -> EvaluationSums:
-        """Keep what the sender can know of these slots. The metric of a single slot follows from its part."""
+        """Drop what a sender with these slots cannot know. A single slot's metric is derived from its subtotal."""
         parts = self.subtotals[: len(slots)]
         if len(slots) > 1 or not parts:
             min_value = 0.0 if job_metrics is UNSET else -inf
@@ -85,7 +92,7 @@ class EvaluationSums(Struct, frozen=True, omit_defaults=True):
         return EvaluationSums(parts, {} if value is None else {slots.members[0]: value}, metric_name)
 
     def round_metrics(self, job_metrics: JobMetrics | UnsetType) -> Metrics:
-        """Return the numbers for the record of the evaluated round."""
+        """Return the metrics for the record of the evaluated round."""
         federated_values = federated_metrics(dict(enumerate(self.subtotals)), job_metrics)
         return {name: value for name, value in federated_values.items() if not name.startswith(PER_SLOT_PREFIX)} | {
             f"{PER_SLOT_PREFIX}{slot}": value for slot, value in self.metric_by_slot.items()

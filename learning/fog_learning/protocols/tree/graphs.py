@@ -1,9 +1,11 @@
-"""Average consensus: graphs, Metropolis weights, speed of agreement (Xiao and Boyd 2004; Hosseinalipour et al. 2020, section IV).
+"""The graphs, Metropolis weights and convergence rates of average consensus.
 
-n nodes hold x_i(0). In each turn x_i <- x_i + sum_j W_ij (x_j - x_i) over the neighbours j, with W symmetric and its rows
-summing to 1: the sum of all x_i stays the same, and all x_i approach the mean. A weighted mean needs the pair
-(y_i, m_i) = (n_i w_i, n_i), both mixed alike; node i's estimate is y_i / m_i. This module is plain arithmetic on indices;
-fog_learning.protocols.tree.consensus_member exchanges the values.
+See Xiao and Boyd 2004, and Hosseinalipour et al. 2020, section IV. Each of n nodes holds a value x_i. In each
+iteration, x_i <- x_i + sum_j W_ij (x_j - x_i) over the neighbours j. If W is symmetric and its rows sum to 1, the sum
+of all x_i is preserved and every x_i approaches the mean. For a weighted mean, the nodes mix both parts of the pair
+(y_i, m_i) = (n_i w_i, n_i), and node i's estimate is y_i / m_i.
+
+This module only does arithmetic on node indices. `consensus_member.py` exchanges the values.
 """
 
 from __future__ import annotations
@@ -14,17 +16,21 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Literal
 
 Graph = tuple[tuple[int, ...], ...]
-"""Sorted indices of each node's neighbours. Undirected, without loops."""
+"""An undirected graph without loops, as the sorted indices of each node's neighbours."""
 MixingWeights = tuple[dict[int, float], ...]
-"""Row i of W: neighbour (and i itself) -> weight."""
+"""The rows of W. Row i maps each neighbour of node i, and i itself, to its weight."""
 GraphKind = Literal["full", "ring", "geometric", "small_world", "measured"]
-"""measured: full, less the links that turn out to be silent during the consensus."""
+"""The kinds of graph. `measured` is a full graph without the links that prove silent during the consensus."""
 
 # -- graphs --------------------------------------------------------------------------------
 
 
 def graph_from_edges(n: int, edges: set[tuple[int, int]]) -> Graph:
-    """The graph on n nodes with these edges, each given once in either direction. ValueError for a loop or an index out of range."""
+    """Return the graph on `n` nodes with these edges, each given in either direction.
+
+    Raises:
+        ValueError: If an edge is a loop, or has an index out of range.
+    """
     neighbours: list[set[int]] = [set() for _ in range(n)]
     for a, b in edges:
         if a == b or not (0 <= a < n and 0 <= b < n):
@@ -47,7 +53,10 @@ def ring_graph(n: int) -> Graph:
 
 
 def geometric_graph(n: int, radius: float, seed: int) -> Graph:
-    """n points in the unit square, linked up to `radius` apart; separate parts are linked by their closest points."""
+    """Return a graph of `n` random points in the unit square, linked if they are at most `radius` apart.
+
+    Separate components are then linked by their closest points.
+    """
     rng = random.Random(f"geometric/{seed}/{n}")
     points = [(rng.random(), rng.random()) for _ in range(n)]
     edges = {(a, b) for a in range(n) for b in range(a + 1, n) if math.dist(points[a], points[b]) <= radius}
@@ -55,7 +64,10 @@ def geometric_graph(n: int, radius: float, seed: int) -> Graph:
 
 
 def small_world_graph(n: int, degree: int, rewire: float, seed: int) -> Graph:
-    """Watts and Strogatz (1998): a ring with links to the `degree` nearest nodes, each link moved with probability `rewire`. Connected."""
+    """Return a connected small-world graph (Watts and Strogatz 1998).
+
+    It is a ring with links to the `degree` nearest nodes, each of which is moved with probability `rewire`.
+    """
     half = max(1, min(degree, n - 1) // 2)
     rng = random.Random(f"small_world/{seed}/{n}")
     edges: set[tuple[int, int]] = set()
@@ -77,7 +89,7 @@ def small_world_graph(n: int, degree: int, rewire: float, seed: int) -> Graph:
 def make_graph(
     kind: GraphKind, n: int, seed: int = 0, radius: float = 0.5, degree: int = 4, rewire: float = 0.2
 ) -> Graph:
-    """A connected graph of this kind on n >= 1 nodes; the same for the same arguments."""
+    """Return a connected graph of this kind on n >= 1 nodes. The same arguments give the same graph."""
     match kind:
         case "full" | "measured":
             return full_graph(n)
@@ -90,9 +102,10 @@ def make_graph(
 
 
 def multi_site_graph(sites: Sequence[str], make_site_graph: Callable[[int], Graph]) -> Graph:
-    """A graph `make_site_graph(members)` in each site, and one link between neighbouring sites (by name, the last beside the first).
+    """Return a graph with `make_site_graph(node_count)` inside each site, and one link between adjacent sites.
 
-    sites: the site of each node. Links inside a site are cheap; a link between sites crosses the uplinks of both.
+    `sites` names the site of each node. The sites form a ring in the order of their names. Links inside a site are
+    cheap, whereas a link between sites crosses the uplinks of both.
     """
     members = {site: [node for node, node_site in enumerate(sites) if node_site == site] for site in sorted(set(sites))}
     edges: set[tuple[int, int]] = set()
@@ -113,9 +126,16 @@ def multi_site_graph(sites: Sequence[str], make_site_graph: Callable[[int], Grap
 def contact_graph(
     names: Sequence[str], contacts: Mapping[str, Mapping[str, float]], now: float, needed_s: Callable[[Graph], float]
 ) -> Graph:
-    """The graph of nodes that move, which may have several parts. contacts: node -> neighbour -> when it expects to lose that one.
+    """Return the graph of mobile nodes, which may have several components.
 
-    A link needs the word of both ends. One that would end before the exchange does is used only if nothing longer connects its parts.
+    A link exists only if both ends report the contact. A link that would end before the exchange does is used only if
+    no longer-lived links connect its ends.
+
+    Args:
+        names: The nodes, in the order of their indices.
+        contacts: The time at which each node expects to lose each of its neighbours.
+        now: The current time, on the same clock.
+        needed_s: Returns how many seconds an exchange takes on a given graph.
     """
     index = {name: position for position, name in enumerate(names)}
     seconds_left = {
@@ -126,6 +146,7 @@ def contact_graph(
         and (seconds := min(until, contacts.get(other, {}).get(one, now)) - now) > 0
     }
     exchange_s = needed_s(graph_from_edges(len(names), set(seconds_left)))
+    # Go through the links from the longest-lived to the shortest, and track which nodes they connect so far.
     edges, component_of = set(), list(range(len(names)))
     for (a, b), seconds in sorted(seconds_left.items(), key=lambda link: (-link[1], link[0])):
         if seconds >= exchange_s or component_of[a] != component_of[b]:
@@ -136,13 +157,13 @@ def contact_graph(
 
 
 def subgraph(graph: Graph, component: Sequence[int]) -> Graph:
-    """One connected part, with its nodes numbered from 0."""
+    """Return one connected component as a graph, with its nodes renumbered from 0."""
     new_index = {old: index for index, old in enumerate(component)}
     return tuple(tuple(new_index[other] for other in graph[old]) for old in component)
 
 
 def components(graph: Graph) -> list[tuple[int, ...]]:
-    """The connected parts, each sorted, the largest first (ties: the smaller index first)."""
+    """Return the connected components, each sorted. The largest comes first, and ties go to the smaller index."""
     unvisited, parts = set(range(len(graph))), []
     while unvisited:
         reached, frontier = set(), [min(unvisited)]
@@ -157,7 +178,7 @@ def components(graph: Graph) -> list[tuple[int, ...]]:
 
 
 def connect_components(graph: Graph, distance: Callable[[int, int], float]) -> Graph:
-    """The graph with its parts linked by their closest pairs until it is connected."""
+    """Return the graph made connected by repeatedly linking the closest pair of nodes in separate components."""
     edges = edges_of(graph)
     while len(parts := components(graph_from_edges(len(graph), edges))) > 1:
         first, rest = parts[0], [node for part in parts[1:] for node in part]
@@ -167,9 +188,10 @@ def connect_components(graph: Graph, distance: Callable[[int, int], float]) -> G
 
 
 def remove_edges(graph: Graph, broken_edges: set[tuple[int, int]]) -> Graph:
-    """The graph less these edges (a < b), its parts linked anew by unbroken pairs, the closest in index.
+    """Return the graph without `broken_edges`, which are pairs (a, b) with a < b.
 
-    The result has several parts if all pairs between them are broken.
+    If the graph falls apart, it is reconnected by the unbroken pairs that are closest in index. The result has several
+    components only if all pairs between them are broken.
     """
     remaining = graph_from_edges(len(graph), edges_of(graph) - broken_edges)
     linked = connect_components(
@@ -182,10 +204,13 @@ def remove_edges(graph: Graph, broken_edges: set[tuple[int, int]]) -> Graph:
 
 
 def metropolis_weights(graph: Graph, masses: Sequence[float] = ()) -> MixingWeights:
-    """W_ij = m_j / max(M_i, M_j) on links, the rest on the diagonal, with M_i the mass of node i and its neighbours; W_ii > 0, rows sum to 1.
+    """Return the Metropolis mixing weights for a graph whose nodes have these positive `masses`.
 
-    m_i W_ij = m_j W_ji, so that a turn keeps sum_i m_i x_i, and all x_i approach the mean by these masses (> 0); on a full graph one turn
-    reaches it. Without masses all are 1: W_ij = 1 / (1 + max(degree_i, degree_j)), symmetric, doubly stochastic.
+    On a link, W_ij = m_j / max(M_i, M_j), where M_i is the total mass of node i and its neighbours. The diagonal is
+    positive and makes each row sum to 1. Since m_i W_ij = m_j W_ji, an iteration preserves sum_i m_i x_i, and all x_i
+    approach the mean weighted by the masses. On a full graph, one iteration reaches it.
+
+    Without masses, all are 1. Then W_ij = 1 / (1 + max(degree_i, degree_j)), and W is symmetric and doubly stochastic.
     """
     masses = masses or [1.0] * len(graph)
     neighbourhood_mass = [
@@ -209,10 +234,11 @@ def _subtract_mean(x: Sequence[float]) -> list[float]:
 
 
 def second_eigenvalue(weights: MixingWeights) -> float:
-    """The second largest |eigenvalue| of W, in 0 .. 1: the factor by which disagreement shrinks in a turn, in the long run.
+    """Return the second largest absolute eigenvalue of a symmetric W, between 0 and 1.
 
-    Power iteration on W^2 across the mean (W is symmetric, so the eigenvalues of its square are not negative). The steps rise
-    to the eigenvalue from below: the result is accurate to about 1e-12, not an exact upper bound.
+    In the long run, each iteration shrinks the disagreement by this factor. It is found by power iteration on W^2,
+    whose eigenvalues are not negative, with the mean projected out. The estimates rise towards the eigenvalue, so the
+    result is accurate to about 1e-12 but is not a strict upper bound.
     """
     n = len(weights)
     if n < 2:
@@ -233,7 +259,11 @@ def second_eigenvalue(weights: MixingWeights) -> float:
 
 
 def iterations_needed(eigenvalue: float, tolerance: float) -> int:
-    """The smallest k with eigenvalue^k <= tolerance, for 0 < tolerance < 1. ValueError for eigenvalue 1: the graph is not connected."""
+    """Return the smallest k with eigenvalue^k <= tolerance, for 0 < tolerance < 1.
+
+    Raises:
+        ValueError: If the eigenvalue is 1, which means that the graph is not connected.
+    """
     if eigenvalue <= 0.0:
         return 1
     if eigenvalue >= 1.0:

@@ -1,7 +1,11 @@
-"""The head of a cluster calls its members to a round and ends the round with one set of weights, averaged vertically or by d2d.
+"""The head of a cluster, which calls its members to a round and averages their inputs into one model.
 
-`round_call.py` keeps the round's Call, `update_intake.py` takes the updates, and `consensus_head.py` leads the averaging among the members.
-Ops: those of strategies.commands, and `join_op` (like, slice0, slice1 …; without), which puts the slices of a d2d result together and checks it.
+`messages.py` explains calls, inputs, lineages and the modes `vertical` and `d2d`. `round_call.py` distributes the
+round's Call, `update_intake.py` checks and sums the updates, and `consensus_head.py` leads the averaging among the
+members.
+
+The head runs the ops of `strategies.commands`, and the op `join`, which assembles and checks the slices of a `d2d`
+result.
 """
 
 from __future__ import annotations
@@ -66,19 +70,19 @@ from fog_learning.protocols.tree.update_intake import UpdateIntake
 
 
 class AwaitedHeads(Struct):
-    """Lost members that head clusters. A round waits for their new instances for a while, because each stands for many nodes."""
+    """The lost members that head clusters. Each stands for many nodes, so a round waits a while for its replacement."""
 
     absent_s: float = 30.0
-    """Seconds of the wait."""
+    """How many seconds a round waits for a replacement."""
     deadlines: dict[str, float] = field(default_factory=dict, name="until")
-    """Member -> job time until which the round waits for its new instance."""
+    """The job time until which each member's new instance is awaited."""
 
     def start_waiting(self, name: str, child: Child, now: float, strikes: StrikeCounter) -> None:
         if child.is_head and self.absent_s > 0.0 and not strikes.is_excluded(name):
             self.deadlines = dict(sorted({**self.deadlines, name: now + self.absent_s}.items()))
 
     def drop_expired(self, now: float, returned: Collection[str] = ()) -> None:
-        """Wait no more for those whose time is over, nor for those that are back."""
+        """Stop waiting for the members whose deadline has passed, and for those that have returned."""
         self.deadlines = {
             name: deadline_at
             for name, deadline_at in self.deadlines.items()
@@ -87,7 +91,39 @@ class AwaitedHeads(Struct):
 
 
 class ClusterHead(Struct):
-    """State of one cluster, from the side of its parent. Methods return commands; the owner then reads `result` and `failure_reason`."""
+    """The head's side of one cluster: it runs rounds with the members and produces their average.
+
+    This is a part of a state machine, its *owner*, which is the root or an aggregator of `fog`. The owner calls
+    `open_round` and passes events in. The methods do no I/O and return commands. After each call the owner checks
+    `result` and `failure_reason`, one of which is set when the round has ended.
+
+    Phases:
+
+    - `idle`: No round is open. `open_round` sends the Call and starts `gathering`.
+    - `gathering`: The head collects answers until `closing_policy` closes the round. It then goes to `averaging` in
+      vertical mode, and to `agreeing` in d2d mode. A round that only evaluates ends here, unless its results are
+      masked.
+    - `averaging`: An op merges the updates, or the channel collects their masked sum. This ends the round. If all
+      updates are refused, or too many members drop out of the masked sum, the head returns to `gathering`.
+    - `agreeing`: The members average among themselves, until all have reported that they are done. If a member or a
+      link is lost, the consensus restarts from the inputs.
+    - `judging`: An op measures the consensus error. If it is too large, the head returns to `agreeing` with more
+      iterations.
+    - `pulling`: The head fetches the result from one member, or a slice of it from each.
+    - `joining`: An op checks and assembles the result, which ends the round. If the check fails, the head finds the
+      member at fault and repeats the consensus without it.
+
+    Invariants:
+
+    - An answer counts only if its sender was called, and its round number and lineage match the open Call.
+    - No slot is in two entries of `answers`, so no data counts twice.
+    - Ops are tagged with `open_count` or with the consensus epoch, so that the results of an abandoned attempt are
+      ignored.
+    - A masked sum always covers at least MIN_GROUP_SIZE trainers.
+
+    The head is saved in its owner's checkpoint. If it is restored while gathering, it discards its answers and calls
+    all members again under its new lineage.
+    """
 
     task_id: str = field(name="me")
     seed: int
@@ -97,32 +133,33 @@ class ClusterHead(Struct):
     closing_policy: RoundClosingPolicy = field(name="closing")
     intake: UpdateIntake
     own_lineage: Lineage = field(default=(0, 0), name="born")
-    """This instance's part of a Line, so that its epochs are newer than those of an earlier instance."""
+    """This instance's part of a Lineage, which makes its calls and epochs newer than those of an earlier instance."""
     children: dict[str, Child] = field(default_factory=dict)
+    """The live members, by task id."""
     phase: Literal["idle", "gathering", "averaging", "agreeing", "judging", "pulling", "joining"] = "idle"
     open_count: int = field(default=0, name="opening")
-    """Number of rounds opened by this instance: a round may open again while ops of the first time still run."""
+    """How many times a round has been opened. A round may be reopened while ops of the first attempt still run."""
     excluded_blocks: str = field(default="", name="without")
-    """Blocks that the members' updates lack, separated by commas."""
+    """The comma-separated names of the model blocks that this round's updates leave out."""
     size_bytes: int = 0
-    """Size of the weights; 0 = not known yet."""
+    """The size of the weights, or 0 if it is not known yet."""
     called_members: tuple[str, ...] = field(default=(), name="called")
     answers: dict[str, MemberInput] = field(default_factory=dict)
     errors_by_member: dict[str, str] = field(default_factory=dict, name="troubled")
     empty_members: tuple[str, ...] = field(default=(), name="empty")
-    """Members that head clusters without members."""
+    """The members that have reported that they have nothing to contribute, such as heads of empty clusters."""
     awaited_heads: AwaitedHeads = field(default_factory=AwaitedHeads, name="awaited")
     result: ClusterResult | None = field(default=None, name="agreed")
     failure_reason: str = field(default="", name="failed")
     job_metrics: JobMetrics | UnsetType = field(default=UNSET, name="metrics")
-    """With federated evaluation, in a job that chooses its metrics."""
+    """The job's choice of metrics, if it makes one and evaluates on the trainers."""
     backoff: StragglerBackoff = field(default_factory=StragglerBackoff, name="resting")
     backed_off: tuple[str, ...] = field(default=(), name="left_out")
-    """Members that the open round would have called if they did not rest."""
+    """The members that the open round did not call because they are stragglers in back-off."""
     secure_sum: SecureServerChannel | UnsetType = field(default=UNSET, name="secure")
-    """A part of `channel`."""
+    """The state of secure aggregation, which `channel` wraps."""
     checkpoint_label: int | UnsetType = field(default=UNSET, name="label")
-    """With `secure_sum`: of the checkpoint that will hold the masked sum."""
+    """With secure aggregation, the label of the checkpoint that will hold the masked sum."""
 
     @property
     def channel(self) -> HeadChannel | SecureHeadChannel:
@@ -134,12 +171,12 @@ class ClusterHead(Struct):
         return self.intake.compressed or PLAIN_HEAD_CHANNEL
 
     def set_checkpoint_label(self, label: int) -> None:
-        """Set the label of a checkpoint within the round, for a head that makes such checkpoints."""
+        """Set the label for a checkpoint in the middle of a round. Only a head with secure aggregation makes one."""
         if self.checkpoint_label is not UNSET:
             self.checkpoint_label = label
 
     def state_for_replica(self) -> ClusterHead:
-        """Return the head without models, for the replica of a checkpoint; no update of an open round has come at that time."""
+        """Return a copy without models for a checkpoint's replica. No update of an open round has arrived by then."""
         compressed = self.intake.compressed and replace(self.intake.compressed, base=None)
         return replace(
             self, call_state=replace(self.call_state, weights=None), intake=replace(self.intake, compressed=compressed)
@@ -148,7 +185,7 @@ class ClusterHead(Struct):
     # -- members ---------------------------------------------------------------------------
 
     def set_roster(self, roster: tuple[Peer, ...], member_tasks: tuple[str, ...]) -> None:
-        """Take over the roster. mine: task ids of this cluster's members."""
+        """Replace the known tasks with `roster`, of which `member_tasks` are the members of this cluster."""
         by_name, member_set = {peer.task: peer for peer in roster}, set(member_tasks)
         for peer in roster:
             self.intake.subtrees.add_peer(peer, peer.task in member_set)
@@ -166,7 +203,7 @@ class ClusterHead(Struct):
     def resume_after_restore(
         self, roster: tuple[Peer, ...], member_tasks: tuple[str, ...], now: float
     ) -> list[Command]:
-        """Go on after a restart within a round; members may have joined or left meanwhile."""
+        """Resume from a checkpoint. Members may have joined or left since it was saved."""
         previous_children, self.consensus.broken_links = self.children, []
         self.set_roster(roster, member_tasks)
         self.awaited_heads.drop_expired(-math.inf, self.children)
@@ -180,17 +217,17 @@ class ClusterHead(Struct):
         )
         if self.phase != "gathering":
             return []
-        # call all members again: an earlier instance may have got further than the Save, and members follow the newest line
+        # Call all members again. The earlier instance may have got further than its checkpoint, and members follow
+        # the newest lineage.
         self.call_state.set_lineage((*self.call_state.lineage[: -len(self.own_lineage)], *self.own_lineage))
         self.answers = {}
         new_member_calls = self._call_more_members(new_members) if new_members else []
-        other_missing = tuple(
-            name for name in self.missing_members() if name not in new_members
-        )  # including members that the Save awaited and that are back
+        # This includes the members that were awaited in the checkpoint and have returned.
+        other_missing = tuple(name for name in self.missing_members() if name not in new_members)
         return [*new_member_calls, *self._call_unreached(other_missing), *self._close_if_ready(now)]
 
     def on_tree_changed(self, tasks: tuple[Peer, ...], member_peers: Collection[Peer], now: float) -> None:
-        """Drop the open round, and take the members of a new tree. The next round waits for heads that have not started yet."""
+        """Drop the open round and adopt the members of a new tree. The next round awaits heads not yet live."""
         self.intake.subtrees = SubtreeIndex(
             self.task_id, self.intake.subtrees.has_subclusters, rows_by_slot=self.intake.subtrees.rows_by_slot
         )
@@ -204,11 +241,11 @@ class ClusterHead(Struct):
                 self.awaited_heads.start_waiting(peer.task, Child.from_peer(peer), now, self.intake.strikes)
 
     def enable_mobility(self) -> None:
-        """The members move: they average with those in range, and none can be relied on to pass weights on."""
+        """Switch to mobile members, which average only with those in range and cannot be relied on to relay weights."""
         self.call_state.downlink, self.consensus.contacts = "direct", self.consensus.contacts or {}
 
     def on_call_repeated(self, parent_lineage: Lineage) -> list[Command]:
-        """The parent repeated its call with a newer line: call the members again that have not answered."""
+        """Call the members that have not answered again, if the parent has repeated its call with a newer lineage."""
         lineage = (*parent_lineage, *self.own_lineage)
         if self.phase != "gathering" or lineage <= self.call_state.lineage:
             return []
@@ -216,7 +253,7 @@ class ClusterHead(Struct):
         return self._call_unreached(self.missing_members())
 
     def on_joined(self, peer: Peer, now: float) -> list[Command]:
-        """A member joined, or is back as a new instance, whose part in a consensus is lost but whose input is not."""
+        """Admit a new member, or a restarted one, which has lost its consensus state but still has its input."""
         self._drop_masked_answer(peer.task)
         return [*self._admit_member(peer, now), *self.handle_channel_event(Joined(peer), now)]
 
@@ -246,9 +283,8 @@ class ClusterHead(Struct):
         if self.call_state.d2d:
             self.answers.pop(name, None)
         if name in self.called_members:
-            if self.phase == "gathering" and self.call_state.is_relay(
-                name
-            ):  # its old instance may not have passed the Call on
+            # Its old instance may not have relayed the weights.
+            if self.phase == "gathering" and self.call_state.is_relay(name):
                 return [*recovery_commands, *self._call_unreached(self.missing_members())]
             return recovery_commands if name in self.answers else [*recovery_commands, *self._send_call((name,))]
         if may_be_unsampled and any(other in self.children for other in self.called_members):
@@ -261,7 +297,7 @@ class ClusterHead(Struct):
         return [*recovery_commands, *self._call_more_members((name,))]
 
     def on_left(self, peer: Peer, now: float) -> list[Command]:
-        """The table no longer has this member."""
+        """Remove a member that is no longer live."""
         if self.phase == "gathering" and peer.task in self.missing_members():
             self._record_miss(peer.task, now)
         self.backoff.on_left(peer)
@@ -283,7 +319,7 @@ class ClusterHead(Struct):
         )
 
     def wake_time(self) -> float | None:
-        """Job time at which the owner must call woke(); None without a timer."""
+        """Return the job time at which the owner must call `on_timer`, or None if no timer is needed."""
         head_deadlines = (
             [until for name, until in self.awaited_heads.deadlines.items() if name in self.missing_members()]
             if self.phase == "gathering"
@@ -294,7 +330,7 @@ class ClusterHead(Struct):
         return min((wake_at for wake_at in times if wake_at is not None), default=None)
 
     def _on_instance_lost(self, name: str, now: float) -> list[Command]:
-        """Go on in the round after a member's instance is gone."""
+        """Continue the round after a member's instance has gone."""
         self.call_state.remove_holder(name)
         if self.call_state.d2d and self.phase in ("gathering", "agreeing"):
             self.answers.pop(name, None)
@@ -311,7 +347,11 @@ class ClusterHead(Struct):
         ]
 
     def _call_more_members(self, names: tuple[str, ...]) -> list[Command]:
-        """Call more members to the round. Before the first answer this may switch between vertical and d2d; then all are called again."""
+        """Add members to the open round.
+
+        Before the first answer, this may change the mode between vertical and d2d, in which case all members are called
+        again.
+        """
         if not (names := self.call_state.cohort.filter_eligible(names, self.children)):
             return []
         sites = {self.children[name].site for name in self.called_members if name in self.children}
@@ -336,7 +376,7 @@ class ClusterHead(Struct):
         return self._send_call(self.call_state.unreached_members(missing, self.children))
 
     def _resend_call(self, names: Iterable[str], base: Ref | None = None) -> list[Command]:
-        """Send the Call directly, and not as `latest`, which would replace a Call that the member must pass on."""
+        """Send the Call again directly. It is not sent as `latest`, which would replace a Call that must be relayed."""
         calls = {name: replace(self.call_state.call_for(name), base=base) for name in names}
         return self._inner_channel.send_calls(calls, self.children, self.intake.subtrees, latest=False)
 
@@ -355,7 +395,20 @@ class ClusterHead(Struct):
         excluded_blocks: str = "",
         evaluate: EvaluationMode | UnsetType = UNSET,
     ) -> list[Command]:
-        """Call the members to round `round_number`. above: line of the parent's call; cohort, whole, base, without, evaluate: see the fields."""
+        """Open a round, and return the commands that call its members.
+
+        Args:
+            round_number: The number of the round in this cluster.
+            root_round: The round of the root that this round is part of.
+            parent_lineage: The lineage of the parent's call. It is empty at the root.
+            weights: The weights from which the members start.
+            now: The job time.
+            cohort: Which members take part.
+            is_full_model: Whether `weights` holds all blocks of the model.
+            base: A full model for members that lack the other blocks.
+            excluded_blocks: The comma-separated names of the blocks that the updates leave out.
+            evaluate: Whether the members evaluate the weights before training, or instead of it.
+        """
         self.call_state.open_round(
             round_number, root_round, (*parent_lineage, *self.own_lineage), weights, is_full_model, base, cohort
         )
@@ -387,7 +440,7 @@ class ClusterHead(Struct):
         return self.call_state.weights.size if isinstance(self.call_state.weights, Blob) else self.size_bytes
 
     def _choose_mode(self) -> None:
-        """Choose between vertical and d2d for the members called now."""
+        """Choose between vertical and d2d averaging for the members called so far."""
         call_state, size_bytes, channel = self.call_state, self._model_bytes, self.channel
         channel.reset()
         if any(map(channel.masks_member, self.children.values())):
@@ -467,7 +520,7 @@ class ClusterHead(Struct):
         return self.phase == "agreeing" and name in self.consensus.members
 
     def _answers_with_ready(self, name: str) -> bool:
-        """Whether the member answers the call with Ready, and keeps its weights."""
+        """Whether the member answers the call with Ready and keeps its weights on its node."""
         return (
             self.call_state.d2d
             or self.call_state.evaluate == "only"
@@ -483,9 +536,8 @@ class ClusterHead(Struct):
         if not call_state.matches(message.round_number, message.lineage) or sender not in self.called_members:
             return [ReportMetric("updates", 1, "late")]
         is_training_round = call_state.evaluate != "only"
-        if isinstance(message, Ready) != self._answers_with_ready(
-            sender
-        ):  # called before the switch between vertical and d2d
+        # An answer of the wrong kind belongs to a call from before the switch between vertical and d2d.
+        if isinstance(message, Ready) != self._answers_with_ready(sender):
             return (
                 self._resend_call([sender])
                 if self.phase in ("gathering", "agreeing") and sender not in self.answers
@@ -512,7 +564,7 @@ class ClusterHead(Struct):
         )
         if isinstance(message, Ready):
             self.consensus.record_contacts(sender, message.contacts, now)
-        if self.phase == "agreeing":  # the member is back in time: the consensus begins again with it
+        if self.phase == "agreeing":  # the member is back in time, so the consensus restarts with it
             return self._start_consensus(now)
         add_ops = [self._add_update_op(sender, message)] if isinstance(message, MemberUpdate) else []
         return [*add_ops, *self._close_if_ready(now)]
@@ -547,7 +599,7 @@ class ClusterHead(Struct):
         return self.handle_channel_event(TimerFired(), now) if self.channel.is_collecting else self._close_if_ready(now)
 
     def missing_members(self) -> tuple[str, ...]:
-        """Members whose answer this round waits for: live ones, and awaited heads."""
+        """Return the called members whose answers are outstanding: live ones, and lost heads that are still awaited."""
         responded = {*self.answers, *self.errors_by_member, *self.empty_members}
         return tuple(
             name
@@ -556,11 +608,11 @@ class ClusterHead(Struct):
         )
 
     def is_stalled(self) -> bool:
-        """Whether the round is open without a member that could answer, which includes a round whose updates were all refused."""
+        """Whether the open round has no usable answers and nobody left to answer, as when all updates were refused."""
         return self.phase == "gathering" and not self._has_usable_answers() and not self.missing_members()
 
     def _has_usable_answers(self) -> bool:
-        """Whether the answers make a result: masked updates do so only in a large enough group."""
+        """Whether the answers can make a result. Masked updates can do so only in a large enough group."""
         return len(self.answers) >= MIN_GROUP_SIZE or len(self.answers) > len(self._masked_answers())
 
     def _close_if_ready(self, now: float) -> list[Command]:
@@ -570,9 +622,8 @@ class ClusterHead(Struct):
         if (resolved_dispute := self.intake.pop_resolved_dispute(self.missing_members())) is not None:
             return self._receive_answer(*resolved_dispute, now)
         backed_off = tuple(name for name in self.backed_off if name in self.children)
-        member_count = sum(1 for name in self.called_members if name in self.children) + len(
-            backed_off
-        )  # a rest does not lower the quorum
+        # Members in back-off are counted, so that backing off does not lower the quorum.
+        member_count = sum(1 for name in self.called_members if name in self.children) + len(backed_off)
         all_answered = not self.missing_members()
         if (
             all_answered
@@ -585,22 +636,23 @@ class ClusterHead(Struct):
             return self._close_round(now)
         if all_answered and (failed_members := sorted(self.errors_by_member.keys() - set(self.intake.refused_members))):
             self.phase, self.failure_reason = "idle", f"{failed_members[0]}: {self.errors_by_member[failed_members[0]]}"
+        # If all members chosen for this round are gone, call the others.
         elif all_answered and (
             uncalled_members := tuple(name for name in self.children if name not in self.called_members)
-        ):  # all members chosen for this round are gone
+        ):
             return self._call_more_members(uncalled_members)
         return []
 
     def _has_enough_answers(self, member_count: int) -> bool:
-        """Whether the round can do without the members that rest."""
+        """Whether the round can close without the members in back-off."""
         return len(self.answers) >= self.closing_policy.required_updates(member_count) and self._has_usable_answers()
 
     def _record_miss(self, name: str, now: float) -> None:
-        if self.intake.lost_trainers is None:  # rows that have moved to a resting member would never be trained on
+        if self.intake.lost_trainers is None:  # rows moved to a member in back-off would never be trained on
             self.backoff.record_miss(name, now)
 
     def _record_attendance(self, counted_members: Collection[str], now: float) -> None:
-        """counted: the members whose updates are in the round's result."""
+        """Clear the back-off of the members whose updates were counted, and record a miss for the silent ones."""
         for name in self.called_members:
             if name in counted_members:
                 self.backoff.forget(name)
@@ -667,18 +719,16 @@ class ClusterHead(Struct):
         match event.tag:
             case ("added", _, open_count, str() as name) if open_count == self.open_count:
                 return self._refuse_update(name, event.why, now)
-            case ("mean", _, open_count) if (
-                open_count == self.open_count and not self.answers
-            ):  # every update was refused
+            # Every update was refused.
+            case ("mean", _, open_count) if open_count == self.open_count and not self.answers:
                 self.phase = "gathering"
                 return self._close_if_ready(now)
             case ("part", str() as name, *epoch) if tuple(epoch) == self.consensus.epoch and self.phase == "joining":
                 self.phase, self.open_count = "agreeing", self.open_count + 1
                 return self._refuse_update(name, event.why, now)
             case ("joined", round_number, open_count) if open_count == self.open_count and self.phase == "joining":
-                if (
-                    len(self.consensus.slice_senders) > 1 and not self.consensus.component_by_member
-                ):  # ask one member for the whole, so that a wrong result has a name
+                # Ask one member for the full result, so that a wrong result can be traced to its sender.
+                if len(self.consensus.slice_senders) > 1 and not self.consensus.component_by_member:
                     self.phase = "pulling"
                     return self.consensus.request_result(int(round_number), from_one_member=True)
                 self.phase = "agreeing"
@@ -715,7 +765,7 @@ class ClusterHead(Struct):
         self.consensus.clear()
 
     def evaluation_sums(self) -> EvaluationSums | UnsetType:
-        """Add up the members' evaluations of the weights with which the ended round began; UNSET if it asked for none."""
+        """Add up the members' evaluations of the last round's initial weights. Return UNSET if it asked for none."""
         if self.call_state.evaluate is UNSET:
             return UNSET
         return EvaluationSums.add_up(
@@ -725,7 +775,7 @@ class ClusterHead(Struct):
     # -- masked updates: the channel collects their sum ------------------------------------
 
     def handle_channel_event(self, event: Event, now: float) -> list[Command]:
-        """Give an event to the channel, and go on with the round if that has ended the sum."""
+        """Pass an event to the channel, and continue the round if the event has ended the masked sum."""
         template = None if self.call_state.evaluate == "only" else self.call_state.weights
         commands, outcome = self.channel.handle(event, self.children, template, now)
         match outcome:
@@ -742,12 +792,12 @@ class ClusterHead(Struct):
         return {name: answer for name, answer in self.answers.items() if channel.is_masked(answer.slots)}
 
     def _drop_masked_answer(self, name: str) -> None:
-        """A masked update stays on its node, so it is gone with the member's instance."""
+        """Forget a member's masked answer. The update stays on its node, so it is lost with the member's instance."""
         if self.phase == "gathering" and name in self.answers and self.channel.is_masked(self.answers[name].slots):
             del self.answers[name]
 
     def _gather_again(self, dropped: dict[str, str], now: float) -> list[Command]:
-        """Too many members have dropped out of the sum: call all trainers that are not ready."""
+        """Gather again after too many members dropped out of the sum, and call all trainers that are not ready."""
         self.phase = "gathering"
         for name in [name for name in self.answers if name in dropped or name not in self.children]:
             self._drop_masked_answer(name)
@@ -760,7 +810,7 @@ class ClusterHead(Struct):
         ]
 
     def _on_secure_sum(self, unmasked: SumUnmasked, now: float) -> list[Command]:
-        """Count the sum as one input, under the name of its first member."""
+        """Count the unmasked sum as one input, under the name of its first member."""
         masked, first_member = self._masked_answers(), unmasked.members[0]
         slots = Slots.of(*(masked[name].slots.members[0] for name in unmasked.members))
         examples = sum(masked[name].examples for name in unmasked.members)
@@ -784,14 +834,15 @@ class ClusterHead(Struct):
     # -- d2d: the members agree ------------------------------------------------------------
 
     def _start_consensus(self, now: float) -> list[Command]:
-        """Begin a new epoch from the inputs of all ready members; without any, gather again."""
+        """Start a new epoch from the inputs of all ready members. If there are none, return to gathering."""
         examples = {name: self.answers[name].examples for name in sorted(self.answers) if name in self.children}
         if not examples:
+            # Members that answered too late are called again.
             self.phase, self.answers, self.call_state.holders = (
                 "gathering",
                 {},
                 (),
-            )  # members that answered too late are called again
+            )
             return [*self._call_unreached(self.missing_members()), *self._close_if_ready(now)]
         self.phase = "agreeing"
         share_s = self.mode_chooser.costs.d2d_latency_s + self._model_bytes / self.mode_chooser.costs.d2d_bytes_s
@@ -800,7 +851,7 @@ class ClusterHead(Struct):
         )
 
     def _restart_consensus_without(self, name: str, now: float) -> list[Command]:
-        """The consensus has lost a member. One that heads a cluster is waited for, as it is before a consensus."""
+        """Restart the consensus after losing a member. If it heads a cluster, first wait for its replacement."""
         if name not in self.awaited_heads.deadlines:
             return self._start_consensus(now)
         self.phase, self.answers = (
@@ -820,7 +871,7 @@ class ClusterHead(Struct):
         ]
 
     def status_note(self) -> str:
-        """'vertical: reason' or 'd2d: reason' ('' before the first round), and what is to say of refused updates."""
+        """Return a note for the user on the averaging mode and its reason, refused updates and stragglers."""
         mode_note = (
             f"{'d2d' if self.call_state.d2d else 'vertical'}: {self.mode_chooser.reason}"
             if self.mode_chooser.reason

@@ -1,4 +1,7 @@
-"""A member of a cluster passes weights on, gives its input up or sideways, and averages with its neighbours (fog_learning.protocols.tree.messages)."""
+"""A member of a cluster, which relays weights, sends its input to the head, and averages with its neighbours.
+
+`messages.py` explains calls, inputs, lineages and the modes `vertical` and `d2d`.
+"""
 
 from __future__ import annotations
 
@@ -36,34 +39,58 @@ from fog_learning.protocols.tree.messages import (
 
 MemberBoundMessage = RelayedWeights | RelayRequest | StartConsensus | ExtendConsensus | ResultRequest | ConsensusShare
 MAX_RELAYED_MODELS: Final = 4
-"""Neighbours whose weights are kept until the head's Call comes: more than one, so that a hostile neighbour displaces none."""
+"""How many neighbours' weights are kept until the head's Call arrives.
+
+It is more than one, so that a hostile neighbour cannot displace the right weights.
+"""
 
 
 class ClusterMember(Struct):
-    """State of one member, from its own side. The owner follows or drops calls by `classify_call`, and computes the input of a round."""
+    """The member's side of a cluster: it tracks the head's calls and holds the input to the latest round.
+
+    This is a part of a state machine, its *owner*, which is a trainer or an aggregator of `fog` and computes the input.
+    A round has these steps:
+
+    1. A Call arrives. `relay_call` forwards its weights to neighbours, and `classify_call` tells the owner what to do.
+    2. The owner trains, or runs rounds in its own cluster, and passes the result to `store_input`.
+    3. The owner saves a checkpoint, and `send_input` answers the head.
+    4. In d2d mode the head starts a consensus, whose phases are in ConsensusState. The member reports silent
+       neighbours, sends a sketch when it is done, and sends its estimate of the mean if the head asks for it.
+
+    Invariants:
+
+    - Calls with an older lineage than the newest one from the same head are dropped.
+    - The input to one round of the root goes to only one head, so that a node that changes its cluster does not count
+      twice. The exception is a job whose tree can be replaced, because the root then collects the round again.
+    - A consensus never changes the input, so it can restart from it.
+
+    After a crash, the member answers a repeated call with the input in its checkpoint. If the checkpoint was saved
+    `without_models`, the owner computes the input again.
+    """
 
     seed: int
     consensus_settings: Consensus = field(name="consensus")
     head: str = ""
     parent_task: str = field(default="", name="above")
-    """The task above this one by the table, whose word alone counts; '': any."""
+    """This task's parent in the placement, which alone may instruct it. If it is empty, any task may."""
     call: Call | None = None
-    """The newest call, whose weights are passed on."""
+    """The newest call, whose weights this member relays."""
     pending_relays: list[RelayRequest] = field(default_factory=list, name="passes")
-    """Requests to pass on weights that have not come yet."""
+    """The requests to relay weights that have not arrived yet."""
     relayed_weights: dict[str, Ref] = field(default_factory=dict, name="brought")
-    """Neighbour -> weights that it brought and no call has named yet."""
+    """The weights that each neighbour has delivered, and that no call has named yet."""
     round_number: int = field(default=-1, name="number")
-    """Round of the input below."""
+    """The round of the stored input."""
     lineage: Lineage = field(default=(), name="line")
-    """The latest line heard."""
+    """The newest lineage seen in a call."""
     root_round: int = field(default=-1, name="root")
     """The root's round in which the input counts."""
     input_sent_to: str = field(default="", name="given_to")
-    """The head that has the input."""
+    """The head to which the input was sent."""
     base_digest: str = field(default="", name="base")
-    """Digest of the weights from which the input was made."""
+    """The digest of the weights from which the input was computed."""
     weights: Ref | None = None
+    """The input. The fields down to `update_ids` describe it, as they do in MemberUpdate."""
     examples: int = 0
     slots: Slots = Slots()
     metrics: Metrics = field(default_factory=dict, name="numbers")
@@ -71,29 +98,31 @@ class ClusterMember(Struct):
     generation: int = field(default=0, name="era")
     borrowed_rows: RowPortions = field(default=(), name="used")
     observations: SlotObservations | UnsetType = field(default=UNSET, name="showings")
-    """Of the input, as in Contribution; the owner sets them."""
+    """The owner sets this and `update_ids` directly."""
     update_ids: dict[str, UpdateId] | UnsetType = field(default=UNSET, name="stamps")
-    """Likewise."""
     consensus: ConsensusState = field(default_factory=ConsensusState, name="mixing")
     sketched_iteration: tuple[Epoch, int] = field(default=((), 0), name="reported")
-    """(epoch, turn) whose sketch was begun."""
+    """The (epoch, iteration) for which a sketch was last started."""
     stall_deadline_at: float | None = field(default=None, name="stuck_at")
-    """Job time at which silent neighbours are reported."""
+    """The job time at which silent neighbours are reported to the head."""
     timed_iteration: tuple[Epoch, int] = field(default=((), 0), name="patience")
-    """(epoch, turn) of `stall_deadline_at`."""
+    """The (epoch, iteration) for which `stall_deadline_at` was set."""
     evaluation: EvaluationSums | UnsetType = UNSET
-    """Of the weights from which the input was made; the owner sets it."""
+    """The evaluation of the weights from which the input was computed. The owner sets it."""
     contacts: dict[str, float] | UnsetType = UNSET
-    """As in Ready; the owner sets them."""
+    """If this node is mobile, how many seconds each neighbour is expected to stay in range. The owner sets it."""
     tree_number: int | UnsetType = field(default=UNSET, name="tree")
-    """As in Regrouped. The root collects its round anew over each tree, so the input may then go to a second head."""
+    """The number from the last TreeChanged event.
+
+    The root collects its round again over each new tree, so the input may then go to a second head.
+    """
     previous_round: int = field(default=0, name="before")
-    """Round of the previous input."""
+    """The round of the previous input."""
     secure_sum: SecureClientChannel | UnsetType = field(default=UNSET, name="secure")
     """The state of a trainer's SecureMemberChannel."""
 
     def on_tree_changed(self, tree_number: int, own_peers: Iterable[Peer]) -> bool:
-        """Take the event Regrouped; returns whether the tree is a new one."""
+        """Handle a TreeChanged event, and return whether the tree is a new one."""
         self.update_parent(own_peers)
         is_new_tree, self.tree_number = tree_number != self.tree_number, tree_number
         if is_new_tree:
@@ -102,19 +131,23 @@ class ClusterMember(Struct):
         return is_new_tree
 
     def update_parent(self, own_peers: Iterable[Peer]) -> None:
-        """own: this task, if the table has it."""
+        """Take this task's parent from `own_peers`, which holds this task's entry of the roster or is empty."""
         for peer in own_peers:
             self.parent_task = peer.parent
 
     def accepts_from(self, sender: str, message: object) -> bool:
-        """Whether the message may come from that task."""
+        """Whether `sender` may send this message. Only shares and relayed weights may come from neighbours."""
         if isinstance(message, ConsensusShare | RelayedWeights) or not self.parent_task:
             return True
         return sender == self.parent_task and (not isinstance(message, Call) or message.head == sender)
 
     def relay_call(self, call: Call) -> list[Command]:
-        """Pass the weights on to the members that the call, or a RelayRequest, names; tell the head if no neighbour brought them."""
-        if call.head != self.head:  # the member is in another cluster now, and lines of two heads cannot be compared
+        """Forward the call's weights to the members that the call or a pending RelayRequest names.
+
+        Also tell the head if a neighbour should have delivered the weights to this member and did not.
+        """
+        # If the member has changed its cluster, start afresh. The lineages of two heads cannot be compared.
+        if call.head != self.head:
             self.head, self.lineage, self.call, self.pending_relays = call.head, (), None, []
         if call.lineage < self.lineage:
             return []
@@ -143,10 +176,20 @@ class ClusterMember(Struct):
     def classify_call(
         self, call: Call, current_call: Call | None, newest_round: int
     ) -> Literal["drop", "again", "adopt", "begin", "elsewhere"]:
-        """Decide about a call.
+        """Decide what the owner should do with a call, and record the call's lineage if it is the newest.
 
-        drop: it is outdated or a copy; again: give the input again; adopt: the running work serves it, too; begin: begin to work;
-        elsewhere: another cluster has this node's part of the round, which must not count twice.
+        Args:
+            call: The call that has arrived.
+            current_call: The call on which the owner is working, if any.
+            newest_round: The newest round that the owner has started.
+
+        Returns:
+            "drop" if the call is outdated or a duplicate.
+            "again" if the stored input answers it and should be sent again.
+            "adopt" if the running work will answer this call too.
+            "begin" if the owner should start working on it.
+            "elsewhere" if another cluster already has this node's input to the root's round, which must not count
+                twice.
         """
         if call.root_round == self.root_round and call.head != self.input_sent_to and self.tree_number is UNSET:
             return "elsewhere"
@@ -179,7 +222,10 @@ class ClusterMember(Struct):
         generation: int = 0,
         borrowed_rows: RowPortions = (),
     ) -> None:
-        """Keep the input of a round for `send_input`; the owner puts a Save between the two. counts, era, used: as in Contribution."""
+        """Store a round's input for `send_input`. The owner saves a checkpoint between the two calls.
+
+        The arguments after `call` are the fields of MemberUpdate with the same names.
+        """
         self.root_round, self.input_sent_to, self.previous_round = call.root_round, call.head, max(0, self.round_number)
         self.round_number, self.base_digest, self.examples, self.slots, self.metrics = (
             call.round_number,
@@ -198,12 +244,12 @@ class ClusterMember(Struct):
         self.stall_deadline_at = None
 
     def without_models(self) -> ClusterMember:
-        """Return the member for a checkpoint after which it makes its input again."""
+        """Return a copy without weights, for a checkpoint after which the owner can compute the input again."""
         secure = self.secure_sum and SecureClientChannel(self.secure_sum.slot, self.secure_sum.bound)
         return replace(self, weights=None, call=None, relayed_weights={}, secure_sum=secure)
 
     def decline_duplicate(self, call: Call) -> list[Command]:
-        """Tell the head that another cluster has this node's part of the round."""
+        """Tell the head that another cluster already has this node's input to the round."""
         return [
             Send(
                 call.head,
@@ -218,7 +264,7 @@ class ClusterMember(Struct):
         ]
 
     def send_input(self, call: Call) -> list[Command]:
-        """Give the input to the head, or again to one that began anew or did not get it."""
+        """Answer the call with the stored input. This is repeated if the head restarts or did not receive it."""
         assert self.weights is not None
         if call.d2d or call.evaluate == "only":
             ready = Ready(
@@ -323,7 +369,7 @@ class ClusterMember(Struct):
         return []
 
     def on_op_failed(self, event: OpFailed) -> list[Command]:
-        """An op of the consensus failed: the other members go on without this node."""
+        """Tell the head if an op of the consensus has failed, so that the other members continue without this node."""
         match event.tag:
             case ("paired" | "mixed" | "sketched" | "pulled" as op_kind, *rest) if (
                 tuple(rest[-len(self.consensus.epoch) :]) == self.consensus.epoch
@@ -343,7 +389,7 @@ class ClusterMember(Struct):
         return []
 
     def on_timer(self, now: float) -> list[Command]:
-        """Report silent neighbours to the head, again after every `stall_s`."""
+        """Report silent neighbours to the head, and repeat the report every `stall_s` seconds."""
         if self.stall_deadline_at is None or now < self.stall_deadline_at:
             return []
         self.stall_deadline_at = now + self.consensus_settings.stall_s
@@ -365,14 +411,15 @@ class ClusterMember(Struct):
         )
 
     def _after_consensus_step(self, commands: list[Command], now: float) -> list[Command]:
-        """After a step of the consensus: set the stall timer while it waits, begin the sketch when it has settled."""
+        """Set the stall timer while the consensus waits for shares, and start the sketch once it has settled."""
         consensus = self.consensus
         position = (consensus.epoch, consensus.iteration)
         if consensus.phase != "waiting":
             self.stall_deadline_at = None
         elif self.stall_deadline_at is None or self.timed_iteration != position:
             self.stall_deadline_at, self.timed_iteration = now + self.consensus_settings.stall_s, position
-        if consensus.got_invalid_share:  # the head leaves the link out at once
+        # Report an invalid share at once, so that the head drops the link.
+        if consensus.got_invalid_share:
             self.stall_deadline_at, consensus.got_invalid_share = now, False
         if consensus.phase == "settled" and self.sketched_iteration != position and consensus.value is not None:
             self.sketched_iteration = position
@@ -394,7 +441,7 @@ def _relay_weights(weights: Ref, names: Iterable[str]) -> list[Command]:
 
 
 def _weights_digest(call: Call) -> str:
-    """Digest of the call's weights, or the name of a handle, if the head is on this node."""
+    """Return the digest of the call's weights, or the name of their handle if the head is on this node."""
     if call.model:
         return str(call.model.digest)
     return call.weights.digest if isinstance(call.weights, Blob) else call.weights.name

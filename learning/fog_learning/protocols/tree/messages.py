@@ -1,9 +1,14 @@
-"""Messages between the head and the members of a cluster that averages, and the section `consensus` of a job file.
+"""The messages between the head and the members of a cluster, and the `consensus` section of a job file.
 
-vertical: every member sends its update up, the head adds them. d2d: the members report that they are ready, average among
-themselves (fog_learning.protocols.tree.consensus_member), and the head pulls the result from one of them, or a disjoint slice from each.
-Either way the head knows the slots in the result and counts each once. The head is fog_learning.protocols.tree.head, the other
-side fog_learning.protocols.tree.member; `server` and `aggregator` of fog are heads, `trainer` and `aggregator` members.
+The head starts a round by sending each member a `Call`. A member's *input* is what it contributes to that round: its
+trained weights, or the mean of its own cluster. The cluster averages the inputs in one of two modes:
+
+- In `vertical` mode, every member sends its update to the head, which averages them.
+- In `d2d` (device-to-device) mode, the members report that they are ready and average among themselves
+  (`consensus_member.py`). The head then fetches the result from one of them, or a different slice of it from each.
+
+In both modes the head knows which slots (numbered shares of the training data) are in the result, and counts each once.
+In `fog`, the roles `server` and `aggregator` are heads, and `trainer` and `aggregator` are members.
 """
 
 from __future__ import annotations
@@ -46,12 +51,13 @@ from fog_learning.protocols.tree.graphs import GraphKind
 
 
 class Consensus(Struct, frozen=True, forbid_unknown_fields=True):
-    """Rules by which the members of a cluster average among themselves."""
+    """The settings by which the members of a cluster average among themselves."""
 
     graph: GraphKind = "full"
-    """Which members exchange values. `full` links every pair, and `ring` links each member to two neighbours. `geometric` places the members at
-    random in a unit square and links those within `radius`. `small_world` is a ring lattice with some links rewired at random. `measured` links all
-    members that can reach each other."""
+    """Which members exchange values. `full` links every pair, and `ring` links each member to two neighbours.
+    `geometric` places the members at random in a unit square and links those within `radius`. `small_world` is a ring
+    lattice with some links rewired at random. `measured` links all members that can reach each other.
+    """
     radius: Positive = 0.5
     """For `geometric`, the largest distance between linked members."""
     degree: Annotated[int, Meta(ge=2)] = 4
@@ -59,22 +65,30 @@ class Consensus(Struct, frozen=True, forbid_unknown_fields=True):
     rewire: Annotated[float, Meta(ge=0, le=1)] = 0.2
     """For `small_world`, the probability that a link is rewired."""
     turns: Annotated[int, Meta(ge=0, le=100_000)] | Literal["auto"] = 0
-    """The number of turns, in each of which every member averages with its neighbours once. With 0, it is the number needed to reach `shrink`,
-    computed from the graph's second eigenvalue. With `auto`, each cluster of `fog` adds turns until its measured error is within `tolerance`."""
+    """The number of turns, in each of which every member averages with its neighbours once. With 0, it is the number
+    needed to reach `shrink`, computed from the graph's second eigenvalue. With `auto`, each cluster of `fog` adds turns
+    until its measured error is within `tolerance`.
+    """
     shrink: Annotated[float, Meta(gt=0, lt=1)] = 0.01
     """With `turns: 0`, the fraction of the members' initial disagreement that may remain."""
     max_error: NonNegative = 0.0
-    """Doubles the number of turns until the measured consensus error is at most this. With 0, the error is only measured and reported."""
+    """Doubles the number of turns until the measured consensus error is at most this. With 0, the error is only
+    measured and reported.
+    """
     max_turns: Count = 1000
     """The largest number of turns in one consensus."""
     sketch: Annotated[int, Meta(ge=128, multiple_of=8)] = 128
-    """The number of values that each member sends so that an upper bound on the consensus error can be estimated. If this is at least the size of the
-    model, the error is exact."""
+    """The number of values that each member sends so that an upper bound on the consensus error can be estimated. If
+    this is at least the size of the model, the error is exact.
+    """
     stall_s: Positive = 30.0
-    """After this many seconds of silence from a neighbour, the link to it is reported and dropped, and the consensus restarts. `gossip` waits longer
-    if a peer's link is too slow to carry its models in that time."""
+    """After this many seconds of silence from a neighbour, the link to it is reported and dropped, and the consensus
+    restarts. `gossip` waits longer if a peer's link is too slow to carry its models in that time.
+    """
     tolerance: Positive | UnsetType = UNSET
-    """With `turns: auto`, the error that a cluster may pass on, as a fraction of the length of its mean update. If it is left out, it is 0.4."""
+    """With `turns: auto`, the error that a cluster may pass on, as a fraction of the length of its mean update. If it
+    is left out, it is 0.4.
+    """
 
     def ineffective_keys(self) -> Iterator[IneffectiveKeys]:
         if self.graph != "geometric":
@@ -98,49 +112,53 @@ class Consensus(Struct, frozen=True, forbid_unknown_fields=True):
 # -- messages ------------------------------------------------------------------------------
 
 CONSENSUS_BOUND: Final = "consensus_bound"
-"""Number of an aggregate or a round: how far its model is at most from the exact mean of the trainers' updates."""
+"""The metric that bounds the distance of an aggregated model from the exact mean of the trainers' updates."""
 Lineage = NonNegativeInts
-"""(view, incarnation) of every head from the root down to the caller. A head that began anew has a later line: it may ask again for
-inputs that an earlier instance got, and answers to the earlier instance do not count for it. A root may add a third number,
-which rises when it calls a round again with more clients, or over a new tree."""
+"""The (view, incarnation) of every head on the path from the root to the sender of a call, as one flat tuple.
+
+A view rises when tasks are placed again, and an incarnation when a task restarts. A restarted head therefore has a
+greater lineage. It may ask again for inputs that its earlier instance received, and it ignores answers to that
+instance. A root may append a third number, which rises when it repeats a round with more clients or over a new tree.
+"""
 
 
 class Call(Struct, frozen=True, tag="Call"):
-    """Head -> member: work on these weights.
-
-    root: the root's round to which this round belongs; relay: members to which the receiver passes the weights on;
-    relayed: such a neighbour brings them to the receiver, so that this message waits for them (Send.defer_s).
-    whole: `weights` holds all blocks, otherwise all but those that stay with the trainers for now; base: a whole model with
-    these blocks, for a member that lacks them.
-    """
+    """Head -> member: start a round from these weights."""
 
     round_number: Round = field(name="number")
     root_round: Round = field(name="root")
+    """The round of the root that this cluster's round is part of."""
     weights: Ref
     head: ShortStr
     lineage: Lineage = field(name="line")
     d2d: bool = False
     relay_to: Names = field(default=(), name="relay")
+    """The members to which the receiver must forward the weights."""
     is_relayed: bool = field(default=False, name="relayed")
+    """Whether a neighbour forwards the weights to the receiver, so that this message waits for them (`Send.defer_s`).
+    """
     is_full_model: bool = field(default=True, name="whole")
+    """Whether `weights` holds all blocks. Otherwise it lacks those that stay on the trainers in this round."""
     base: Ref | None = None
+    """A full model, for a member that lacks the blocks that `weights` leaves out."""
     lost_trainers: Annotated[dict[SlotNumber, LostTrainer], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="lost"
     )
-    """With moving rows: members that the head gave up at some time."""
+    """In a job that moves examples between nodes, the members that the head has declared lost at some time."""
     chosen_slots: Slots | None = field(default=None, name="chosen")
-    """To a member that heads a cluster: the slots below it that take part (client sampling); None: all."""
+    """For a member that heads a cluster, the sampled slots below it. None means that all of them take part."""
     gains: Gains | UnsetType = UNSET
-    """With `participation.by: importance`: of the member's slot, or of those below it."""
+    """With `participation.by: importance`, the factors that scale the updates of the member's slot or those below it.
+    """
     model: ModelDelivery | UnsetType = UNSET
-    """Never sent: a member makes such a Call of a CodedClusterCall, and `weights` are this reference model."""
+    """The reference model that `weights` is. It is never sent, but set when a member unpacks a CodedClusterCall."""
     evaluate: EvaluationMode | UnsetType = UNSET
     steps: Steps | UnsetType = UNSET
-    """With `local_steps: auto`."""
+    """With `local_steps: auto`, the number of optimiser steps that the root has chosen."""
 
 
 class RelayRequest(Struct, frozen=True, tag="Pass"):
-    """Head -> member: pass the round's weights on to these neighbours, which joined late or lost the member that should have done so."""
+    """Head -> member: forward the round's weights to these neighbours, which joined late or lost their relay."""
 
     round_number: Round = field(name="number")
     lineage: Lineage = field(name="line")
@@ -148,27 +166,34 @@ class RelayRequest(Struct, frozen=True, tag="Pass"):
 
 
 class RelayedWeights(Struct, frozen=True, tag="Passed"):
-    """Member -> neighbour: the bytes of a round's weights. What counts is the head's Call, which names them by their digest."""
+    """Member -> neighbour: a round's weights. They are used only once the head's Call names them by their digest."""
 
     weights: Ref
 
 
 class RelayMissed(Struct, frozen=True, tag="Unserved"):
-    """Member -> head: the Call came without a neighbour's help: the head sent the weights, or the member's node had them."""
+    """Member -> head: no neighbour delivered the weights. They came from the head, or were already on the node."""
 
     round_number: Round = field(name="number")
     lineage: Lineage = field(name="line")
 
 
 class MissingBlocksRequest(ExpiringMessage, frozen=True, tag="Lacking"):
-    """Member -> head: the Call is not whole, and the sender, new or absent from the last whole round, has no own blocks that fit it."""
+    """Member -> head: send a full model, because the Call leaves out blocks that the sender does not have.
+
+    This happens if the sender is new, or missed the last round that averaged all blocks.
+    """
 
     round_number: Round = field(name="number")
     lineage: Lineage = field(name="line")
 
 
 class Ready(ExpiringMessage, frozen=True, tag="Ready"):
-    """Member -> head (d2d): the sender's input of this round is durable. It also answers a call that only evaluates. counts: as in Contribution."""
+    """Member -> head: the sender's input is durable, and stays on its node until the head asks for it.
+
+    This answers a call in `d2d` mode, with secure aggregation, or in a round that only evaluates. The fields that it
+    shares with MemberUpdate mean the same.
+    """
 
     round_number: Round = field(name="number")
     lineage: Lineage = field(name="line")
@@ -177,19 +202,15 @@ class Ready(ExpiringMessage, frozen=True, tag="Ready"):
     metrics: Metrics = field(default_factory=dict, name="numbers")
     examples_per_slot: NonNegativeInts = field(default=(), name="counts")
     generation: NonNegativeInt = field(default=0, name="era")
-    """With moving rows, as in Contribution: era of the sender, and rows of others in its input."""
     borrowed_rows: RowPortions = field(default=(), name="used")
     observations: SlotObservations | UnsetType = field(default=UNSET, name="showings")
     evaluation: EvaluationSums | UnsetType = UNSET
     contacts: ContactTimes | UnsetType = UNSET
-    """If the sender moves."""
+    """If the sender is mobile, the tasks that are in its range."""
 
 
 class MemberUpdate(ExpiringMessage, frozen=True, tag="Update"):
-    """Member -> head: vertical: the sender's update; d2d (`epoch` not empty): slice `part` of `of` of the cluster's result.
-
-    counts: examples of each slot, in their order, if there are in-block rounds (which may hold different slots).
-    """
+    """Member -> head: the sender's update or, if `epoch` is set, one slice of the result of a consensus."""
 
     round_number: Round = field(name="number")
     lineage: Lineage = field(name="line")
@@ -201,21 +222,30 @@ class MemberUpdate(ExpiringMessage, frozen=True, tag="Update"):
     slice_index: NonNegativeInt = field(default=0, name="part")
     slice_count: NonNegativeInt = field(default=1, name="of")
     examples_per_slot: NonNegativeInts = field(default=(), name="counts")
+    """The examples of each of `slots`, in order. It is set if heads run sub-rounds, which may cover different slots."""
     generation: NonNegativeInt = field(default=0, name="era")
+    """In a job that moves examples, the sender's generation, by which the head detects input from before its loss."""
     borrowed_rows: RowPortions = field(default=(), name="used")
+    """In a job that moves examples, the rows of other nodes that the sender has trained on."""
     observations: SlotObservations | UnsetType = field(default=UNSET, name="showings")
-    """From a member that heads a cluster, if the rule of `participation` listens."""
+    """What a cluster head has measured of its slots, if the sampling rule of `participation` needs measurements."""
     update_ids: Annotated[dict[ShortStr, UpdateId], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = field(
         default=UNSET, name="stamps"
     )
-    """In a compressed cluster, where `weights` is a coded change: of the sender and of those in its aggregate, by `sender_key`."""
+    """In a compressed cluster, the ids of the sender's update and of all updates in it, by `sender_key`.
+
+    `weights` is then an encoded change of the model.
+    """
     evaluation: EvaluationSums | UnsetType = UNSET
-    """Of the call's weights, if the call asks for it."""
+    """The evaluation of the call's weights, if the call asked for one."""
 
 
 class NoUpdate(Struct, frozen=True, tag="Trouble"):
-    """Member -> head: the sender has no input in this round. why: the reason, for a person. empty: the sender's own cluster has no members
-    now; if one joins, an input may still follow."""
+    """Member -> head: the sender has no input for this round, for a `reason` that is shown to the user.
+
+    `is_empty` means that nothing has failed, but the sender has nothing to contribute, for example because its own
+    cluster has no members. If one joins, an input may still follow.
+    """
 
     round_number: Round = field(name="number")
     lineage: Lineage = field(name="line")
@@ -224,7 +254,11 @@ class NoUpdate(Struct, frozen=True, tag="Trouble"):
 
 
 class StartConsensus(Struct, frozen=True, tag="Links"):
-    """Head -> member: average with these neighbours (task -> weight) in a new epoch, from the inputs. most: examples of the largest."""
+    """Head -> member: start a new consensus epoch from your input.
+
+    `link_weights` maps each neighbour to its mixing weight, and `max_examples` is the largest example count of any
+    member.
+    """
 
     epoch: Epoch
     iterations: Round = field(name="turns")
@@ -233,7 +267,7 @@ class StartConsensus(Struct, frozen=True, tag="Links"):
 
 
 class ConsensusDone(Struct, frozen=True, tag="Settled"):
-    """Member -> head: the sender's turns are done."""
+    """Member -> head: the sender has done all iterations. The sketch of its value lets the head measure the error."""
 
     epoch: Epoch
     iteration: Round = field(name="turn")
@@ -243,14 +277,14 @@ class ConsensusDone(Struct, frozen=True, tag="Settled"):
 
 
 class ExtendConsensus(Struct, frozen=True, tag="More"):
-    """Head -> member: the error is too large; go on until `turns` turns are done."""
+    """Head -> member: the error is too large, so continue until `iterations` iterations are done in total."""
 
     epoch: Epoch
     iterations: Round = field(name="turns")
 
 
 class ResultRequest(Struct, frozen=True, tag="Pull"):
-    """Head -> member: request for slice `part` of `of` of the member's estimate."""
+    """Head -> member: send slice `slice_index` of `slice_count` of your estimate of the mean."""
 
     epoch: Epoch
     slice_index: NonNegativeInt = field(default=0, name="part")
@@ -258,7 +292,7 @@ class ResultRequest(Struct, frozen=True, tag="Pull"):
 
 
 class ConsensusStalled(Struct, frozen=True, tag="Stuck"):
-    """Member -> head: these neighbours are silent for too long."""
+    """Member -> head: these neighbours have been silent for too long."""
 
     epoch: Epoch
     missing: Names
@@ -272,13 +306,13 @@ HeadBoundMessage = (
 
 
 class Child(Struct, frozen=True):
-    """A live member. link: of its node, as in Peer. heads: it has no data itself, but a cluster of its own."""
+    """A live member, as its head sees it. A member with `is_head` has no data, but leads a cluster of its own."""
 
     site: str
     link: NodeLink = NodeLink()
     is_head: bool = field(default=False, name="heads")
     slot: int = -1
-    """-1: it heads a cluster."""
+    """The member's slot, or -1 if it heads a cluster."""
 
     @classmethod
     def from_peer(cls, peer: Peer) -> Child:
@@ -286,7 +320,7 @@ class Child(Struct, frozen=True):
 
 
 class MemberInput(Struct):
-    """A member's input of the round, without its weights."""
+    """What a head records about a member's input to a round, apart from the weights."""
 
     slots: Slots
     examples: int
@@ -295,20 +329,20 @@ class MemberInput(Struct):
     evaluation: EvaluationSums | UnsetType = UNSET
 
     def examples_by_slot(self) -> dict[int, int]:
-        """Examples of each slot; {} if they are unknown."""
+        """Return the number of examples of each slot, or an empty dict if they are unknown."""
         examples_per_slot = self.examples_per_slot or ((self.examples,) if len(self.slots) == 1 else ())
         return dict(zip(self.slots, examples_per_slot, strict=True)) if examples_per_slot else {}
 
 
 def consensus_bound_of(metrics: Metrics) -> float:
-    """Return the BOUND of another task's numbers. A head of an earlier release sends only its error."""
+    """Return the consensus bound in another task's metrics. A head of an earlier release sends only its error."""
     return next(
         (metrics[name] for name in (CONSENSUS_BOUND, "consensus_error") if is_plausible(metrics.get(name), 0.0)), 0.0
     )
 
 
 class ClusterResult(Struct, frozen=True):
-    """Result of a round. members: number of inputs in it."""
+    """The result of one round of a cluster, averaged from `member_count` inputs."""
 
     weights: Ref
     examples: int
@@ -316,17 +350,22 @@ class ClusterResult(Struct, frozen=True):
     member_count: int = field(name="members")
     metrics: Metrics = field(name="numbers")
     examples_by_slot: dict[int, int] = field(default={}, name="counts")
-    """Examples by slot, as far as they are known."""
+    """The number of examples of each slot, where it is known."""
     member_models: tuple[tuple[Ref, MemberInput], ...] | UnsetType = field(default=UNSET, name="each")
-    """If the rule keeps them: the members' models, in the order of their slots."""
+    """The members' models in the order of their slots, if the aggregation rule keeps them."""
 
     @classmethod
     def from_inputs(
         cls, weights: Ref, inputs: Sequence[MemberInput], error: float | None, bound: float = 0.0
     ) -> ClusterResult:
-        """The result from these inputs. error: consensus error of their average; None if the members did not average among themselves.
+        """Build a round's result from its averaged weights and the inputs behind them.
 
-        bound: on the distance of `weights` from the mean of the inputs. By the triangle inequality, the inputs' own bounds add to it by their weights.
+        Args:
+            weights: The average of the inputs.
+            inputs: The inputs that were counted.
+            error: The consensus error, or None if the members did not average among themselves.
+            bound: A bound on the distance of `weights` from the mean of the inputs. By the triangle inequality, the
+                weighted mean of the inputs' own bounds is added to it.
         """
         examples = sum(each.examples for each in inputs)
         metrics = mean_metrics((each.examples, each.metrics) for each in inputs)
@@ -353,32 +392,36 @@ class ClusterResult(Struct, frozen=True):
 
 
 class CodedClusterCall(Struct, frozen=True, tag="LeanCall", omit_defaults=True):
-    """Head -> member: as Call, with the way to the root's reference model in place of weights. An older one is only noted."""
+    """Head -> member: a Call in a compressed cluster.
+
+    In place of weights it carries the changes that lead to the root's reference model. From an outdated call, a member
+    only stores those changes.
+    """
 
     round_number: Round = field(name="number")
     lineage: Lineage = field(name="line")
     model: ModelDelivery
     receipts: Annotated[dict[ShortStr, Receipt], Meta(max_length=MAX_FLEET_ITEMS)] = {}
-    """The root's, for the member and the senders below it."""
+    """The root's receipts, which say whose updates were counted, for the member and the senders below it."""
     chosen_slots: Slots | None = field(default=None, name="chosen")
     gains: Gains | UnsetType = UNSET
     rejoined: bool = field(default=False, name="again")
-    """One of the two tasks has joined anew, so that the member's last question may stay without an answer."""
+    """Whether one of the two tasks has restarted, so that the member's last catch-up request may never be answered."""
     evaluate: EvaluationMode | UnsetType = UNSET
     up_scheme: Scheme | None = field(default=None, name="up")
-    """With `up: auto`: the codec that the root has chosen for the member and all below it."""
+    """With `up: auto`, the codec that the root has chosen for the member and all tasks below it."""
     steps: Steps | UnsetType = UNSET
 
 
 class ModelCatchUpRequest(Struct, frozen=True, tag="Lagging"):
-    """Member -> head: the changes of a call do not begin at the sender's model. Each gets a ModelCatchUpReply."""
+    """Member -> head: the changes in a call do not start from the sender's model. Each request gets a reply."""
 
     held_digest: NonNegativeInt = field(name="holds")
-    """Digest of that model; 0: none."""
+    """The digest of the sender's model, or 0 if it has none."""
 
 
 class ModelCatchUpReply(CatchUpMessage, frozen=True, tag="ModelWay"):
-    """Head -> member: from the member's model to that of the head's newest call. A later call does not cancel this message."""
+    """Head -> member: what the member needs to reach the model of the newest call. Later calls do not cancel it."""
 
     model: ModelDelivery
 

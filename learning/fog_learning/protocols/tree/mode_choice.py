@@ -1,4 +1,9 @@
-"""Cost of a cluster's round by vertical and by d2d averaging, from link rates and energy per byte; the choice of `mode: auto`."""
+"""The cost model by which `mode: auto` chooses how a cluster averages.
+
+In `vertical` mode every member sends its update to the head over its uplink. In `d2d` (device-to-device) mode the
+members average among themselves, and only the result crosses the uplink. The costs follow from link rates and energy
+per byte.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +22,14 @@ from fog_learning.protocols.tree.messages import Child
 
 Objective = Literal["energy", "latency", "uplink"]
 DEFAULT_MODEL_BYTES: Final = 1_000_000
-"""Bytes assumed for a model of unknown size."""
+"""The size that is assumed for a model whose size is unknown."""
 
 
 class LinkCosts(Struct, frozen=True, forbid_unknown_fields=True):
-    """Link costs of the members of one cluster. The defaults are LTE and WiFi of fog_common.energy.hardware, which names their sources.
+    """The link costs of the members of one cluster.
 
-    Known links of the members (their profiles) replace `up_*`; `d2d_*` is never measured, so a job without WiFi should set it.
+    The defaults are LTE and WiFi of fog_common.energy.hardware, which names their sources. Where the members' links are
+    known, they replace `up_*`. `d2d_*` is never measured, so a job without WiFi should set it.
     """
 
     up_bytes_s: Positive = LTE.send_bytes_s
@@ -41,7 +47,7 @@ class LinkCosts(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def apply_known_links(costs: LinkCosts, links: Sequence[NodeLink]) -> LinkCosts:
-    """The job's link costs, replaced by the slowest and dearest known `links` of the members."""
+    """Return `costs` with the uplink values replaced by the slowest and most expensive of the known `links`."""
     rates = [rate for link in links if (rate := link.bandwidth_bytes_s or 0.0) > 0.0]
     max_rtt_s, max_byte_j = (
         max((link.rtt_s or 0.0 for link in links), default=0.0),
@@ -54,9 +60,9 @@ def apply_known_links(costs: LinkCosts, links: Sequence[NodeLink]) -> LinkCosts:
 
 
 class ModeComparison(Struct, frozen=True):
-    """Costs of one round for the members of a cluster: joules with d2d, and both ways the bytes over the uplink (up and down).
+    """The costs of one round for a cluster's members. `d2d` says whether d2d is cheaper, and `reason` explains why.
 
-    d2d: the cheaper way; why: the reason, for a person.
+    `d2d_j` is the energy of d2d mode in joules. The two byte counts are each mode's uplink traffic in both directions.
     """
 
     d2d: bool
@@ -67,7 +73,7 @@ class ModeComparison(Struct, frozen=True):
 
 
 def relay_s(member_count: int, size_bytes: int, costs: LinkCosts) -> float:
-    """Seconds until the last of so many members has the weights, if the first receives them over the uplink and passes them on."""
+    """Return the seconds until all members have the weights, if one receives them over its uplink and relays them."""
     size = size_bytes or DEFAULT_MODEL_BYTES
     return (
         costs.up_latency_s
@@ -86,11 +92,21 @@ def compare_modes(
     slices: int = 1,
     relay: bool = True,
 ) -> ModeComparison:
-    """Choose by the objective. graph: of the members; turns: of the consensus; slices: parts of the result, each sent up by another member.
+    """Estimate the cost of a round in both modes, and choose the cheaper one.
 
-    Vertical: every member receives the weights over the uplink and sends its own. d2d: one member receives them and passes them on (not
-    relay: each receives them over the uplink), `turns` exchanges with each neighbour (one after the other on the sender's link), then one
-    set of weights goes up. size_bytes: of the weights; 0 = unknown, taken as UNKNOWN_SIZE.
+    In vertical mode, every member receives the weights over its uplink and sends its update back. In d2d mode, the
+    members receive the weights and exchange values with each neighbour in every iteration, one neighbour after another.
+    One model then goes up.
+
+    Args:
+        graph: The links between the members.
+        iterations: The number of consensus iterations.
+        size_bytes: The size of the weights. If it is 0, DEFAULT_MODEL_BYTES is assumed.
+        costs: The rates, latencies and energy of the links.
+        objective: The cost to minimise.
+        slices: The number of parts of the result, each of which a different member sends up.
+        relay: Whether in d2d mode one member receives the weights and forwards them. Otherwise each uses its own
+            uplink.
     """
     size, n = size_bytes or DEFAULT_MODEL_BYTES, len(graph)
     directed_links, max_degree = sum(len(row) for row in graph), max((len(row) for row in graph), default=0)
@@ -114,22 +130,25 @@ def compare_modes(
 
 
 class ModeChooser(Struct):
-    """The way of one cluster: as the job says, or the cheaper one (`auto`)."""
+    """Chooses one cluster's averaging mode: the one that the job sets, or with `auto` the cheaper one."""
 
     mode: Literal["vertical", "d2d", "auto"]
     costs: LinkCosts = LinkCosts()
     objective: Objective = "energy"
     reason: str = field(default="", name="why")
-    """Reason for the last choice, for a person."""
+    """The reason for the last choice, for the user."""
 
     def relay_s(self, members: Sequence[Child], size_bytes: int) -> float:
-        """Seconds until all members have the weights, if one of them passes them on."""
+        """Return the seconds until all members have the weights, if one of them relays them."""
         return relay_s(len(members), size_bytes, apply_known_links(self.costs, [member.link for member in members]))
 
     def should_use_d2d(
         self, called_count: int, members: Sequence[Child], consensus: ConsensusLeader, size_bytes: int, relay: bool
     ) -> bool:
-        """Whether the members average among themselves. called: number of members that take part, `members` being the live ones."""
+        """Whether the members should average among themselves. The explanation is stored in `reason`.
+
+        `called_count` members take part in the round, and `members` are the live ones among them.
+        """
         sites = {member.site for member in members}
         if self.mode != "vertical" and len(sites) > 1:
             d2d, self.reason = False, f"members of {len(sites)} sites: D2D stays inside a site"

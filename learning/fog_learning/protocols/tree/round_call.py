@@ -1,4 +1,4 @@
-"""The Call of a cluster's open round: its content, the members that have it, and those that bring its weights to others. Pure."""
+"""The Call that opens a cluster's round: what it says, which members have it, and who relays its weights to whom."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ from fog_learning.protocols.tree.subtrees import SubtreeIndex
 
 
 class Cohort(Struct, frozen=True):
-    """Who takes part in a round, if clusters or nodes are sampled."""
+    """The participants of a round, in a job that samples clusters or nodes."""
 
     fraction: float = 1.0
-    """Part of the members with clusters of their own that take part, at least one."""
+    """The fraction of the sub-clusters that take part. At least one does."""
     chosen_slots: Slots | None = field(default=None, name="chosen")
-    """Slots that take part; None: all."""
+    """The slots that take part, or None for all."""
     slots_by_member: dict[str, Slots] = field(default={}, name="below")
-    """Member that heads a cluster -> its part of `chosen_slots`."""
+    """The chosen slots below each member that heads a cluster."""
     gains: dict[str, dict[int, float]] | UnsetType = UNSET
-    """Member -> the gains of its chosen slots, if the round has gains."""
+    """With importance sampling, the factors that scale the updates of the chosen slots, by member and slot."""
 
     @classmethod
     def from_slots(cls, fraction: float, chosen_slots: Slots | None, subtrees: SubtreeIndex) -> Cohort:
         return cls(fraction, chosen_slots, {} if chosen_slots is None else subtrees.group_by_member(chosen_slots))
 
     def with_gains(self, gains: Mapping[int, float] | UnsetType, children: Mapping[str, Child]) -> Cohort:
-        """With these gains of slots divided among the members. children: the live members."""
+        """Return a copy in which the slots' `gains` are divided among the live members `children`."""
         if gains is UNSET or not gains:
             return self
         slots = {name: self.slots_by_member.get(name, (child.slot,)) for name, child in children.items()}
@@ -52,7 +52,7 @@ class Cohort(Struct, frozen=True):
         return UNSET if self.gains is UNSET else self.gains.get(name, UNSET)
 
     def filter_eligible(self, names: Iterable[str], children: Mapping[str, Child]) -> tuple[str, ...]:
-        """Those of the members that have a chosen slot, or have one below them. children: the live members."""
+        """Return those of `names` that hold a chosen slot, or have one below them. `children` are the live members."""
         if self.chosen_slots is None:
             return tuple(names)
         slots = set(self.chosen_slots)
@@ -65,7 +65,10 @@ class Cohort(Struct, frozen=True):
     def select_members(
         self, children: Mapping[str, Child], awaited_heads: Iterable[str], rng_seed: str
     ) -> tuple[str, ...]:
-        """The members that a round calls at its opening. awaited: lost heads; dice: name of a random stream."""
+        """Return the members to call when a round opens.
+
+        Sub-clusters are sampled from the live heads in `children` and the lost ones in `awaited_heads`.
+        """
         heads = sorted({*awaited_heads, *(name for name, child in children.items() if child.is_head)})
         if self.fraction < 1.0 and heads:
             heads = random.Random(rng_seed).sample(heads, max(1, math.ceil(self.fraction * len(heads) - 1e-9)))
@@ -75,42 +78,47 @@ class Cohort(Struct, frozen=True):
 
 
 def with_random_first(names: Sequence[str], rng_seed: str) -> tuple[str, ...]:
-    """The members, with a random one first."""
+    """Return the names with a random one moved to the front."""
     first = random.Random(rng_seed).choice(names)
     return (first, *(name for name in names if name != first))
 
 
 class CallState(Struct):
-    """State of the newest Call, on the side of the head, whose task is `task_id`."""
+    """The head's record of its newest Call, and of how the weights reach each member.
+
+    `task_id` is the head's task. The fields that this class shares with Call mean the same.
+    """
 
     task_id: str = field(name="me")
     downlink: Literal["relay", "direct"]
-    """relay: a member passes the weights on to others of its site; direct: the head sends them to each member."""
+    """With `relay`, a member forwards the weights to others in its site. With `direct`, the head sends them to all."""
     round_number: int = field(default=-1, name="number")
     root_round: int = field(default=0, name="root")
     lineage: Lineage = field(default=(), name="line")
     weights: Ref | None = None
     is_full_model: bool = field(default=True, name="whole")
-    """`weights` hold all blocks of the model."""
+    """Whether `weights` holds all blocks of the model."""
     base: Ref | None = None
-    """A whole model for members that lack the other blocks; None if no member can lack them."""
+    """A full model for members that lack the other blocks, or None if no member can lack them."""
     cohort: Cohort = Cohort()
     d2d: bool = False
     holders: tuple[str, ...] = ()
-    """Members that have the Call's weights: they answered, or this head sent them the bytes."""
+    """The members that have the Call's weights, because they have answered or the head has sent them the bytes."""
     relay_by_member: dict[str, str] = field(default={}, name="served")
-    """Member -> neighbour that was asked to bring it the weights."""
+    """The neighbour that was asked to deliver the weights to each member."""
     failed_relays: tuple[tuple[str, str], ...] = field(default=(), name="failed")
-    """(neighbour, member) whom it did not bring them in time: the head sends them itself, until one of the two is a new instance."""
+    """The (neighbour, member) pairs whose relay was too late.
+
+    The head does not use such a pair again until one of the two restarts.
+    """
     interrupted: tuple[str, ...] | UnsetType = UNSET
-    """Members whose link has broken amid a round. The head sends them the weights itself, so that a transfer that it has begun goes on."""
+    """The members whose link broke during a round. The head sends to them directly, so that its transfer resumes."""
     lost_trainers: dict[int, LostTrainer] = field(default={}, name="lost")
-    """As in Call."""
     defer_s: float = 30.0
-    """Seconds that a neighbour has for it."""
+    """How many seconds a neighbour has to deliver the weights before the head sends them itself."""
     evaluate: EvaluationMode | UnsetType = UNSET
     steps: int | UnsetType = UNSET
-    """As in Call; the owner sets them."""
+    """The machine that owns the head sets this before it opens a round."""
 
     def open_round(
         self,
@@ -122,7 +130,7 @@ class CallState(Struct):
         base: Ref | None,
         cohort: Cohort,
     ) -> None:
-        """Begin the Call of another round, which no member has yet."""
+        """Start the Call of a new round, which no member has yet."""
         self.round_number, self.root_round, self.weights, self.is_full_model, self.base, self.cohort = (
             round_number,
             root_round,
@@ -134,22 +142,22 @@ class CallState(Struct):
         self.set_lineage(lineage)
 
     def set_lineage(self, lineage: Lineage) -> None:
-        """Give the Call a newer line, so that all members need it again."""
+        """Give the Call a newer lineage, so that all members need it again."""
         self.lineage, self.holders, self.relay_by_member = lineage, (), {}
 
     def matches(self, round_number: int, lineage: Lineage) -> bool:
-        """Whether an answer with this number and line belongs to the Call."""
+        """Whether an answer with this round number and lineage belongs to the Call."""
         return (round_number, lineage) == (self.round_number, self.lineage)
 
     @property
     def template(self) -> Ref:
-        """Weights whose form the members' updates have, less the blocks that they lack."""
+        """A model with the tensor names and shapes that updates must have, apart from any excluded blocks."""
         template = self.base or self.weights
         assert template is not None
         return template
 
     def call_for(self, name: str) -> Call:
-        """The Call for one member."""
+        """Return the Call for one member."""
         assert self.weights is not None
         return Call(
             self.round_number,
@@ -167,12 +175,12 @@ class CallState(Struct):
         )
 
     def add_holder(self, name: str) -> None:
-        """The member has the Call, as its answer shows."""
+        """Record that the member has the Call's weights."""
         if name not in self.holders:
             self.holders = (*self.holders, name)
 
     def remove_holder(self, name: str) -> None:
-        """The instance of the member that had the Call is gone."""
+        """Forget what is known about a member whose instance has gone."""
         self.holders = tuple(other for other in self.holders if other != name)
         self.relay_by_member.pop(name, None)
         self.failed_relays = tuple(pair for pair in self.failed_relays if name not in pair)
@@ -182,17 +190,23 @@ class CallState(Struct):
         self.interrupted = ((*others, name) if was_interrupted else others) or UNSET
 
     def on_relay_missed(self, name: str, seconds: float) -> None:
-        """The member has the weights, but not from a neighbour. seconds: since the round opened; sooner than `defer_s` no neighbour is to blame."""
+        """Record that the member got the weights without a neighbour's help, `seconds` after the round opened.
+
+        The relay counts as failed only if the neighbour has had its full `defer_s`.
+        """
         if (neighbour := self.relay_by_member.pop(name, None)) is not None and seconds >= self.defer_s:
             self.failed_relays = (*self.failed_relays, (neighbour, name))
         self.add_holder(name)
 
     def is_relay(self, name: str) -> bool:
-        """Whether the member was asked to pass the weights on."""
+        """Whether the member was asked to relay the weights."""
         return name in self.relay_by_member.values()
 
     def unreached_members(self, missing: Iterable[str], children: Mapping[str, Child]) -> tuple[str, ...]:
-        """Return those of the `missing` that may lack the Call: the neighbour that brings the weights is gone, or they joined during a consensus."""
+        """Return those of the `missing` members that may lack the Call, and forget the relays that are gone.
+
+        A member may lack the Call because its relay is gone, or because it joined during a consensus.
+        """
         self.relay_by_member = {
             name: neighbour
             for name, neighbour in self.relay_by_member.items()
@@ -207,17 +221,18 @@ class CallState(Struct):
     def send_call(
         self, names: tuple[str, ...], children: Mapping[str, Child], channel: HeadChannel, subtrees: SubtreeIndex
     ) -> list[Command]:
-        """Give the Call to members. children: the live ones.
+        """Return the commands that send the Call to the members `names`. `children` are all live members.
 
-        downlink: direct: with the weights. relay, which needs a channel with whole models: a neighbour of their site that has the weights brings
-        them; without one, d2d the first of the members. What counts is in any case the Call, which each gets from this head.
+        With `downlink: direct`, each Call carries the weights. With `relay`, which needs an uncompressed channel, a
+        neighbour in the same site that has the weights forwards them. If there is none, in d2d mode the first of
+        `names` becomes the relay. In every case each member gets the Call itself from the head, and acts only on that.
         """
         commands, direct_targets = list[Command](), list(names)
         self.relay_by_member = {
             name: neighbour for name, neighbour in self.relay_by_member.items() if name not in names
         }
         if self.downlink == "relay":
-            holder_by_site: dict[str, str] = {}  # site -> the first of its members that has the weights
+            holder_by_site: dict[str, str] = {}  # the first member in each site that has the weights
             for name in self.holders:
                 if name in children and name not in names:
                     holder_by_site.setdefault(children[name].site, name)
@@ -247,7 +262,7 @@ class CallState(Struct):
         return [*commands, *(Send(name, call, latest=True, defer_s=self.defer_s) for name, call in relayed.items())]
 
     def _assign_relay(self, neighbour: str, names: list[str]) -> tuple[str, ...]:
-        """Note that the neighbour brings the weights to these members; returns those that it has not failed before."""
+        """Make `neighbour` the relay for `names`, and return them. Skip interrupted members and failed pairs."""
         relay_targets = tuple(
             name
             for name in names

@@ -1,6 +1,8 @@
-"""The secure forms of a cluster's channels (ADR 66). Trainers only report that they are Ready, and their masked sum then counts as one input.
+"""The channels of a cluster with secure aggregation (ADR 66).
 
-Members that head clusters themselves send their means as usual, through the plain or compressed channel inside the secure one.
+Trainers answer a call only with Ready. The head then collects the sum of their masked updates, which counts as one
+input. Members that head clusters send their means as usual, through the plain or compressed channel that the secure one
+wraps.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ from fog_learning.protocols.tree.messages import (
 
 
 class SecureHeadChannel(Struct):
-    """A HeadChannel that collects the masked sum of a cluster's trainers, and leaves the rest to `inner`."""
+    """A HeadChannel that collects the masked sum of a cluster's trainers, and delegates everything else to `inner`."""
 
     inner: HeadChannel
     secure_sum: SecureServerChannel
@@ -52,7 +54,7 @@ class SecureHeadChannel(Struct):
         return not child.is_head
 
     def is_masked(self, slots: Slots) -> bool:
-        """The input of a head has at least MIN_GROUP_SIZE slots."""
+        """Whether the answer is a trainer's. The input of a head covers at least MIN_GROUP_SIZE slots."""
         return len(slots) <= 1
 
     def reset(self) -> None:
@@ -85,9 +87,8 @@ class SecureHeadChannel(Struct):
         self, event: Event, children: Mapping[str, Child], template: Ref | None, now: float
     ) -> tuple[list[Command], SumUnmasked | AttemptAbandoned | AggregationFailed | None]:
         match event:
-            case Joined(peer) if (
-                peer.task in children or self.secure_sum.is_set_final
-            ):  # one that has moved away may still hold shares
+            # A trainer that has moved to another cluster may still hold key shares.
+            case Joined(peer) if peer.task in children or self.secure_sum.is_set_final:
                 commands = self.secure_sum.on_joined(peer.task)
             case Left(peer):
                 commands = self.secure_sum.on_left(peer.task, now)
@@ -98,7 +99,7 @@ class SecureHeadChannel(Struct):
         return commands, self.secure_sum.take_outcome()
 
     def round_metrics(self, inputs: Iterable[MemberInput]) -> Metrics:
-        """The cut values of the clusters add up, while all other metrics are means."""
+        """Return the total count of clipped values. It adds up over clusters, whereas all other metrics are means."""
         clipped_counts = [each.metrics.get(CLIPPED_COUNT_METRIC, 0.0) for each in inputs]
         total = sum(count for count in clipped_counts if is_plausible(count, 0.0))
         return {CLIPPED_COUNT_METRIC: total} if total else {}
@@ -120,7 +121,7 @@ class SecureHeadChannel(Struct):
 
 
 class SecureMemberChannel(Struct):
-    """A MemberChannel that lets a trainer's update leave the node only masked, and leaves the rest to `inner`."""
+    """A MemberChannel that lets a trainer's update leave the node only masked, and delegates the rest to `inner`."""
 
     inner: MemberChannel
     secure_sum: SecureClientChannel
@@ -153,5 +154,5 @@ class SecureMemberChannel(Struct):
         ]
 
     def metric_commands(self, metrics: Metrics) -> list[Command]:
-        """The node's heartbeats would carry its loss."""
+        """Report nothing, because the node's heartbeats would reveal its loss."""
         return []

@@ -1,18 +1,21 @@
-"""How neighbours exchange shares: whole, or compressed (CHOCO-Gossip; Koloskova, Stich and Jaggi 2019, in their form that keeps three vectors). Pure.
+"""How neighbours exchange their values (*shares*) in a consensus: uncompressed, or compressed by CHOCO-Gossip.
 
-A node's public copy x̂_i is the sum of all changes q_i that it has sent. A turn is
+CHOCO-Gossip (Koloskova, Stich and Jaggi 2019) is used in the form that keeps three vectors. A node's *public copy* x̂_i
+is the sum of all changes q_i that it has sent. With the compressor C and the mixing weights W, one iteration is
 
     q_i = C(x_i - x̂_i)      x̂_i += q_i      s_i += sum_j W_ij (q_j - q_i)      x_i += step s_i
 
-so that s_i = sum_j W_ij (x̂_j - x̂_i). Both ends of a link add the same q, and so the weighted sum of all x stays, whatever C leaves out.
-The copies hold for one set of links. They begin at a model that all nodes have, or at zero with an uncompressed q.
+so that the *disagreement* s_i equals sum_j W_ij (x̂_j - x̂_i). Both ends of a link add the same q, so the weighted sum
+of all x is preserved, whatever C leaves out. The copies are valid for one set of links. They start at a model that all
+nodes have, or at zero with an uncompressed first q.
 
-| op          | inputs                              | numbers in                     | outputs                   | numbers out |
-|-------------|-------------------------------------|--------------------------------|---------------------------|-------------|
-| public_pair | weights, before, public?            | gain, scheme, seed             | value, sent, public       |             |
-| public_mix  | value, sent, public, pull?, from0 … | w0 …, step, scheme, next, seed | value, sent, public, pull | bad         |
+| op          | inputs                              | params                         | outputs                   |
+|-------------|-------------------------------------|--------------------------------|---------------------------|
+| public_pair | weights, before, public?            | gain, scheme, seed             | value, sent, public       |
+| public_mix  | value, sent, public, pull?, from0 … | w0 …, step, scheme, next, seed | value, sent, public, pull |
 
-public: x̂_i; pull: s_i; sent: the coded q_i; next: the scheme of the following turn, '' after the last.
+`public` is x̂_i, `pull` is s_i, and `sent` is the encoded q_i. `next` is the scheme of the following iteration, and is
+empty after the last. The other names are those of the ops `pair` and `mix` in `ops/consensus.py`.
 """
 
 from __future__ import annotations
@@ -26,10 +29,10 @@ from fog_learning.job.compression_scheme import Scheme
 
 
 def default_consensus_step(scheme: Scheme) -> float | None:
-    """A consensus step near the fastest one that was measured; None if that depends on the shapes of the model.
+    """Return a consensus step size near the fastest one measured, or None if that depends on the model's shapes.
 
-    The steps were measured on random vectors of 1 000 values, on a ring of 6 and a full graph of 4. With a sparse codec, four times the step left
-    the peers far apart.
+    The steps were measured on random vectors of 1 000 values, on a ring of 6 and a full graph of 4. With a sparse
+    codec, four times the step left the peers far apart.
     """
     match scheme.codec:
         case "topk" | "ternary":
@@ -42,18 +45,18 @@ def default_consensus_step(scheme: Scheme) -> float | None:
 
 
 class ShareChannel(Struct):
-    """How a node's shares travel to its neighbours: whole. Its docstrings describe the interface."""
+    """The channel that sends a node's shares uncompressed. Its docstrings describe the interface."""
 
     first_op: ClassVar[str] = "init"
-    """Makes the first model."""
+    """The op that creates the initial model."""
     is_stateless: ClassVar[bool] = True
-    """A share does not depend on earlier ones, so it still serves after `restart`."""
+    """Whether a share is independent of earlier ones, so that it is still valid after `restart`."""
 
     def restart(self, common_model: Ref | None = None) -> None:
-        """Begin again with other links. shared: a model that all nodes have."""
+        """Start again with a new set of links. `common_model` is a model that all nodes have, if there is one."""
 
     def pair_op(self, refs: dict[str, Ref], tag: Tag, params: OpParams, output_handles: dict[str, Handle]) -> RunOp:
-        """Return the op that makes the first share of an epoch; the arguments are those of the op `pair_op`."""
+        """Return the op that makes the first share of an epoch. The arguments are those of the op `pair`."""
         return RunOp("pair", refs, tag, params, output_handles)
 
     def mix_op(
@@ -64,33 +67,33 @@ class ShareChannel(Struct):
         output_handles: dict[str, Handle],
         is_last_iteration: bool,
     ) -> RunOp:
-        """Return the op that takes a turn's shares and makes the next one; the arguments are those of the op `mix_op`."""
+        """Return the op that mixes an iteration's shares and makes the next. The arguments are those of `mix`."""
         return RunOp("mix", refs, tag, params, output_handles)
 
     def on_op_completed(self, event: OpCompleted) -> None:
-        """Take the outputs of such an op that counts."""
+        """Store the outputs of a `pair_op` or `mix_op` whose result is used."""
 
 
 PLAIN_SHARE_CHANNEL: Final = ShareChannel()
 
 
 class PublicCopies(ShareChannel):
-    """Sends coded changes of the node's public copy."""
+    """The channel that sends compressed changes of the node's public copy."""
 
     first_op: ClassVar[str] = "first_reference"
     is_stateless: ClassVar[bool] = False
 
     scheme: Scheme
     consensus_step: float = field(name="step")
-    """The consensus step, up to 1."""
+    """The step size of the consensus, which is at most 1."""
     seed: int
-    """Of the next code."""
+    """The seed of the next encoding."""
     public_copy: Ref | None = field(default=None, name="public")
-    """x̂_i; None: zero."""
+    """x̂_i, where None stands for zero."""
     disagreement: Ref | None = field(default=None, name="pull")
-    """s_i; None: zero."""
+    """s_i, where None stands for zero."""
     is_uncompressed: bool = field(default=False, name="whole")
-    """The changes of the present turn are uncompressed."""
+    """Whether the changes of the current iteration are sent uncompressed."""
 
     def restart(self, common_model: Ref | None = None) -> None:
         self.public_copy, self.disagreement, self.is_uncompressed = common_model, None, False

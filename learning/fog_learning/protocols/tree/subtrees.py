@@ -1,4 +1,4 @@
-"""The slots below each member of a cluster, by the placement, for a head whose members head clusters of their own. Pure."""
+"""Which slots lie below each member of a cluster, for a head whose members head clusters of their own."""
 
 from __future__ import annotations
 
@@ -12,27 +12,29 @@ from fog_learning.protocols.rounds.strikes import MAX_EXAMPLES
 
 
 class SubtreeIndex(Struct):
-    """A slot may move while a round is open: for this round it then belongs to each member below which it was."""
+    """Maps slots and heads anywhere in the tree to the member of this cluster that they lie below.
+
+    A slot may move while a round is open. For that round it then belongs to every member below which it has been.
+    """
 
     task_id: str = field(name="me")
-    """Task of the head."""
+    """The task of this cluster's head."""
     has_subclusters: bool = field(default=True, name="heads")
-    """Members may head clusters of their own; otherwise nothing is noted."""
+    """Whether members may head clusters of their own. If not, nothing is recorded."""
     parent_by_head: dict[str, str] = field(default_factory=dict, name="above")
-    """Task that heads a cluster -> the task above it."""
+    """The parent of each task that heads a cluster."""
     parent_by_slot: dict[int, str] = field(default_factory=dict, name="slots")
-    """Slot -> the task above its own; its own task if that is a member of this cluster."""
+    """The parent of each slot's trainer, or the trainer itself if it is a member of this cluster."""
     rows_by_slot: dict[int, int] = field(default_factory=dict, name="rows")
-    """Slot -> its training rows, as its node told before the job began."""
+    """The number of training rows of each slot, as its node reported before the job started."""
     former_members: dict[int, tuple[str, ...]] = field(default_factory=dict, name="left")
-    """Slot -> members below which it was earlier in this round."""
+    """The members below which each slot has been earlier in this round."""
 
     def open_round(self) -> None:
-        """Begin a round."""
         self.former_members = {}
 
     def add_peer(self, peer: Peer, is_member: bool) -> None:
-        """Note a live task, of whatever cluster. mine: of this one."""
+        """Record a live task of any cluster. `is_member` says whether it is a member of this one."""
         if not self.has_subclusters:
             return
         if peer.slot >= 0:
@@ -50,11 +52,11 @@ class SubtreeIndex(Struct):
                 self.former_members[slot] = (*self.former_members.get(slot, ()), name)
 
     def member_of_slot(self, slot: int) -> str:
-        """The member that has the slot, or has it below; '' for a slot of another part of the tree."""
+        """Return the member that holds the slot or has it below, or an empty string if the slot is unknown."""
         return self.member_of_task(self.parent_by_slot.get(slot, ""))
 
     def member_of_task(self, name: str) -> str:
-        """The member that is this task, or has this head below it."""
+        """Return the member that is this task, or that has this head below it."""
         for _ in self.parent_by_head:
             parent = self.parent_by_head.get(name, self.task_id)
             if parent == self.task_id:
@@ -63,7 +65,7 @@ class SubtreeIndex(Struct):
         return name
 
     def group_by_member(self, slots: Slots) -> dict[str, Slots]:
-        """Member that heads a cluster -> those of the slots that are below it; without members that have none."""
+        """Group the slots by the head that they lie below. Heads without any of them are left out."""
         slots_by_member: dict[str, list[int]] = {}
         for slot in slots:
             slots_by_member.setdefault(self.member_of_slot(slot), []).append(slot)
@@ -74,7 +76,7 @@ class SubtreeIndex(Struct):
         }
 
     def has_foreign_slot(self, name: str, slots: Slots) -> bool:
-        """Whether one of these slots is not the member's, and was not in this round. Of an unknown slot no other member can speak."""
+        """Whether a known slot among these is not the member's, and has not been at any time in this round."""
         return any(
             slot in self.parent_by_slot
             and self.member_of_slot(slot) != name
@@ -83,10 +85,13 @@ class SubtreeIndex(Struct):
         )
 
     def other_owners(self, name: str, slots: Slots) -> set[str]:
-        """Other members that have one of these slots now."""
+        """Return the other members that have one of these slots now."""
         return {self.member_of_slot(slot) for slot in slots} - {name, ""}
 
     def max_examples(self, slots: Slots) -> int:
-        """Largest number of examples of these slots together. A node that told no number may have as many as any other."""
+        """Return the most examples that these slots can have together.
+
+        A slot whose node reported no count is assumed to be as large as the largest one.
+        """
         max_rows = max(self.rows_by_slot.values(), default=MAX_EXAMPLES)
         return min(MAX_EXAMPLES, sum(self.rows_by_slot.get(slot, max_rows) for slot in slots))

@@ -1,4 +1,4 @@
-"""Updates that the members of a cluster send up to its head: checked, then added up or kept until the round closes. Pure."""
+"""How a cluster head checks its members' updates, and sums or keeps them until the round closes."""
 
 from __future__ import annotations
 
@@ -24,35 +24,39 @@ from fog_learning.strategies.commands import too_few_updates_note
 FOREIGN_SLOTS_REASON: Final = "it includes slots of other clusters"
 DUPLICATE_SLOT_REASON: Final = "another member has one of its slots in this round"
 DISPUTE_REASONS: Final = (FOREIGN_SLOTS_REASON, DUPLICATE_SLOT_REASON)
-"""Reasons that cost a member the round, and no strike: an honest head may know less of a slot's moves than this one."""
+"""The refusals that cost a member the round but no strike. An honest head may not know yet that a slot has moved."""
 
 
 class UpdateIntake(Struct):
-    """A member that heads a cluster speaks for the slots that the placement has below it, or had in this round."""
+    """Validates and accumulates the inputs to one round of a cluster.
+
+    A trainer may report only its own slot. A member that heads a cluster may report the slots that the placement has
+    below it, or had below it earlier in this round. A refused update earns its node a strike, and too many strikes
+    exclude the node from the job.
+    """
 
     aggregation: Aggregation = field(name="rules")
     strikes: StrikeCounter = field(name="conduct")
     subtrees: SubtreeIndex = field(name="places")
     running_sum: Ref | None = field(default=None, name="sum")
     member_models: dict[str, tuple[Ref, float]] = field(default_factory=dict, name="kept")
-    """Member -> (weights, examples), if the rule compares all updates of a round."""
+    """The (weights, examples) of each member, if the aggregation rule needs all updates of a round at once."""
     refused_members: tuple[str, ...] = field(default=(), name="refused")
-    """Members whose update of this round was refused."""
+    """The members whose update was refused in this round."""
     disputed_inputs: dict[str, Ready | MemberUpdate] = field(default_factory=dict, name="disputed")
-    """Member -> its input with slots that another member has now, which speaks first."""
+    """The inputs that include slots which another member now has. They are held back until that member has answered."""
     last_underfilled_round: int = field(default=0, name="few")
-    """The last round that had too few updates for the rule."""
+    """The last round that had too few updates for the aggregation rule."""
     last_dispute: str = field(default="", name="dispute")
-    """The last dispute about slots, for a person."""
+    """A description of the last dispute about slots, for the user."""
     lost_trainers: LostTrainers | None = field(default=None, name="eras")
-    """With moving rows, of members with data."""
+    """In a job that moves examples between nodes, the record of the trainers that were lost."""
     observations: dict[int, SlotObservation] | UnsetType = field(default=UNSET, name="showings")
-    """Slot -> its last answer, if the rule of `participation` listens."""
+    """The latest measurements of each slot, if the sampling rule of `participation` needs them."""
     compressed: CompressedHeadChannel | UnsetType = field(default=UNSET, name="coding")
-    """A part of ClusterHead.channel, which checkpoints store here."""
+    """The compressed part of `ClusterHead.channel`. It is a field here because checkpoints store it here."""
 
     def open_round(self) -> None:
-        """Begin a round."""
         self.running_sum, self.member_models, self.refused_members, self.disputed_inputs = None, {}, (), {}
         self.subtrees.open_round()
 
@@ -64,7 +68,13 @@ class UpdateIntake(Struct):
         answers: Mapping[str, MemberInput],
         missing: Iterable[str],
     ) -> str | None:
-        """Reason for which a member's input does not count; '' if others must speak first (see due); None if it counts."""
+        """Check a member's input against the placement and the `answers` so far.
+
+        Returns:
+            None if the input counts, or the reason if it is refused.
+            An empty string if it is held back until one of the `missing` members has answered. `pop_resolved_dispute`
+                returns it later.
+        """
         child = children.get(name)
         if child is not None and not child.is_head:
             if message.slots.members != (child.slot,):
@@ -85,7 +95,10 @@ class UpdateIntake(Struct):
         return None
 
     def record_input(self, message: Ready | MemberUpdate, seconds: float) -> None:
-        """The input counts. seconds: since the round opened. The times that a head tells are moved so that its slowest slot took as long."""
+        """Record an input that counts, which arrived `seconds` after the round opened.
+
+        The times that a cluster head reports are shifted so that its slowest slot took `seconds`.
+        """
         if self.observations is not UNSET:
             subtree_observations = {} if message.observations is UNSET else message.observations
             reported = {
@@ -101,11 +114,11 @@ class UpdateIntake(Struct):
             self.lost_trainers.record_update(message.slots.members[0], message.round_number, message.borrowed_rows)
 
     def observations_for(self, slots: Slots) -> dict[int, SlotObservation] | UnsetType:
-        """The showings of a result's slots."""
+        """Return the measurements of these slots, or UNSET if the job collects none."""
         return UNSET if self.observations is UNSET else {slot: self.observations[slot] for slot in slots}
 
     def is_outdated(self, message: Ready | MemberUpdate) -> bool:
-        """Whether a member made its input before it was given up."""
+        """Whether a trainer computed this input before the head declared it lost."""
         return (
             self.lost_trainers is not None
             and len(message.slots) == 1
@@ -115,7 +128,10 @@ class UpdateIntake(Struct):
         )
 
     def record_lost_member(self, child: Child, round_number: int, input_counts: bool) -> dict[int, LostTrainer]:
-        """A member is gone in this round. counts: its input does. Returns what all members are told of lost ones."""
+        """Record that a member was lost in this round, and return the lost trainers that calls should name.
+
+        `input_counts` says whether the member's input is still part of the round.
+        """
         if self.lost_trainers is None:
             return {}
         if child.slot >= 0:
@@ -123,7 +139,7 @@ class UpdateIntake(Struct):
         return dict(self.lost_trainers.lost_by_slot)
 
     def pop_resolved_dispute(self, missing: Iterable[str]) -> tuple[str, Ready | MemberUpdate] | None:
-        """A disputed input for which nobody has to speak first any more; it leaves the list."""
+        """Remove and return a disputed input, with its sender, that no longer waits for another member's answer."""
         missing = tuple(missing)
         name = next(
             (
@@ -136,7 +152,7 @@ class UpdateIntake(Struct):
         return None if name is None else (name, self.disputed_inputs.pop(name))
 
     def _awaits_other_owner(self, name: str, message: Ready | MemberUpdate, missing: Iterable[str]) -> bool:
-        """Whether a member that has one of the slots by the table has not spoken yet."""
+        """Whether another member, which has one of these slots in the placement, has yet to answer."""
         return not (set(missing) - self.disputed_inputs.keys()).isdisjoint(
             self.subtrees.other_owners(name, message.slots)
         )
@@ -164,7 +180,7 @@ class UpdateIntake(Struct):
         return run
 
     def record_refusal(self, name: str, reason: str) -> bool:
-        """Count a refused update; returns whether the member's node is out of the job."""
+        """Record a refused update, and return whether the member's node is now excluded from the job."""
         self.member_models.pop(name, None)
         self.refused_members = (*self.refused_members, name)
         if reason in DISPUTE_REASONS:
@@ -173,7 +189,7 @@ class UpdateIntake(Struct):
         return self.strikes.record_refusal(name, reason)
 
     def merge_op(self, channel: HeadChannel, template: Ref, tag: Tag, excluded_blocks: str) -> RunOp:
-        """Return the op that makes one model of the round's updates."""
+        """Return the op that merges the round's updates into one model."""
         assert not isinstance(self.running_sum, Blob)
         return channel.merge_op(
             self.aggregation,

@@ -1,11 +1,15 @@
-"""Asynchronous fog: the root is the server of buffered rounds (FedBuff), and each member of its cluster is one of that server's trainers.
+"""Asynchronous fog, in which the root is a FedBuff server, and each member of its cluster is one of its trainers.
 
-A turn of a member that heads a cluster is one round of synchronous fog below it, with `period`, quorum and d2d. The turn from version v of the model
-is round v + 1 there. The head answers with the change of the model and the slots in it. So the root adds server_lr · Σ n (1 + s)^-½ change / Σ n
-over clusters, where n counts the examples of a cluster's slots. Rules, strategies and compression at the root are those of protocols/buffered.
+A *local round* is the work that a member does for one update. For a member that heads a cluster, it is one round of
+synchronous fog below that member, with `period`, quorum and d2d. The local round that starts from version v of the
+model is round v + 1 in the cluster. The head answers with the change of the model and the slots that contributed to it.
 
-A training is named by (slot, version). The root refuses an update that may repeat one, which happens only when a trainer has changed its cluster.
-The model of a federated evaluation goes down the tree beside the rounds, and the trainers answer the root directly.
+The root adds server_lr · Σ n (1 + s)^-½ change / Σ n over the clusters, where n is the example count of a cluster's
+slots and s is the staleness. Its aggregation rules, strategies and compression are those of `protocols/buffered`.
+
+One training is identified by (slot, version). The root refuses an update that may repeat a training, which happens only
+when a trainer has changed its cluster. For a federated evaluation, the model travels down the tree independently of the
+rounds, and the trainers answer the root directly.
 """
 
 from __future__ import annotations
@@ -41,7 +45,7 @@ MACHINES: Final[dict[str, type[Machine]]] = {
 
 
 def asynchronous_variant(method: Method) -> Method:
-    """Return the descriptor of fog for its jobs with the section `rounds`."""
+    """Return the variant of fog's descriptor for jobs that have a `rounds` section."""
     buffered_method = buffered.asynchronous_variant(method)
     return replace(
         method,

@@ -1,4 +1,8 @@
-"""The aggregators and trainers of asynchronous fog. They are those of synchronous fog, and each can also take turns with the root."""
+"""The aggregators and trainers of asynchronous fog.
+
+They are those of synchronous fog, extended so that one directly below the root acts as a trainer of its buffered
+server.
+"""
 
 from __future__ import annotations
 
@@ -44,50 +48,50 @@ from fog_learning.protocols.buffered.trainer import BufferTrainer
 from fog_learning.protocols.tree.messages import CONSENSUS_BOUND, Call, Lineage, MemberUpdate, NoUpdate
 
 MAX_REMEMBERED_UPDATES: Final = 8
-"""Updates whose slots a member keeps, for a root that falls back and asks for an update again."""
+"""How many updates a member remembers the slots of, in case the root rolls back and asks for one again."""
 
 StepFunction = Callable[[Event, float], list[Command]]
 
 
 class RootBridge(Struct):
-    """Joins the two protocols inside one task: the op `train` of a BufferTrainer becomes a Call to the task, and its Contribution ends the op.
+    """Connects the root's buffered protocol to the synchronous cluster protocol, inside one task.
 
-    It is idle in a task whose parent is not the root.
+    The bridge runs a BufferTrainer, which talks to the root. When that trainer starts its `train` op, the bridge
+    delivers a Call to the task instead. The task's MemberUpdate then completes the op. In a task whose parent is not
+    the root, the BufferTrainer is idle.
     """
 
     task_id: str = field(name="me")
     trainer: BufferTrainer
     lineage: Lineage = field(default=(0, 0, 0), name="line")
-    """Of the newest Call: view and incarnation of this instance, and the number of its Calls."""
+    """The lineage of the newest Call: this instance's view and incarnation, and the number of Calls so far."""
     training_tag: Tag = field(default=(), name="training")
-    """The trainer's op that the task is working on."""
+    """The tag of the `train` op that the task is working on, or an empty tuple."""
     other_op_tags: list[Tag] = field(default_factory=list, name="ops")
-    """Its other running ops."""
+    """The tags of the BufferTrainer's other running ops."""
     is_cluster_empty: bool = field(default=False, name="empty")
-    """The task has no trainer for the Call."""
+    """Whether the task has no trainer that could work on the Call."""
     recent_updates: list[tuple[int, str, Slots, float | None]] = field(default_factory=list, name="made")
-    """(turn, branch of the base, slots, consensus error) of the newest updates."""
+    """The (local round, branch of the base model, slots, consensus error) of the newest updates."""
     checkpoint_label: int = field(default=0, name="saved")
     consensus_bounds: list[float | None] | UnsetType = field(default=UNSET, name="bounds")
-    """The consensus bounds of the newest of `made`."""
+    """The consensus bounds of the last entries of `recent_updates`."""
 
     @classmethod
     def from_job(cls, job: JobFile, peer: Peer) -> RootBridge:
-        """The trainer's slot only seeds its codec, and its steps are never taken."""
+        """Build the bridge of a task. The BufferTrainer's slot only seeds its codec, and its step count is unused."""
         slot = peer.slot if peer.slot >= 0 else zlib.crc32(peer.task.encode())
         if (channel := CompressedBufferTrainerChannel.from_job(job, slot)) and peer.slot < 0:
-            channel.first_model_done = (
-                job.learner is not UNSET
-            )  # a head cannot run the Learner, so it asks the root for the first model
+            # A head cannot run the Learner, so it asks the root for the initial model.
+            channel.first_model_done = job.learner is not UNSET
         return cls(peer.task, BufferTrainer(slot, 0, compressed=channel))
 
     def wrap_step(self, task_step: StepFunction, event: Event, now: float) -> list[Command]:
-        """Run one step of the task."""
+        """Handle one event for the task, whose synchronous step function is `task_step`."""
         commands = self._route_event(task_step, event, now)
         for index, command in enumerate(commands):
-            if (
-                isinstance(command, Send) and command.keep is not None
-            ):  # the root's checkpoints would free it while its cluster still waits
+            # With `keep`, the root's checkpoints would free the message while its cluster is still waiting for it.
+            if isinstance(command, Send) and command.keep is not None:
                 commands[index] = replace(command, keep=None, latest=True)
             elif isinstance(command, SaveCheckpoint):  # the task and the trainer each count their own checkpoints
                 self.checkpoint_label = max(self.checkpoint_label + 1, command.label)
@@ -125,13 +129,13 @@ class RootBridge(Struct):
         return self._step_cluster_task(task_step, event, now)
 
     def _abandon_training(self, now: float) -> None:
-        """End the trainer's op without a word to the root, so that the next invitation begins anew."""
+        """End the `train` op without telling the root, so that the root's next call starts a new one."""
         tag, self.training_tag, self.is_cluster_empty = self.training_tag, (), False
         if tag:
             self.trainer.step(OpFailed(tag, "abandoned"), now)
 
     def _step_buffer_trainer(self, task_step: StepFunction, event: Event, now: float) -> list[Command]:
-        """Run one step of the trainer."""
+        """Pass an event to the BufferTrainer, and translate its commands."""
         commands: list[Command] = []
         for command in self.trainer.step(event, now):
             match command:
@@ -162,7 +166,7 @@ class RootBridge(Struct):
         return commands
 
     def _step_cluster_task(self, task_step: StepFunction, event: Event, now: float) -> list[Command]:
-        """Run one step of the task as a member of a synchronous cluster."""
+        """Pass an event to the synchronous task, and intercept its answers to the root."""
         commands: list[Command] = []
         for command in task_step(event, now):
             if not (
@@ -202,7 +206,11 @@ class RootBridge(Struct):
         )
 
     def _to_cluster_update(self, update: LocalRoundUpdate) -> ClusterUpdate:
-        """An update that only empties a full residual has the slots of the last training, as it has its examples."""
+        """Attach the slots and the consensus error of the training behind an update.
+
+        An update that only flushes the error-feedback residual gets the slots of the last training, whose examples it
+        also has.
+        """
         newest_first = list(zip_longest(self.recent_updates[::-1], (self.consensus_bounds or [])[::-1]))
         (*_, slots, error), bound = next(
             (each for each in newest_first if each[0][:2] == (update.local_round, update.base.branch)), newest_first[0]
@@ -211,7 +219,7 @@ class RootBridge(Struct):
 
 
 class AsyncAggregator(Aggregator, kw_only=True):
-    """An aggregator that can take turns with the root, and passes the calls for a federated evaluation down."""
+    """An aggregator that can work for an asynchronous root, and forwards evaluation calls down the tree."""
 
     root_bridge: RootBridge = field(name="uplink")
 
@@ -226,11 +234,11 @@ class AsyncAggregator(Aggregator, kw_only=True):
 
 
 class AsyncLeafTrainer(LeafTrainer, kw_only=True):
-    """A trainer that can take turns with the root, and evaluates the root's models beside its rounds."""
+    """A trainer that can work for an asynchronous root, and evaluates the root's models alongside its rounds."""
 
     root_bridge: RootBridge = field(name="uplink")
     last_declined: tuple[str, Lineage] = field(default=("", ()), name="declined")
-    """The head and the turn of the last call that this trainer declined because it had changed its cluster."""
+    """The head and lineage of the last call that this trainer declined because it had changed its cluster."""
     evaluations: TrainerEvaluations | UnsetType = UNSET
 
     def step(self, event: Event, now: float) -> list[Command]:
@@ -244,9 +252,10 @@ class AsyncLeafTrainer(LeafTrainer, kw_only=True):
         ]
 
     def _on_call(self, call: Call) -> list[Command]:
-        """Sit out the turn of a new cluster whose model is no newer than one that this trainer has worked on, since the root would refuse it.
+        """Decline a new head's call if its model is no newer than one that this trainer has already worked on.
 
-        If the cluster is called again with such a model, the root has fallen back or lacks the earlier update.
+        The root would refuse that update. If the cluster is called again with such a model, the root has rolled back or
+        lacks the earlier update, so the trainer takes part.
         """
         member, call_key = self.member, (call.head, call.lineage[:3])
         if call.head != member.input_sent_to and call.root_round <= member.root_round:

@@ -1,4 +1,4 @@
-"""What the members of an asynchronous root send it in place of a trainer's messages."""
+"""The messages that the members of an asynchronous root's cluster send to it, in place of those of a plain trainer."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fog_learning.protocols.buffered.messages import LocalRoundUpdate
 
 
 class ClusterUpdate(Struct, frozen=True, tag="ClusterUpdate", omit_defaults=True):
-    """Member -> root: the update of its turn, and the slots whose training is in it."""
+    """Member -> root: the update of one local round, and the slots that contributed to it."""
 
     update: LocalRoundUpdate
     slots: Slots
@@ -19,8 +19,8 @@ class ClusterUpdate(Struct, frozen=True, tag="ClusterUpdate", omit_defaults=True
 
 
 class ClusterEmpty(Struct, frozen=True, tag="ClusterEmpty"):
-    """Member -> root: no trainer below it can work on this turn. If one joins, the update may still follow."""
+    """Member -> root: no trainer below the sender can work on this local round. If one joins, an update may follow."""
 
     local_round: Round = field(name="turn")
     version: Round
-    """Of the newest model that the member was sent."""
+    """The version of the newest model that the member was sent."""

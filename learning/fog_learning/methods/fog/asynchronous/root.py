@@ -1,4 +1,4 @@
-"""The root of asynchronous fog: a buffered server whose trainers are the members of the root's cluster."""
+"""The root of asynchronous fog: a FedBuff server whose trainers are the members of the root's cluster."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from fog_learning.protocols.tree.subtrees import SubtreeIndex
 
 
 class UpdateInfo(Struct, frozen=True, array_like=True):
-    """What the root knows of a member's newest update besides its change."""
+    """What the root knows about a member's newest update, apart from the change of the model."""
 
     slots: Slots
     version: int
@@ -41,21 +41,29 @@ class UpdateInfo(Struct, frozen=True, array_like=True):
 
 
 class AsyncRoot(BufferServer, kw_only=True):
-    """The members are numbered in the order in which they appear. What the base class calls a slot is such a number here."""
+    """A BufferServer that treats each member of its cluster, whether a trainer or a cluster head, as one trainer.
+
+    The members are indexed in the order in which they appear. What the base class calls a slot is such an index here,
+    and this class translates between indices and the real data slots. It never counts a slot's training from one
+    version of the model twice, even if the slot moves to another cluster.
+
+    A member is *parked* if it could not make an update that counts, because its cluster was empty or its update might
+    have repeated a training. No round waits for a parked member, and `_invite_parked_members` calls it again later.
+    """
 
     subtrees: SubtreeIndex = field(name="places")
     member_indices: dict[str, int] = field(default_factory=dict, name="members")
-    """Task -> its number, for all members so far."""
+    """The index of every task that has been a member."""
     live_trainers: dict[int, str] = field(default_factory=dict, name="online")
-    """Slot -> task, of the live trainers, in whatever cluster."""
+    """The task of each slot whose trainer is live, in any cluster."""
     update_infos: dict[int, UpdateInfo] = field(default_factory=dict, name="contents")
-    """By member."""
+    """The details of each member's newest update, by member index."""
     last_counted_version: dict[int, int] = field(default_factory=dict, name="last_counted")
-    """Slot -> the newest version from which a training of it has counted."""
+    """For each slot, the newest model version from which its training has been counted."""
     parked_members: dict[int, int] = field(default_factory=dict, name="resting")
-    """Member that no round waits for -> the version from which it could make no update that counts."""
+    """For each parked member, the version from which it could not make an update that counts."""
     retried_versions: dict[int, int] = field(default_factory=dict, name="retried")
-    """Member -> the last version that it was sent for a second time."""
+    """For each member, the last version that it was sent for a second time."""
 
     def _handle_event(self, event: Event, now: float) -> list[Command]:
         commands: list[Command] = []
@@ -92,7 +100,7 @@ class AsyncRoot(BufferServer, kw_only=True):
         return [*map(self._translate_for_strategy, commands), *self._invite_parked_members()]
 
     def _track_peer(self, peer: Peer) -> Peer | None:
-        """Note a live task. Returns it as a trainer of the base class if it is a member."""
+        """Record a live task. If it is a member, return it in the form of a trainer of the base class."""
         if peer.role not in ("aggregator", "trainer"):
             return None
         is_member = peer.parent in (self.subtrees.task_id, "")
@@ -133,14 +141,12 @@ class AsyncRoot(BufferServer, kw_only=True):
                 return self._refuse_update(
                     member, f"it claims {update.examples} examples, its nodes have {max_examples}"
                 )
-            if has_foreign_slot or self._may_repeat_training(
-                message.slots, version
-            ):  # no strike: an honest head may know less of a slot's moves than the root
+            # This earns no strike, because an honest head may not know yet that a slot has moved.
+            if has_foreign_slot or self._may_repeat_training(message.slots, version):
                 self.local_rounds.finish(member)
                 self.parked_members[member] = version
-                self.channel.count_update(
-                    member, update
-                )  # otherwise its sender may offer it again with the next update
+                # Acknowledge the update, or its sender may send it again as part of the next one.
+                self.channel.count_update(member, update)
                 return [ReportMetric("updates", 1, "repeated")]
             error, bound = (
                 each if is_plausible(each, 0.0) else None for each in (message.consensus_error, message.consensus_bound)
@@ -149,7 +155,7 @@ class AsyncRoot(BufferServer, kw_only=True):
         return super()._handle_event(Delivered(sender, update), now)
 
     def _may_repeat_training(self, slots: Slots, version: int) -> bool:
-        """Whether another update may hold the training of one of these slots from this version, because the slot has changed its cluster."""
+        """Whether a slot that has changed its cluster may already be in another update from this version."""
         pending_infos = (self.update_infos[member] for member in (*self.buffer, *self.unchecked))
         return any(self.last_counted_version.get(slot, -1) >= version for slot in slots) or any(
             info.version == version and info.slots & slots for info in pending_infos
@@ -165,7 +171,10 @@ class AsyncRoot(BufferServer, kw_only=True):
             self.parked_members[member] = version
 
     def _invite_parked_members(self) -> list[Command]:
-        """Invite resting members that have trainers: with a newer model, or once more with the same if nothing else could close the round."""
+        """Call the parked members that have trainers, if there is a newer model.
+
+        If nothing else could close the round, call them once more with the same model.
+        """
         if not self.parked_members:
             return []
         busy = {*self.local_rounds.training, *self.buffer, *self.unchecked}
@@ -188,13 +197,16 @@ class AsyncRoot(BufferServer, kw_only=True):
         return self._invite_slots(to_invite)
 
     def _member_of(self, slot: int) -> int:
-        """The member that has the slot below it; -1 if the root has not seen that member yet."""
+        """Return the index of the member that has the slot below it, or -1 if the root has not seen that member yet."""
         return self.member_indices.get(self.subtrees.member_of_slot(slot), -1)
 
     # -- rounds ----------------------------------------------------------------------------
 
     def _translate_for_strategy(self, command: Command) -> Command:
-        """Tell the job's strategy of slots, not of members, as the synchronous root does. A cluster's update has no slot."""
+        """Give the job's strategy slots in place of member indices, as the synchronous root does.
+
+        An update that covers several slots gets the slot -1.
+        """
         if not isinstance(command, RunOp) or command.op != "aggregate":
             return command
         slots_per_update = [
@@ -208,7 +220,10 @@ class AsyncRoot(BufferServer, kw_only=True):
         return replace(command, numbers={**command.numbers, **slot_params, "count": sum(map(len, slots_per_update))})
 
     def _round_record(self, arrivals: list[SlotUpdate], now: float) -> RoundRecord:
-        """Count the slots of the round's updates, and name them in its record. If the order has no room for all, it names one of each update."""
+        """Return the round's record in terms of slots, and remember which trainings it has counted.
+
+        If the record's `order` has no room for all slots, it names one slot of each update.
+        """
         record, infos = super()._round_record(arrivals, now), [self.update_infos[arrival.slot] for arrival in arrivals]
         for each in infos:
             self.last_counted_version |= {
@@ -248,7 +263,7 @@ class AsyncRoot(BufferServer, kw_only=True):
         return self.live_trainers
 
     def _start_evaluation(self, round_number: int, now: float) -> list[Command]:
-        """Send the model to each live member once, in place of the trainers below it."""
+        """Send the model once to each live member, which forwards it to the trainers below it."""
         live = self.local_rounds.live_tasks(self.local_rounds.live)
         member_by_trainer = (
             {task: live.get(self._member_of(slot), task) for slot, task in self.live_trainers.items()}
@@ -272,7 +287,7 @@ class AsyncRoot(BufferServer, kw_only=True):
         )
 
     def _repeat_calls_for_peer(self, peer: Peer) -> list[Command]:
-        """Repeat the calls that may have been lost with the former instance of a task that is no member."""
+        """Repeat the evaluation calls that may have been lost when a task further down the tree restarted."""
         if not self.evaluations:
             return []
         if peer.role == "trainer":

@@ -1,8 +1,10 @@
-"""Averaging among neighbours: the pair (y, m) = (n·w, n), mixed turn by turn; slices of the result; how far the nodes are apart.
+"""The tensor ops of average consensus: mixing with neighbours, slicing the result, and measuring disagreement.
 
-y is float64 throughout; `sent`, which travels, is y in the dtype of the model. A turn adds sum_j W_ij (sent_j - sent_i): with
-W symmetric, one end of a link gains as much as the other loses, rounding on the wire included, so the sum over all nodes stays.
-Tensors are flattened in the order of their names.
+A node with weights w and n examples starts with the value y = n·w and the mass m = n. Its estimate of the mean is y /
+m. `value` is y, which is always float64, and `sent` is y in the model's dtype, which is what travels.
+
+An iteration adds sum_j W_ij (sent_j - sent_i). W is symmetric, so one end of a link gains exactly what the other loses,
+and the sum over all nodes is preserved despite rounding on the wire. Tensors are flattened in the order of their names.
 """
 
 from __future__ import annotations
@@ -22,14 +24,13 @@ from fog_learning.core.op import Arguments
 from fog_learning.strategies.update_checks import require_matching_tensors
 
 SKETCH_BLOCKS: Final = 8
-"""Of a sketch. In a single block, two values that differ and share a place may hide each other."""
+"""The number of blocks in a sketch. With a single block, two values in the same bucket could cancel out."""
 
 
 def pair(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """value: y = n·weights; sent: y in the dtypes of the model.
+    """Make a node's initial `value` and `sent` from the input `weights` and the example count `n`.
 
-    before: weights = before + gain·(weights - before) first. What no gradient changes (running means and variances, counters) goes at
-    most the whole way, so that a variance stays positive. A trace has no `weights_before`: it is multiplied by gain.
+    If the input `before` is given, `apply_gain` first scales the change from it by `gain`.
     """
     n = float(params["n"])
     if not 0 < n < 2**53:
@@ -44,10 +45,11 @@ def pair(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argum
 
 
 def mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """One turn, in place: value += sum_i w{i}·(from{i} - sent). change: Euclidean norm of the addition.
+    """Do one iteration in place: value += sum_i w{i}·(from{i} - sent), where from{i} is neighbour i's share.
 
-    bad = i + 1: from{i} does not fit `sent` (`vet`), and nothing has changed. clip: of a difference from{i}/m{i} - sent/m that is longer,
-    kept{i} < 1 is the part that counts.
+    The metric `change` is the Euclidean norm of what was added. If from{i} is not finite or does not match the tensors
+    of `sent`, nothing changes, and the metric `bad` is i + 1. With the param `clip`, each difference from{i}/m{i} -
+    sent/m is clipped to that length, and the metric kept{i} is the fraction of it that was used.
     """
     value, sent = inputs["value"], inputs["sent"]
     weighted_shares = [
@@ -83,7 +85,7 @@ def mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argume
 def _clip_factor(
     backend: ArrayBackend, other: Arrays, other_mass: float, own_sent: Arrays, own_mass: float, clip: float
 ) -> float:
-    """min(1, clip / |other/m - mine/n|), over the tensors that are trained: the same at both ends of a link."""
+    """Return min(1, clip / distance of the two models) over the trained tensors. Both ends of a link get the same."""
     names = [name for name in sorted(own_sent) if name not in backend.untrained_tensors]
     length = sqrt(
         sum(
@@ -95,7 +97,10 @@ def _clip_factor(
 
 
 def settle(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights: y / m in the dtypes of the model; with of > 1 only slice `part` of `slice_count`, flat, under the name `slice`."""
+    """Return the estimate y / m as `weights`, in the model's dtypes.
+
+    If the param `of` is above 1, return only slice number `part` of that many, as one flat tensor named `slice`.
+    """
     m, slice_index, slice_count = float(params["m"]), int(params.get("part", 0)), int(params.get("of", 1))
     value: Arrays = inputs["value"]
     if slice_count == 1:
@@ -108,8 +113,14 @@ def settle(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
 
 
 def join(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights: the slices put together again, with names, shapes and dtypes of `template`, less its blocks `without` (names with commas).
-    bytes: their size. OpError for slices that hold other numbers of values, or some that are not finite."""
+    """Assemble the inputs slice0, slice1 … into `weights`, and report their size as the metric `bytes`.
+
+    The names, shapes and dtypes are those of the input `like`, apart from the comma-separated blocks in the param
+    `without`.
+
+    Raises:
+        OpError: If the slices hold the wrong number of values, or values that are not finite.
+    """
     template = inputs["like"].only(parse_block_names(params.get("without")), inside=False)
     flat = np.concatenate([inputs[f"slice{i}"]["slice"] for i in range(len(inputs) - 1)])
     if len(flat) != sum(tensor.size for tensor in template.values()):
@@ -126,11 +137,14 @@ def join(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argum
 
 
 def sketch(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """A linear projection of the trained tensors of y to `size` numbers that keeps lengths. If y has no more than `size` values it is y itself: exact = 1.
+    """Project the trained tensors of y linearly to `size` numbers, approximately preserving lengths.
 
-    The numbers are BLOCKS equal blocks; each value goes to one random place in every block, with a random sign (Kane and Nelson, Sparser
-    Johnson-Lindenstrauss Transforms, J. ACM 2014). E|Sy|^2 = |y|^2, with a relative standard deviation of at most sqrt(2 / size), also
-    where y is zero but for a few values. seed, a number or a text, draws places and signs: the same for all whose sketches are compared.
+    If y has at most `size` values, the sketch is y itself and the metric `exact` is 1. Otherwise it consists of
+    SKETCH_BLOCKS equal blocks, and each value is added to one random bucket in every block, with a random sign (Kane
+    and Nelson, Sparser Johnson-Lindenstrauss Transforms, J. ACM 2014). Then E|Sy|^2 = |y|^2, with a relative standard
+    deviation of at most sqrt(2 / size), even if y is sparse.
+
+    The param `seed`, a number or a string, fixes the buckets and signs. Sketches that are compared must share it.
     """
     size = int(params["size"])
     untrained, value = (
@@ -152,7 +166,7 @@ def sketch(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     )
     sums = np.empty((SKETCH_BLOCKS, block_width))
     for block in sums:
-        bucket_and_sign = rng.integers(0, 2 * block_width, len(y), dtype=np.int32)  # place and sign in one number
+        bucket_and_sign = rng.integers(0, 2 * block_width, len(y), dtype=np.int32)  # the lowest bit is the sign
         block[:] = np.bincount(
             bucket_and_sign >> 1, weights=np.where(bucket_and_sign & 1, y, -y), minlength=block_width
         )
@@ -160,10 +174,14 @@ def sketch(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
 
 
 def spread(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """error: max_i |y_i/m_i - sum(y)/sum(m)|, from the sketches of y; times sqrt(2), as a bound, unless exact. norm: of that mean.
+    """Measure the consensus error from the members' sketches sketch0, sketch1 … and masses m0, m1 ….
 
-    part0, part1 …: each member is compared with the mean of its own part. base = 1: the last sketch is of the weights from which they trained; then
-    also error0, error1 … of each member, and `step`, the distance of the mean from those weights.
+    The metric `error` is max_i |y_i/m_i - sum(y)/sum(m)|. Unless `exact` is set, it is multiplied by sqrt(2) to make it
+    an upper bound. The metric `norm` is the norm of the mean. With the params part0, part1 …, each member is compared
+    with the mean of its own connected component.
+
+    With `base` = 1, the last sketch is of the weights from which the members trained. The metrics then also include
+    each member's error0, error1 …, and `step`, which is the distance of the mean from those weights.
     """
     names, base_count = [f"sketch{i}" for i in range(len(inputs))], int(params.get("base", 0))
     sketches, masses = (
@@ -198,7 +216,11 @@ def spread(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
 
 
 def apply_gain(backend: ArrayBackend, weights: Arrays, weights_before: Arrays, gain: float) -> Arrays:
-    """before + gain·(weights - before) in float64; see `pair`."""
+    """Return weights_before + gain·(weights - weights_before), in float64.
+
+    For untrained tensors, such as running variances and counters, the gain is capped at 1, so that a variance stays
+    positive. The tensors of gradient tracking have no earlier value, and are simply multiplied by the gain.
+    """
     untrained, result = backend.untrained_tensors, Arrays()
     for name, tensor in weights.items():
         if name.startswith(TRACKING_PREFIX):
@@ -209,9 +231,10 @@ def apply_gain(backend: ArrayBackend, weights: Arrays, weights_before: Arrays, g
                 to_float64(tensor),
                 min(1.0, gain) if name in untrained else gain,
             )
+            # The two forms are equal, but the first is exact at a gain of 0 and the second at 1.
             result[name] = (
                 old + tensor_gain * (new - old) if tensor_gain < 0.5 else new + (tensor_gain - 1.0) * (new - old)
-            )  # exact at both ends
+            )
             if name in untrained:  # a mask may hold infinity, which differs from itself by NaN
                 result[name] = np.where(old == new, new, result[name])
     return result
@@ -222,14 +245,14 @@ def _flatten(value: Mapping[str, Array]) -> Array:
 
 
 def _squared_norm(tensor: Array) -> float:
-    """Sum of the squares; unlike a dot product it is the same with any number of threads."""
+    """Return the sum of squares. Unlike a dot product, it gives the same result with any number of threads."""
     return float(np.square(tensor).sum())
 
 
 def _to_wire_dtype(backend: ArrayBackend, value: Arrays) -> Arrays:
-    """In the model's floating dtype; whole-number tensors (counters) are mixed as float64."""
+    """Return a copy in the model's floating-point dtypes. Integer tensors, such as counters, stay float64."""
     dtypes = {name: backend.dtype_of(name) for name in value}
-    # a copy even where nothing is narrowed: value changes in place while the sent tensors are on their way
+    # Copy even if the dtype is the same, because the value changes in place while the sent tensors are in transit.
     return Arrays(
         {
             name: tensor.astype(dtypes[name] if dtypes[name].kind == "f" else tensor.dtype)

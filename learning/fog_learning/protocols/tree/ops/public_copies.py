@@ -1,6 +1,7 @@
-"""Mixing by public copies; fog_learning.protocols.tree.share_channel has the rule and the table of these ops.
+"""The tensor ops of compressed consensus (CHOCO-Gossip). `share_channel.py` has the update rule and their arguments.
 
-Buffers are not coded. Those that a node's training has changed travel whole, and take a whole step on each link whose two ends have sent them.
+Buffers, which are the untrained tensors, are not compressed. Those that a node's training has changed are sent in full,
+and are mixed with a step size of 1 on each link whose two ends have both sent them.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from fog_learning.job.compression_scheme import Scheme
 from fog_learning.protocols.tree.ops.consensus import apply_gain
 
 DISAGREEMENT_KEY: Final = "pull"
-"""The only tensor of the value s_i."""
+"""The name of the only tensor in `pull`, which holds a node's weighted disagreement with its neighbours."""
 
 
 def public_pair(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """value: as of `pair` with n = 1; sent: its first change."""
+    """Make `value` as the op `pair` does with n = 1, and encode its difference from the public copy as `sent`."""
     weights, before = inputs["weights"], inputs["before"]
     layout = VectorLayout(before, backend.untrained_tensors)
     value = Arrays(
@@ -42,7 +43,10 @@ def public_pair(backend: ArrayBackend, task: str, inputs: dict[str, Any], params
 
 
 def public_mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """One turn, in place. bad = i + 1: from{i} is not a finite change of this model by `scheme`, and nothing has changed."""
+    """Do one iteration in place.
+
+    If from{i} is not a finite change of this model encoded by `scheme`, nothing changes, and the metric `bad` is i + 1.
+    """
     layout, allowed_schemes = (
         VectorLayout(inputs["public"], backend.untrained_tensors),
         [Scheme.parse(str(params["scheme"]))],
@@ -85,7 +89,7 @@ def public_mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
 def _encode_public_change(
     layout: VectorLayout, value: Arrays, public: Array, buffers: Iterable[str], scheme: str, seed: int
 ) -> dict[str, Arrays]:
-    """The outputs sent and public. OpError if the value is not finite."""
+    """Return the outputs `sent` and `public` for a new value. Raise OpError if the value is not finite."""
     code = layout.pack(layout.flatten(value) - public, Scheme.parse(scheme), seed)
     sent = Arrays({**{name: cast_to(value[name], layout.template[name].dtype) for name in buffers}, **code})
     return {"sent": sent, "public": layout.unflatten(public + layout.unpack(code)[0], {})}
