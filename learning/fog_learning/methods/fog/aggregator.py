@@ -135,7 +135,9 @@ class Aggregator(MultiTimerMachine, kw_only=True):
             case TreeChanged(tree_number, tasks) if self.member.on_tree_changed(
                 tree_number, (peer for peer in tasks if peer.task == self.task_id)
             ):
-                self.current_call, self.member.weights, self.waiting_since = None, None, now
+                self.current_call = None
+                self.member.weights = None
+                self.waiting_since = now
                 self.head.on_tree_changed(tasks, [peer for peer in tasks if peer.parent == self.task_id], now)
             case Nearby(seconds):
                 self.member.contacts = seconds
@@ -212,15 +214,18 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         """Handle a call of the parent. If an older round is still open here, the parent has closed it without us."""
         # Work that was done with other slots cannot answer this call.
         if call.lineage > self.member.lineage and call.chosen_slots != self.head.call_state.cohort.chosen_slots:
-            self.current_call, self.member.weights = None, None
+            self.current_call = None
+            self.member.weights = None
         match self.member.classify_call(call, self.current_call, self.newest_round):
             case "elsewhere":
                 return self.member.decline_duplicate(call)
             case "again":
-                self.newest_round, self.current_call = call.round_number, None
+                self.newest_round = call.round_number
+                self.current_call = None
                 return self.member.send_input(call)
             case "adopt":
-                self.current_call, self.reported_empty = call, False
+                self.current_call = call
+                self.reported_empty = False
                 return self._after_head_step(self.head.on_call_repeated(call.lineage), now)
             case "begin":
                 self.awaits_full_model = not self._store_full_model(call)
@@ -229,19 +234,11 @@ class Aggregator(MultiTimerMachine, kw_only=True):
                     return [
                         Send(call.head, MissingBlocksRequest(call.round_number, call.lineage), keep=call.root_round)
                     ]
-                (
-                    self.current_call,
-                    self.newest_round,
-                    self.subrounds_done,
-                    self.examples_by_slot,
-                    self.reported_empty,
-                ) = (
-                    call,
-                    call.round_number,
-                    0,
-                    {},
-                    False,
-                )
+                self.current_call = call
+                self.newest_round = call.round_number
+                self.subrounds_done = 0
+                self.examples_by_slot = {}
+                self.reported_empty = False
                 self.channel.begin_call(call)
                 return self._after_head_step(self._open_subround(call.weights, now), now)
         return []
@@ -253,12 +250,11 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         last_full_round = self.block_schedule.last_full_round_before(call.root_round)
         # In a full round no member lacks blocks, and the weights may come from a sub-round of the parent.
         if call.is_full_model:
-            self.full_model, self.full_model_round = (
-                call.weights,
-                -1 if self.block_schedule.is_full_round(call.root_round) else last_full_round,
-            )
+            self.full_model = call.weights
+            self.full_model_round = -1 if self.block_schedule.is_full_round(call.root_round) else last_full_round
         elif call.base is not None:
-            self.full_model, self.full_model_round = call.base, last_full_round
+            self.full_model = call.base
+            self.full_model_round = last_full_round
         return call.is_full_model or self.full_model_round == last_full_round
 
     def _open_subround(self, weights: Ref, now: float) -> list[Command]:
@@ -291,37 +287,28 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         if call is None:
             return commands
         if self.head.failure_reason:
-            reason, self.current_call, self.newest_round, self.waiting_since = (
-                self.head.failure_reason,
-                None,
-                call.round_number - 1,
-                now,
-            )
+            reason = self.head.failure_reason
+            self.current_call = None
+            self.newest_round = call.round_number - 1
+            self.waiting_since = now
             return [*commands, Send(call.head, NoUpdate(call.round_number, call.lineage, reason), latest=True)]
         if self.head.is_stalled() != self.reported_empty:
             self.reported_empty = not self.reported_empty
             if self.reported_empty:
-                return [
-                    *commands,
-                    Send(
-                        call.head,
-                        NoUpdate(call.round_number, call.lineage, "its cluster is empty", is_empty=True),
-                        latest=True,
-                    ),
-                ]
+                notice = NoUpdate(call.round_number, call.lineage, "its cluster is empty", is_empty=True)
+                return [*commands, Send(call.head, notice, latest=True)]
         if result is None:
             return commands
         self.head.result = None
         if not self.subrounds_done:
-            self.evaluation, self.summed_metrics = self.head.evaluation_sums(), UNSET
+            self.evaluation = self.head.evaluation_sums()
+            self.summed_metrics = UNSET
         # An evaluation needs no checkpoint, because a restarted instance is called again.
         if call.evaluate == "only":
-            self.current_call, self.waiting_since, self.member.observations, self.member.evaluation = (
-                None,
-                now,
-                UNSET,
-                self.evaluation,
-            )
+            self.current_call = None
+            self.waiting_since = now
+            self.member.observations = UNSET
+            self.member.evaluation = self.evaluation
             self.member.store_input(call, call.weights, result.examples, result.slots, {})
             return [*commands, *self.member.send_input(call)]
         self.subrounds_done += 1
@@ -329,7 +316,8 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         metrics = result.metrics | {
             name: value + result.metrics.get(name, 0.0) for name, value in (self.summed_metrics or {}).items()
         }
-        result, self.summed_metrics = replace(result, metrics=metrics), UNSET
+        result = replace(result, metrics=metrics)
+        self.summed_metrics = UNSET
         if self.subrounds_done < self.period:
             self.summed_metrics = {
                 name: metrics[name] for name in (CONSENSUS_BOUND, TRAINING_S) if name in metrics
@@ -347,10 +335,12 @@ class Aggregator(MultiTimerMachine, kw_only=True):
     def _checkpoint_and_answer(
         self, call: Call, result: ClusterResult, update_ids: dict[str, UpdateId] | UnsetType, now: float
     ) -> list[Command]:
-        self.current_call, self.waiting_since = None, now
+        self.current_call = None
+        self.waiting_since = now
         self.checkpoint_label = max(self.checkpoint_label + 1, call.round_number)
         examples_per_slot = tuple(self.examples_by_slot.values()) if self.plan.has_subrounds else ()
-        self.member.observations, self.member.update_ids = self.head.intake.observations_for(result.slots), update_ids
+        self.member.observations = self.head.intake.observations_for(result.slots)
+        self.member.update_ids = update_ids
         self.member.evaluation = self.evaluation
         self.member.store_input(call, result.weights, result.examples, result.slots, result.metrics, examples_per_slot)
         return [SaveCheckpoint(self.checkpoint_label), *self.member.send_input(call)]

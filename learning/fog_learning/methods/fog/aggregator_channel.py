@@ -60,10 +60,9 @@ class HeadResidual(Struct):
         residual_by_key = {(each.round, each.update_id.fingerprint): each for each in self.history}
         self.start = residual_by_key.get(counted_keys[-1]) if counted_keys else None
         uncounted = [each for key, each in residual_by_key.items() if key not in counted_keys]
-        self.history = [
-            *(residual_by_key[key] for key in counted_keys if key in residual_by_key),
-            *[each for each in uncounted if not counted_keys or each.round > counted_keys[-1][0]][-MAX_KEPT_RESIDUALS:],
-        ]
+        counted = [residual_by_key[key] for key in counted_keys if key in residual_by_key]
+        newer = [each for each in uncounted if not counted_keys or each.round > counted_keys[-1][0]]
+        self.history = [*counted, *newer[-MAX_KEPT_RESIDUALS:]]
 
 
 class AggregatorChannel(Struct):
@@ -126,11 +125,11 @@ class CompressedAggregatorChannel(AggregatorChannel):
     def encode(self, call: Call, aggregate: ClusterResult, tag: Tag) -> RunOp | None:
         if (base := _reference_model_of(call)) is None:
             return None
-        self.residual.aggregate, start, client = aggregate, self.residual.start, self.parent_link.client
-        refs, seed = (
-            {"weights": aggregate.weights, **base.op_inputs},
-            codec_seed(client.seed, client.slot, call.round_number),
-        )
+        self.residual.aggregate = aggregate
+        start = self.residual.start
+        client = self.parent_link.client
+        refs = {"weights": aggregate.weights, **base.op_inputs}
+        seed = codec_seed(client.seed, client.slot, call.round_number)
         params: OpParams = {
             "scheme": str(client.up_scheme),
             "seed": seed,
@@ -146,7 +145,8 @@ class CompressedAggregatorChannel(AggregatorChannel):
     def on_encoded(self, call: Call, event: OpCompleted, now: float) -> tuple[ClusterResult, dict[str, UpdateId]]:
         residual, start = self.residual, self.residual.start
         assert residual.aggregate is not None
-        aggregate, residual.aggregate = replace(residual.aggregate, weights=event.refs["coded"]), None
+        aggregate = replace(residual.aggregate, weights=event.refs["coded"])
+        residual.aggregate = None
         update_id = UpdateId(
             int(event.numbers["mark"]),
             call.round_number if start is None else start.update_id.residual_start_round,

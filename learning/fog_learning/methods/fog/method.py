@@ -110,13 +110,13 @@ def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     if peer.role == EVALUATOR:
         return Evaluator()
     block_schedule = BlockSchedule(tuple(plan.deep), plan.deep_every, job.train.rounds)
-    return {"trainer": _build_trainer, "aggregator": _build_aggregator, "server": _build_root}[peer.role](
-        job, plan, block_schedule, peer
-    )
+    builders = {"trainer": _build_trainer, "aggregator": _build_aggregator, "server": _build_root}
+    return builders[peer.role](job, plan, block_schedule, peer)
 
 
 def _build_trainer(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer: Peer) -> Machine:
-    member, client = _build_member(job, plan, peer), CompressedClientChannel.from_job(job, peer.slot)
+    member = _build_member(job, plan, peer)
+    client = CompressedClientChannel.from_job(job, peer.slot)
     member.secure_sum = SecureClientChannel.from_job(job, peer.slot)
     return LeafTrainer(
         plan=plan,
@@ -135,7 +135,8 @@ def _build_trainer(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer
 
 
 def _build_aggregator(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer: Peer) -> Machine:
-    head, period = _build_head(job, plan, peer), plan.period_of_layer(max(1, peer.layer))
+    head = _build_head(job, plan, peer)
+    period = plan.period_of_layer(max(1, peer.layer))
     aggregator = Aggregator(
         plan=plan,
         block_schedule=block_schedule,
@@ -145,18 +146,18 @@ def _build_aggregator(job: JobFile, plan: Plan, block_schedule: BlockSchedule, p
         period=period,
     )
     if client := CompressedClientChannel.from_job(job, zlib.crc32(peer.task.encode())):  # the number seeds its codec
-        client.follower.relays_changes, client.first_model_done = bool(head.intake.compressed), job.learner is not UNSET
-        aggregator.compressed, aggregator.residual = (
-            CompressedMemberChannel(client),
-            HeadResidual(job.learner is not UNSET),
-        )
+        client.follower.relays_changes = bool(head.intake.compressed)
+        client.first_model_done = job.learner is not UNSET
+        aggregator.compressed = CompressedMemberChannel(client)
+        aggregator.residual = HeadResidual(job.learner is not UNSET)
     return aggregator
 
 
 def _build_root(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer: Peer) -> Machine:
     head = _build_head(job, plan, peer)
     if job.contributions:
-        head.intake.aggregation, head.mode_chooser.mode = job.root_averaging, "vertical"
+        head.intake.aggregation = job.root_averaging
+        head.mode_chooser.mode = "vertical"
     if job.participation is not None or job.topology == "auto":
         head.own_lineage = (0, 0, 0)  # Lineage explains the third number
     return Root(
@@ -203,22 +204,19 @@ def _build_head(job: JobFile, plan: Plan, peer: Peer) -> ClusterHead:
         job_metrics=JobMetrics.from_job(job) if job.evaluation.where == "federated" else UNSET,
     )
     if plan.movement_settings is not None:
-        head.intake.lost_trainers, head.intake.strikes.example_limit = LostTrainers(), example_limit(job)
+        head.intake.lost_trainers = LostTrainers()
+        head.intake.strikes.example_limit = example_limit(job)
     if job.participation is not None and job.participation.rule.needs_measurements:
         head.intake.observations = {}
     if job.compression is not None and (peer.role == "server" or max(1, peer.layer) > plan.uncompressed_layers):
-        allowed_schemes = (
-            chooser.level_schemes
-            if (chooser := SchemeChooser.from_job(job))
-            else [job.compression.up_scheme or Scheme()]
-        )
-        head.intake.compressed, head.mode_chooser.mode, head.call_state.downlink = (
-            CompressedHeadChannel(allowed_schemes),
-            "vertical",
-            "direct",
-        )
+        chooser = SchemeChooser.from_job(job)
+        allowed_schemes = chooser.level_schemes if chooser else [job.compression.up_scheme or Scheme()]
+        head.intake.compressed = CompressedHeadChannel(allowed_schemes)
+        head.mode_chooser.mode = "vertical"
+        head.call_state.downlink = "direct"
     if secure_sum := SecureServerChannel.from_job(job):
-        head.secure_sum, head.checkpoint_label = secure_sum, 0
+        head.secure_sum = secure_sum
+        head.checkpoint_label = 0
     return head
 
 
@@ -438,10 +436,8 @@ def _ineffective_cluster_keys(plan: Plan, all_compressed: bool) -> Iterator[Inef
     if plan.mode != "vertical":
         yield from plan.consensus.ineffective_keys()
         return
-    reason, remedy = (
-        "with mode: vertical the members of a cluster do not average among themselves",
-        "set mode: d2d or auto",
-    )
+    reason = "with mode: vertical the members of a cluster do not average among themselves"
+    remedy = "set mode: d2d or auto"
     if relays and plan.consensus.stall_s != Consensus().stall_s:
         yield IneffectiveKeys(
             "method.consensus", tuple(key for key in Consensus.__struct_fields__ if key != "stall_s"), reason, remedy
@@ -484,9 +480,9 @@ def _trainer_copies(job: JobFile, spec: ModelSpec) -> float:
 
 
 def _extra_copies(job: JobFile, joins_consensus: bool) -> float:
-    return compression.COMPRESSION_MODEL_COPIES * (job.compression is not None) + MIXING_COPIES * (
-        joins_consensus and job.method.get("mode", Plan().mode) == "d2d"
-    )
+    compression_copies = 0 if job.compression is None else compression.COMPRESSION_MODEL_COPIES
+    is_mixing = joins_consensus and job.method.get("mode", Plan().mode) == "d2d"
+    return compression_copies + (MIXING_COPIES if is_mixing else 0)
 
 
 def variant(job: JobFile) -> Method | None:

@@ -156,10 +156,8 @@ class Root(MultiTimerMachine, kw_only=True):
                 self.waiting_since = now
                 return [self.channel.server.first_model_op(("init",))]
             case Restored(label, roster):
-                restore_commands, resume_commands = (
-                    self._ops_after_restore(label),
-                    self.head.resume_after_restore(roster, self._member_tasks(roster), now),
-                )
+                restore_commands = self._ops_after_restore(label)
+                resume_commands = self.head.resume_after_restore(roster, self._member_tasks(roster), now)
                 return [
                     *restore_commands,
                     *(self._open_round(now) if self.phase == "idle" else self._after_head_step(resume_commands, now)),
@@ -168,13 +166,10 @@ class Root(MultiTimerMachine, kw_only=True):
                 self.tree_number = tree_number
                 self.head.on_tree_changed(tasks, [peer for peer in tasks if self._is_member(peer)], now)
                 self._advance_lineage()
-                return (
-                    self._call_members(now)
-                    if self.phase == "running"
-                    else self._open_round(now)
-                    if self.phase == "idle"
-                    else []
-                )
+                if self.phase == "running":
+                    return self._call_members(now)
+                if self.phase == "idle":
+                    return self._open_round(now)
             case Nearby():
                 self.head.enable_mobility()
             case Joined(peer) if self._is_member(peer):
@@ -224,16 +219,12 @@ class Root(MultiTimerMachine, kw_only=True):
         return (self.head.wake_time(),) if self.phase == "running" else ()
 
     def status_note(self) -> str:
-        return "; ".join(
-            filter(
-                None,
-                (
-                    self.head.status_note(),
-                    self.channel.status_note(),
-                    self.remote_evaluation.status_note if self.remote_evaluation else "",
-                ),
-            )
+        notes = (
+            self.head.status_note(),
+            self.channel.status_note(),
+            self.remote_evaluation.status_note if self.remote_evaluation else "",
         )
+        return "; ".join(filter(None, notes))
 
     def waiting(self, now: float) -> Waiting | None:
         if self.first_weights:
@@ -311,7 +302,8 @@ class Root(MultiTimerMachine, kw_only=True):
             cohort = Cohort.from_slots(
                 self.plan.clusters, None if self.sampler is None else self.sampler.chosen, self.head.intake.subtrees
             )
-            cohort = cohort if self.sampler is None else cohort.with_gains(self.sampler.gains, self.head.children)
+            if self.sampler is not None:
+                cohort = cohort.with_gains(self.sampler.gains, self.head.children)
         self.channel.open_round(cohort.chosen_slots)
         is_full_model = (
             self.block_schedule.last_full_round_before(round_number) == round_number - 1 or evaluate == "only"
@@ -359,13 +351,13 @@ class Root(MultiTimerMachine, kw_only=True):
     def _contribution_ops(self, result: ClusterResult) -> list[Command]:
         """Return the op that estimates the contributions of the members' updates, if this round has one."""
         assert self.weights is not None
-        member_models, rows = result.member_models or (), self.head.intake.subtrees.rows_by_slot
+        member_models = result.member_models or ()
+        rows = self.head.intake.subtrees.rows_by_slot
         updates = [
             (model, {slot: rows.get(slot, 1) for slot in member_input.slots}) for model, member_input in member_models
         ]
-        if ops := self.hooks.before_merge(
-            self.round_log.round, self.weights, updates, [member_input.examples for _, member_input in member_models]
-        ):
+        example_counts = [member_input.examples for _, member_input in member_models]
+        if ops := self.hooks.before_merge(self.round_log.round, self.weights, updates, example_counts):
             self.phase = "valuing"
         return ops
 
@@ -375,10 +367,8 @@ class Root(MultiTimerMachine, kw_only=True):
     def _strategy_op(self, strategy: ServerStrategy, result: ClusterResult) -> RunOp:
         """Return the op that makes the next weights from the tree's mean. Only single-slot updates name their slot."""
         assert self.weights is not None
-        self.phase, member_models = (
-            "stepping",
-            (result.member_models or ()) if self.head.intake.aggregation.rule == "each" else (),
-        )
+        self.phase = "stepping"
+        member_models = (result.member_models or ()) if self.head.intake.aggregation.rule == "each" else ()
         models = [(model, float(member_input.examples)) for model, member_input in member_models]
         run = strategy.step_op(
             self.weights, result.weights, ("stepped",), self.round_log.round, len(result.slots), result.examples, models
@@ -394,20 +384,22 @@ class Root(MultiTimerMachine, kw_only=True):
     def _publish_weights(self, result: ClusterResult, now: float) -> list[Command]:
         """Start encoding the new weights if the channel needs to, and otherwise close the round."""
         is_sent = not self.round_log.is_last_round or self.evaluates_federated
-        if is_sent and (
-            ops := self.channel.publish(result.weights, self.round_log.round, result.metrics.get("loss", 0.0))
-        ):
-            self.phase = "coding"
-            return ops
+        if is_sent:
+            ops = self.channel.publish(result.weights, self.round_log.round, result.metrics.get("loss", 0.0))
+            if ops:
+                self.phase = "coding"
+                return ops
         return self._close_round(result, now)
 
     def _close_round(self, result: ClusterResult, now: float) -> list[Command]:
         self.head.result = None
-        self.weights, round_number = result.weights, self.round_log.round
+        self.weights = result.weights
+        round_number = self.round_log.round
         self.channel.close_round(round_number)
         if self.block_schedule.deep and self.block_schedule.is_full_round(round_number):
             self.full_model = self.weights
-        record, metric_commands = self._round_record(result, now), report_loss(result.metrics)
+        record = self._round_record(result, now)
+        metric_commands = report_loss(result.metrics)
         if self.evaluates_federated:
             close_commands = [
                 *self._record_federated_evaluation(),
@@ -485,11 +477,9 @@ class Root(MultiTimerMachine, kw_only=True):
     def _record_federated_evaluation(self) -> list[Command]:
         """Record the trainers' evaluation of the round before the one that has just ended."""
         sums = self.head.evaluation_sums()
-        return (
-            []
-            if sums is UNSET
-            else self.round_log.record_evaluation(self.round_log.round - 1, sums.round_metrics(self.round_log.metrics))
-        )
+        if sums is UNSET:
+            return []
+        return self.round_log.record_evaluation(self.round_log.round - 1, sums.round_metrics(self.round_log.metrics))
 
     def _on_evaluated(self, round_number: int, metrics: Metrics) -> list[Command]:
         commands = self.round_log.record_evaluation(round_number, metrics)
@@ -505,7 +495,8 @@ class Root(MultiTimerMachine, kw_only=True):
         """
         skipped_evaluations = self.round_log.skip_evaluations() if self.remote_evaluation else []
         if rebuild_ops := self._rebuild_weights():
-            self.phase, self.round_log.over = "stopping", False
+            self.phase = "stopping"
+            self.round_log.over = False
             return [*skipped_evaluations, *rebuild_ops]
         if self.weights is None:
             return [*skipped_evaluations, *super().stop(reason, roster, now)]
@@ -535,10 +526,8 @@ class Root(MultiTimerMachine, kw_only=True):
         """Return the state without the models that the channel can rebuild. Only the job's final weights are kept."""
         if (replica_state := self.channel.state_for_replica()) is None:
             return None
-        weights, strategy = (
-            self.weights if self.phase == "rating" else None,
-            self.strategy and self.strategy.for_small_replica(),
-        )
+        weights = self.weights if self.phase == "rating" else None
+        strategy = self.strategy and self.strategy.for_small_replica()
         return replace(
             self, weights=weights, strategy=strategy, head=self.head.state_for_replica(), compressed=replica_state
         )

@@ -144,7 +144,8 @@ class CompressedRootChannel(RootChannel):
 
     def downlink(self, member: str) -> Downlink:
         client_id = next(iter(self._client_ids([member])), -1)
-        reference, schemes = self.server.reference_for(client_id), self.server.schemes.get(client_id)
+        reference = self.server.reference_for(client_id)
+        schemes = self.server.schemes.get(client_id)
         return Downlink(reference.current, reference.log, schemes[0] if schemes else None)
 
     def record_sent(self, member: str, model: ModelDelivery | None) -> None:
@@ -185,7 +186,8 @@ class CompressedRootChannel(RootChannel):
         weights, ops = self.server.rebuild(weights)
         if ops:
             self.server.assign_new_clients()
-            self.member_links.base, self.member_links.deferred_catch_ups = self.server.main_reference.current, {}
+            self.member_links.base = self.server.main_reference.current
+            self.member_links.deferred_catch_ups = {}
         return weights, ops
 
     def status_note(self) -> str:

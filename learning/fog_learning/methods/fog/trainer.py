@@ -111,7 +111,8 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         row_commands = [] if self.row_queue is None else self.row_queue.step(event, self.checkpoint_label + 1)
         if any(isinstance(command, SaveCheckpoint) for command in row_commands):
             self.checkpoint_label += 1
-        row_commands += [] if self.sharer is None else self.sharer.step(event)
+        if self.sharer is not None:
+            row_commands += self.sharer.step(event)
         if isinstance(event, Delivered) and isinstance(event.message, RowMessages):
             return row_commands
         if (
@@ -225,11 +226,14 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
             case "elsewhere":
                 return self.member.decline_duplicate(call)
             case "again":
-                self.newest_round, self.current_call, self.next_call = call.round_number, None, None
+                self.newest_round = call.round_number
+                self.current_call = None
+                self.next_call = None
                 self.training_count += 1
                 return self.channel.send_input(call, self.member)
             case "adopt":
-                self.current_call, self.next_call = call, None
+                self.current_call = call
+                self.next_call = None
             case "begin" if self.current_call is None:
                 return self._begin_call(call)
             case "begin":
@@ -247,12 +251,10 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         if sent_update := self.channel.find_for_resend(call):
             self.newest_round = call.round_number
             return self._send_coded_update(call, sent_update)
-        self.current_call, self.newest_round, self.deep_blocks_in_use, self.evaluation_metrics = (
-            call,
-            call.round_number,
-            deep_blocks,
-            UNSET,
-        )
+        self.current_call = call
+        self.newest_round = call.round_number
+        self.deep_blocks_in_use = deep_blocks
+        self.evaluation_metrics = UNSET
         self.training_count += 1
         if self.learner_state:
             self.learner_state.discard_training()
@@ -287,8 +289,10 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
             return self.row_queue.train(
                 call.round_number, call.weights, call.lost_trainers, ("trained", call.round_number, self.training_count)
             )
-        refs |= {} if self.sharer is None else self.sharer.training_inputs()
-        refs |= self.learner_state.begin(call.root_round, call.round_number) if self.learner_state else {}
+        if self.sharer is not None:
+            refs |= self.sharer.training_inputs()
+        if self.learner_state:
+            refs |= self.learner_state.begin(call.root_round, call.round_number)
         params: dict[str, float | int | str] = {
             "round": call.round_number,
             "slot": self.slot,
@@ -306,17 +310,15 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         """
         if self.deep_blocks_round != self.block_schedule.last_full_round_before(call.root_round):
             return None
-        return (
-            self.deep_blocks_after
-            if (call.root_round, call.round_number) > self.last_trained_round
-            else self.deep_blocks_before
-        )
+        is_new_round = (call.root_round, call.round_number) > self.last_trained_round
+        return self.deep_blocks_after if is_new_round else self.deep_blocks_before
 
     def _on_trained(self, weights: Ref, deep_blocks_after: Ref | None, metrics: Metrics, now: float) -> list[Command]:
         call, deep_blocks = self.current_call, self.deep_blocks_in_use
         if call is None:
             return []
-        examples, tag = int(metrics["examples"]), ("encoded", call.round_number, self.training_count)
+        examples = int(metrics["examples"])
+        tag = ("encoded", call.round_number, self.training_count)
         if encode_op := self.channel.encode(call, weights, tag, examples, reported_metrics(metrics)):
             return [encode_op]
         generation, borrowed_rows, row_commands = (
@@ -330,24 +332,16 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         if self.learner_state:
             self.learner_state.commit()
         if self.block_schedule.deep:
-            self.deep_blocks_before, self.deep_blocks_after, self.last_trained_round, self.deep_blocks_round = (
-                deep_blocks,
-                deep_blocks_after,
-                (call.root_round, call.round_number),
-                self.block_schedule.last_full_round_before(call.root_round),
-            )
+            self.deep_blocks_before = deep_blocks
+            self.deep_blocks_after = deep_blocks_after
+            self.last_trained_round = (call.root_round, call.round_number)
+            self.deep_blocks_round = self.block_schedule.last_full_round_before(call.root_round)
         self.checkpoint_label = max(self.checkpoint_label + 1, call.round_number)
         if not examples:
-            return [
-                SaveCheckpoint(self.checkpoint_label),
-                Send(
-                    call.head,
-                    NoUpdate(call.round_number, call.lineage, "no rows to process", is_empty=True),
-                    latest=True,
-                ),
-                *row_commands,
-            ]
-        self.member.update_ids, self.member.evaluation = UNSET, _to_evaluation_sums(self.evaluation_metrics)
+            notice = NoUpdate(call.round_number, call.lineage, "no rows to process", is_empty=True)
+            return [SaveCheckpoint(self.checkpoint_label), Send(call.head, notice, latest=True), *row_commands]
+        self.member.update_ids = UNSET
+        self.member.evaluation = _to_evaluation_sums(self.evaluation_metrics)
         self.member.store_input(
             call, weights, examples, Slots.of(self.slot), reported_metrics(metrics), (), generation, borrowed_rows
         )
@@ -365,13 +359,11 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         ]
 
     def _begin_next_call(self, now: float) -> list[Command]:
-        call, self.current_call, self.next_call, self.deep_blocks_in_use, self.waiting_since = (
-            self.next_call,
-            None,
-            None,
-            None,
-            now,
-        )
+        call = self.next_call
+        self.current_call = None
+        self.next_call = None
+        self.deep_blocks_in_use = None
+        self.waiting_since = now
         return [] if call is None else self._begin_call(call)
 
     def _on_encoded(self, call: Call, sent_update: SentUpdate, now: float) -> list[Command]:
@@ -381,7 +373,8 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         """
         if self.learner_state:
             self.learner_state.commit()
-        sent_update.evaluation, is_late = self.evaluation_metrics or {}, self.next_call is not None
+        sent_update.evaluation = self.evaluation_metrics or {}
+        is_late = self.next_call is not None
         answer_commands = (
             [ReportMetric("updates", 1, "late")]
             if is_late
@@ -391,9 +384,7 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         return [SaveCheckpoint(self.checkpoint_label), *answer_commands, *self._begin_next_call(now)]
 
     def _send_coded_update(self, call: Call, sent_update: SentUpdate) -> list[Command]:
-        self.member.update_ids, self.member.evaluation = (
-            {str(self.slot): sent_update.update_id},
-            _to_evaluation_sums(sent_update.evaluation),
-        )
+        self.member.update_ids = {str(self.slot): sent_update.update_id}
+        self.member.evaluation = _to_evaluation_sums(sent_update.evaluation)
         self.member.store_input(call, sent_update.coded, sent_update.examples, Slots.of(self.slot), sent_update.metrics)
         return self.channel.send_input(call, self.member)

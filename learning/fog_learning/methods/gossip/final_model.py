@@ -86,7 +86,8 @@ class FinalModelCollector(Struct):
 
     def on_op_ended(self, event: OpCompleted | OpFailed) -> str | None:
         """Handle the end of the op for the first model in the queue. Return why the job cannot continue, or None."""
-        name, self.is_op_running = self.queue[0], False
+        name = self.queue[0]
+        self.is_op_running = False
         if isinstance(event, OpCompleted) and event.tag[1] == "like":
             self.template = event.refs["weights"]
             return None
@@ -96,7 +97,8 @@ class FinalModelCollector(Struct):
             return f"creating the initial weights failed: {event.why}"
         else:
             self.first_refusal = self.first_refusal or f"the model of {name} was refused: {printable(event.why, 300)}"
-            self.template = None if self.template_from_peer and self.running_sum is None else self.template
+            if self.template_from_peer and self.running_sum is None:
+                self.template = None
         self._record_outcome(name, "averaged" if isinstance(event, OpCompleted) else "refused")
         return None
 
@@ -159,11 +161,14 @@ class FinalModelCollector(Struct):
             return []
         if not self.queue and not self.return_deadlines and self.running_sum is not None:
             run = RunOp("mean", {"sum": self.running_sum}, (RESULT_TAG, "mean"), {"off_grid": 1})
-            self.is_closed, self.template, self.running_sum = True, None, None
+            self.is_closed = True
+            self.template = None
+            self.running_sum = None
             return [run]
         if not self.queue or self.queue[0] not in self.received_models:
             return []
-        self.is_op_running, (weights, examples) = True, self.received_models[self.queue[0]]
+        self.is_op_running = True
+        (weights, examples) = self.received_models[self.queue[0]]
         if self.template is None:
             return [
                 RunOp(

@@ -126,11 +126,11 @@ class Observer(Machine):
             return [Finish(why=f"{reason}; there was no model yet")]
         if self.remote_evaluation is not None:
             self.remote_evaluation.set_roster(roster)
-            self.remote_evaluation.requests, self.remote_evaluation.request_count = (
-                [],
-                self.remote_evaluation.request_count + REQUEST_ID_GAP,
-            )
-        self.round_log.rounds, self.model_requests, self.evaluations = self.round, {}, None
+            self.remote_evaluation.requests = []
+            self.remote_evaluation.request_count = self.remote_evaluation.request_count + REQUEST_ID_GAP
+        self.round_log.rounds = self.round
+        self.model_requests = {}
+        self.evaluations = None
         reopen_commands = self.round_log.reopen(self.round, now)
         # The record may hold the evaluation of a single peer's model, so keep only its training metrics.
         record = self.round_log.unrated[self.round]
@@ -198,9 +198,9 @@ class Observer(Machine):
             case Delivered(sender, RoundReport() as report) if sender in self.live_peer_progress:
                 self._record_report(sender, report)
                 if report.round > self.round:
-                    is_far_ahead = report.round - self.round - 1 > max(
-                        len(self.live_peer_progress) // 2, MAX_SKETCHES // len(self.live_peer_progress)
-                    )
+                    peer_count = len(self.live_peer_progress)
+                    max_lead = max(peer_count // 2, MAX_SKETCHES // peer_count)
+                    is_far_ahead = report.round - self.round - 1 > max_lead
                     self.reports.setdefault(report.round, {}).setdefault(
                         sender, replace(report, sketch=None) if is_far_ahead else report
                     )
@@ -235,7 +235,9 @@ class Observer(Machine):
             case OpCompleted(("rated", round_number), _, metrics):
                 return self._on_evaluated(int(round_number), evaluation_metrics(metrics))
             case OpCompleted(tag, refs) if tag == (RESULT_TAG, "mean"):
-                unanswered, self.model_requests, self.result = self.model_requests, {}, refs["weights"]
+                unanswered = self.model_requests
+                self.model_requests = {}
+                self.result = refs["weights"]
                 skipped_evaluations = [
                     command for round_number in unanswered for command in self._on_evaluated(round_number, {})
                 ]
@@ -302,7 +304,8 @@ class Observer(Machine):
         spans = sorted([*self.early_spans.get(name, ()), (report.first_skipped_round or report.round, report.round)])
         newest = self._reported_up_to(name)
         for first, last in spans:
-            newest = max(newest, last) if first <= newest + 1 else newest
+            if first <= newest + 1:
+                newest = max(newest, last)
         self.progress_by_peer[name] = self.live_peer_progress[name] = newest
         self.peer_data[name].reported_examples = report.examples or self.peer_data[name].reported_examples
         self.early_spans[name] = [span for span in spans if span[1] > newest]
@@ -335,9 +338,8 @@ class Observer(Machine):
                 commands.append(RunOp("spread", refs, ("spread", self.round), params))
             else:
                 commands += self._on_error_measured(self.round, None, now)
-            for round_number in [
-                round_number for round_number in self.model_requests if round_number < self.round - MAX_EVALUATION_LAG
-            ]:
+            overdue_rounds = [number for number in self.model_requests if number < self.round - MAX_EVALUATION_LAG]
+            for round_number in overdue_rounds:
                 del self.model_requests[round_number]
                 commands += self._on_evaluated(round_number, {})
         return commands
@@ -349,14 +351,9 @@ class Observer(Machine):
             [] if error is None else self.round_log.add_metrics(round_number, {CONSENSUS_ERROR: error})
         )
         if round_number < self.round_log.rounds:
-            return [
-                *metric_commands,
-                *(
-                    self._request_model(round_number)
-                    if self.round_log.is_evaluated(round_number)
-                    else self._on_evaluated(round_number, {})
-                ),
-            ]
+            if self.round_log.is_evaluated(round_number):
+                return [*metric_commands, *self._request_model(round_number)]
+            return [*metric_commands, *self._on_evaluated(round_number, {})]
         if self.collector is None:
             self._start_final_collection(now)
         return metric_commands
@@ -366,9 +363,8 @@ class Observer(Machine):
         if not self.live_peer_progress:
             self.model_requests[round_number] = ""
             return []
-        self.model_requests[round_number] = random.Random(
-            f"ask/{self.seed}/{round_number}/{len(self.live_peer_progress)}"
-        ).choice(list(self.live_peer_progress))
+        rng = random.Random(f"ask/{self.seed}/{round_number}/{len(self.live_peer_progress)}")
+        self.model_requests[round_number] = rng.choice(list(self.live_peer_progress))
         return [Send(self.model_requests[round_number], ModelRequest(round_number))]
 
     def _repeat_lost_requests(self) -> list[Command]:
@@ -380,10 +376,9 @@ class Observer(Machine):
     def _start_final_collection(self, now: float) -> None:
         """Start collecting the result. Peers that finished the last round and then left are awaited for a while."""
         has_learner = self.round_log.metrics is not UNSET and self.round_log.metrics.has_learner
-        self.collector, self.result = (
-            FinalModelCollector(self.round, self.wait_s, has_learner and not self.round_log.evaluation.at_root, now),
-            None,
-        )
+        template_from_peer = has_learner and not self.round_log.evaluation.at_root
+        self.collector = FinalModelCollector(self.round, self.wait_s, template_from_peer, now)
+        self.result = None
         for name in sorted(self.peer_data, key=lambda name: self.peer_data[name].slot):
             if name in self.live_peer_progress:
                 self.collector.on_joined(name)
@@ -393,9 +388,8 @@ class Observer(Machine):
     def _advance_pending_work(self, now: float) -> list[Command]:
         """Advance the federated evaluations and the final collection, and set the timer for their deadlines."""
         commands: list[Command] = []
-        for round_number, metrics_by_peer in (
-            self.evaluations.pop_finished(now).items() if self.evaluations and not self.round_log.over else ()
-        ):
+        finished = self.evaluations.pop_finished(now) if self.evaluations and not self.round_log.over else {}
+        for round_number, metrics_by_peer in finished.items():
             by_slot = {self.peer_data[name].slot: peer_metrics for name, peer_metrics in metrics_by_peer.items()}
             commands += self._on_evaluated(
                 round_number, federated_metrics(dict(sorted(by_slot.items())), self.round_log.metrics)

@@ -181,7 +181,8 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         match event:
             case Started(roster):
                 self._set_roster(roster)
-                self.membership_id, self.waiting_since = membership_id_of(self.peers.values()), now
+                self.membership_id = membership_id_of(self.peers.values())
+                self.waiting_since = now
                 return [RunOp(self.consensus.channel.first_op, {}, ("init",), {"layers": "", "slot": self.slot})]
             case Restored(_, roster):
                 self.is_training = False
@@ -197,11 +198,9 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
                 self.observer = peer.task
             case Delivered(sender, SyncAnnouncement() as announcement):
                 sync_commands = self._merge_dead_links(announcement.dead_links, now)
-                return (
-                    [*sync_commands, *self._on_announcement(sender, announcement, now)]
-                    if announcement.membership_id == self.membership_id
-                    else sync_commands
-                )
+                if announcement.membership_id != self.membership_id:
+                    return sync_commands
+                return [*sync_commands, *self._on_announcement(sender, announcement, now)]
             case Delivered(sender, SilentNeighbours() as silent) if (
                 silent.membership_id == self.membership_id and self.task_id in silent.missing and sender in self.peers
             ):
@@ -241,27 +240,24 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             case OpCompleted(("evaluated", instance, request), _, metrics):
                 return [Send(self.observer, EvaluationResult((int(instance), int(request)), metrics))]
             case OpCompleted(("init",), refs, metrics):
-                self.weights, self.examples = refs.get("reference") or refs["weights"], int(metrics["examples"])
+                self.weights = refs.get("reference") or refs["weights"]
+                self.examples = int(metrics["examples"])
                 self.initial_digest = int(metrics.get("digest", 0))
                 self.size_bytes = int(metrics.get("bytes", 0))
-                model_replies, self.early_model_requests = (
-                    [
-                        self._reply_with_model(sender, round_number)
-                        for round_number, sender in self.early_model_requests.items()
-                    ],
-                    {},
-                )
+                model_replies = [
+                    self._reply_with_model(sender, round_number)
+                    for round_number, sender in self.early_model_requests.items()
+                ]
+                self.early_model_requests = {}
                 self.sync_number = max(1, self.sync_number)
                 return [*model_replies, *self._announce_progress(now)]
             case OpCompleted(("trained", training_count), refs, metrics) if (
                 training_count == self.training_count and self.is_training
             ):
                 self.is_training = False
-                self.unmixed_weights, self.examples, self.loss = (
-                    refs["weights"],
-                    int(metrics["examples"]),
-                    metrics.get("loss"),
-                )
+                self.unmixed_weights = refs["weights"]
+                self.examples = int(metrics["examples"])
+                self.loss = metrics.get("loss")
                 self.metrics = train_metrics(metrics) or UNSET
                 if self.learner_state:
                     self.learner_state.on_trained(refs)
@@ -274,7 +270,8 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             case OpCompleted(("tracked", *epoch), refs) if (
                 tuple(epoch) == self.consensus.epoch and self.phase == "settling"
             ):
-                self.weights, self.correction = refs["weights"], refs["correction"]
+                self.weights = refs["weights"]
+                self.correction = refs["correction"]
                 return self._sketch_or_finish(now)
             case OpCompleted(("sketched", *epoch), refs, metrics) if (
                 tuple(epoch) == self.consensus.epoch and self.phase == "settling"
@@ -284,15 +281,9 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
                 return self._after_consensus_step(self.consensus.on_op_completed(event), now)
             case OpFailed((op_kind, *_), reason):
                 self.is_training = False
-                return [
-                    Send(
-                        self.observer,
-                        PeerFailed(
-                            f"{_OP_DESCRIPTIONS.get(str(op_kind), str(op_kind))} failed in round {self.rounds_done + 1}: {reason}"
-                        ),
-                        latest=True,
-                    )
-                ]
+                activity = _OP_DESCRIPTIONS.get(str(op_kind), str(op_kind))
+                failure = PeerFailed(f"{activity} failed in round {self.rounds_done + 1}: {reason}")
+                return [Send(self.observer, failure, latest=True)]
         return []
 
     def waiting(self, now: float) -> Waiting | None:
@@ -360,13 +351,14 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         ]
         membership_id = membership_id_of(self.peers.values(), self._active_dead_links())
         if membership_id != self.membership_id:
-            self.membership_id, self.received_model, self.correction = membership_id, None, None
-        self.announcements, self.sync_number = {}, sync_number or self.sync_number + 1
-        self.consensus, self.waiting_since, self.stall_deadline_at = (
-            ConsensusState(clip=self.consensus.clip, public_copies=self.consensus.public_copies),
-            now,
-            None,
-        )
+            self.membership_id = membership_id
+            self.received_model = None
+            self.correction = None
+        self.announcements = {}
+        self.sync_number = sync_number or self.sync_number + 1
+        self.consensus = ConsensusState(clip=self.consensus.clip, public_copies=self.consensus.public_copies)
+        self.waiting_since = now
+        self.stall_deadline_at = None
         self.consensus.channel.restart()
         return [] if self.weights is None else self._announce_progress(now)
 
@@ -413,10 +405,13 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             self.correction = None
         # If the other peers are ahead, skip to their round. The unmixed weights become this peer's model.
         if self.rounds_done + 1 < target_round:
-            first_skipped_round, self.rounds_done = self.rounds_done + 1, target_round - 1
+            first_skipped_round = self.rounds_done + 1
+            self.rounds_done = target_round - 1
             # With tracking, the unmixed weights also hold z_i, so their training step is discarded.
             trained_weights = None if self.plan.tracking else self.unmixed_weights
-            self.weights, self.unmixed_weights, self.is_training = trained_weights or self.weights, None, False
+            self.weights = trained_weights or self.weights
+            self.unmixed_weights = None
+            self.is_training = False
             self.skipped_rounds = (
                 self.rounds_done - first_skipped_round + (0 if trained_weights else self.skipped_rounds + 1)
             )
@@ -433,7 +428,8 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             assert self.weights is not None
             commands += [Send(name, NewcomerModel(self.membership_id, self.weights)) for name in newcomers]
         if self.task_id in newcomers and donors and self.received_model is None:
-            self.phase, self.waiting_since = "fetching", now
+            self.phase = "fetching"
+            self.waiting_since = now
             return commands
         return [
             *commands,
@@ -476,25 +472,16 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             return []
         missing = self.consensus.missing_neighbours()
         self.stall_deadline_at = now + self._stall_s if missing else None
-        return (
-            [
-                Broadcast(
-                    "peer",
-                    SilentNeighbours(self.membership_id, self.rounds_done + 1, self.consensus.iteration, missing),
-                    latest=True,
-                )
-            ]
-            if missing
-            else []
-        )
+        if not missing:
+            return []
+        report = SilentNeighbours(self.membership_id, self.rounds_done + 1, self.consensus.iteration, missing)
+        return [Broadcast("peer", report, latest=True)]
 
     def _on_reported_silent(self, sender: str, silent: SilentNeighbours, now: float) -> list[Command]:
         """Declare the link to `sender` dead if it lacks a share that this peer sent at least `_stall_s` seconds ago."""
-        has_sent_share = (self.rounds_done + 1, self.consensus.iteration, self.consensus.phase == "waiting") > (
-            silent.round,
-            silent.iteration,
-            False,
-        )
+        # This peer has sent the share if it is past that iteration, or is waiting for its neighbours within it.
+        own_position = (self.rounds_done + 1, self.consensus.iteration, self.consensus.phase == "waiting")
+        has_sent_share = own_position > (silent.round, silent.iteration, False)
         if (
             not has_sent_share
             or self.phase not in ("mixing", "done")
@@ -508,21 +495,22 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
 
     def _start_training(self, now: float) -> list[Command]:
         if self.received_model is not None:
-            self.weights, self.is_newcomer, self.received_model, self.unmixed_weights = (
-                self.received_model.weights,
-                False,
-                None,
-                None,
-            )
-            self.skipped_rounds, self.is_training = self.rounds_done, False
+            self.weights = self.received_model.weights
+            self.is_newcomer = False
+            self.received_model = None
+            self.unmixed_weights = None
+            self.skipped_rounds = self.rounds_done
+            self.is_training = False
         if self.rounds_done >= self.rounds:
-            self.phase, self.shares_awaited_since = "done", now
+            self.phase = "done"
+            self.shares_awaited_since = now
             return []
         assert self.weights is not None
         self.phase = "training"
         if self.is_training:
             return []
-        self.training_count, self.is_training = self.training_count + 1, True
+        self.training_count = self.training_count + 1
+        self.is_training = True
         params: dict[str, float | int | str] = {
             "round": self.rounds_done + 1,
             "slot": self.slot,
@@ -531,17 +519,17 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             "layers": "",
             "tracking": int(self.plan.tracking),
         }
-        refs = (
-            {"weights": self.weights}
-            if self.correction is None
-            else {"weights": self.weights, "correction": self.correction}
-        )
-        refs |= self.learner_state.begin(self.rounds_done + 1) if self.learner_state else {}
+        refs = {"weights": self.weights}
+        if self.correction is not None:
+            refs["correction"] = self.correction
+        if self.learner_state:
+            refs |= self.learner_state.begin(self.rounds_done + 1)
         return [RunOp("train", refs, ("trained", self.training_count), params)]
 
     def _prepare_exchange(self, now: float) -> list[Command]:
         if self.nearby:
-            self.phase, link = "linking", self.nearby.link
+            self.phase = "linking"
+            link = self.nearby.link
             own_report = ContactReport(
                 self._epoch(),
                 self.nearby.seconds,
@@ -553,14 +541,8 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         graph = multi_site_graph(
             sites, lambda n: make_graph(settings.graph, n, self.seed, settings.radius, settings.degree, settings.rewire)
         )
-        graph = remove_edges(
-            graph,
-            {
-                (min(pair), max(pair))
-                for one, other in self._active_dead_links()
-                if (pair := (names.index(one[0]), names.index(other[0])))
-            },
-        )
+        dead_pairs = [(names.index(one[0]), names.index(other[0])) for one, other in self._active_dead_links()]
+        graph = remove_edges(graph, {(min(pair), max(pair)) for pair in dead_pairs})
         return self._start_exchange(graph, now)
 
     def _current_contact_reports(self) -> dict[str, ContactReport]:
@@ -580,10 +562,8 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         ][-2:]
         if self.phase != "linking" or len(reports := self._current_contact_reports()) < len(self.peers):
             return []
-        contacts, link_s = (
-            {name: dict(each.contacts) for name, each in reports.items()},
-            self._iterations * max(each.share_s for each in reports.values()),
-        )
+        contacts = {name: dict(each.contacts) for name, each in reports.items()}
+        link_s = self._iterations * max(each.share_s for each in reports.values())
         for one, other in self._active_dead_links():
             contacts[one[0]].pop(other[0], None)
         return self._start_exchange(
@@ -596,7 +576,8 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
 
     def _start_exchange(self, graph: Graph, now: float) -> list[Command]:
         assert self.unmixed_weights is not None
-        self.phase, names = "mixing", list(self.peers)
+        self.phase = "mixing"
+        names = list(self.peers)
         own_index = names.index(self.task_id)
         row = metropolis_weights(graph, self._masses())[own_index]
         link_weights = {names[j]: row[j] for j in graph[own_index]}
@@ -613,11 +594,9 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         With compression or mobile peers, the id includes the sync number. Each sync restarts the public copies and may
         change the links, so a share is valid only in its own sync.
         """
-        return (
-            (self.rounds_done + 1, self.membership_id)
-            if self.consensus.channel.is_stateless and not self.nearby
-            else (self.rounds_done + 1, self.sync_number, self.membership_id)
-        )
+        if self.consensus.channel.is_stateless and not self.nearby:
+            return (self.rounds_done + 1, self.membership_id)
+        return (self.rounds_done + 1, self.sync_number, self.membership_id)
 
     def _masses(self) -> list[float]:
         """Return the mass y_i of every peer, in the order of `peers`.
@@ -639,7 +618,9 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         if self.phase != "mixing" or self.consensus.phase != "waiting":
             self.stall_deadline_at = None
         elif self.stall_deadline_at is None or self.timed_iteration != position:
-            self.timed_iteration, self.shares_awaited_since, self.stall_deadline_at = position, now, now + self._stall_s
+            self.timed_iteration = position
+            self.shares_awaited_since = now
+            self.stall_deadline_at = now + self._stall_s
         if self.consensus.phase != "settled" or self.phase != "mixing" or self.consensus.value is None:
             return commands
         self.phase = "settling"
@@ -653,7 +634,8 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
 
     def _on_averaged(self, weights: Ref, now: float) -> list[Command]:
         if not self.plan.tracking:
-            self.weights, self.initial_digest = weights, 0
+            self.weights = weights
+            self.initial_digest = 0
             return self._sketch_or_finish(now)
         assert self.unmixed_weights is not None
         refs = {"settled": weights, "trained": self.unmixed_weights}
@@ -674,9 +656,14 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         return [RunOp("sketch", {"value": self.consensus.value}, ("sketched", *self.consensus.epoch), params)]
 
     def _finish_round(self, sketch: Ref | None, is_exact: bool, now: float) -> list[Command]:
-        self.rounds_done, self.skipped_rounds = self.rounds_done + 1, 0
-        self.unmixed_weights, self.received_model, self.is_newcomer, self.waiting_since = None, None, False, now
-        self.consensus.value, self.consensus.sent_value = None, None
+        self.rounds_done = self.rounds_done + 1
+        self.skipped_rounds = 0
+        self.unmixed_weights = None
+        self.received_model = None
+        self.is_newcomer = False
+        self.waiting_since = now
+        self.consensus.value = None
+        self.consensus.sent_value = None
         metrics = {**({} if self.loss is None else {"loss": self.loss}), **(self.metrics or {})}
         report = self._send_report(
             RoundReport(self.rounds_done, self.examples, Slots.of(self.slot), metrics, sketch, is_exact)

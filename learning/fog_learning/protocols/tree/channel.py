@@ -65,9 +65,11 @@ class HeadChannel(Struct):
 
         The model is None if the op adds the update to `running_sum`, so that the head need not keep it.
         """
-        return accept_update_op(
+        run = accept_update_op(
             aggregation, (update.weights, update.examples), template, running_sum, tag, excluded_blocks
-        ), None if aggregation.is_streaming else update.weights
+        )
+        model = None if aggregation.is_streaming else update.weights
+        return run, model
 
     def merge_op(
         self,

@@ -108,12 +108,15 @@ class CompressedHeadChannel(HeadChannel, dict=True):
                     return [self._answer_catch_up(sender, held_digest)]
                 self.deferred_catch_ups[sender] = held_digest
             case OpCompleted(("rebuilt",)):
-                requests, self.deferred_catch_ups = self.deferred_catch_ups or {}, None
+                requests = self.deferred_catch_ups or {}
+                self.deferred_catch_ups = None
                 return [self._answer_catch_up(name, held_digest) for name, held_digest in requests.items()]
         return []
 
     def open_round(self, base: HeldModel, receipts: Mapping[str, Receipt]) -> None:
-        self.base, self.receipts, self.update_ids = base, dict(receipts), {}
+        self.base = base
+        self.receipts = dict(receipts)
+        self.update_ids = {}
 
     def status_note(self) -> str:
         return "compressed"
@@ -145,13 +148,11 @@ class CompressedHeadChannel(HeadChannel, dict=True):
 
     def _coded_call(self, name: str, call: Call, receipts: dict[str, Receipt]) -> CodedClusterCall:
         """Encode a call. A member whose model is unknown gets the last change, and asks for more if it needs to."""
-        downlink, is_model_unknown = self._source.downlink(name), name not in self.sent_digests
+        downlink = self._source.downlink(name)
+        is_model_unknown = name not in self.sent_digests
         last_change = downlink.change_log.changes.get(downlink.model.digest)
-        delivery = self._delivery_since(
-            name,
-            self.sent_digests.get(name, downlink.model.digest if last_change is None else last_change.base_digest),
-            downlink,
-        )
+        assumed_digest = downlink.model.digest if last_change is None else last_change.base_digest
+        delivery = self._delivery_since(name, self.sent_digests.get(name, assumed_digest), downlink)
         self._source.record_sent(name, delivery)
         return CodedClusterCall(
             call.round_number,
@@ -263,7 +264,9 @@ class CompressedMemberChannel(MemberChannel):
                     or (call.lineage, call.round_number) >= (self.call.lineage, self.call.round_number)
                 ):
                     self.awaits_catch_up = self.awaits_catch_up and sender == self.head and not call.rejoined
-                    self.head, self.call, self.is_call_pending = sender, call, True
+                    self.head = sender
+                    self.call = call
+                    self.is_call_pending = True
             case Delivered(sender, ModelCatchUpReply() as answer) if member.accepts_from(sender, answer):
                 self.client.record_delivery(answer.model, None)
                 self.awaits_catch_up = False
@@ -303,7 +306,8 @@ class CompressedMemberChannel(MemberChannel):
         return [Send(self.head, ModelCatchUpRequest(self.client.follower.digest), latest=True)]
 
     def _to_plain_call(self, call: CodedClusterCall, held_model: HeldModel) -> Call:
-        self.is_call_pending, self.client.up_scheme = False, call.up_scheme or self.client.up_scheme
+        self.is_call_pending = False
+        self.client.up_scheme = call.up_scheme or self.client.up_scheme
         # A trainer that has just changed its cluster gets no receipt, and its updates wait for the next.
         if (receipt := call.receipts.get(str(self.client.slot))) is not None:
             self.client.residual.apply_receipt(receipt)

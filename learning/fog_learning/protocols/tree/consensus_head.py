@@ -111,12 +111,8 @@ class ConsensusLeader(Struct):
         max_eigenvalue = max(
             second_eigenvalue(metropolis_weights(subgraph(graph, component))) for component in components(graph)
         )
-        return min(
-            settings.max_turns,
-            iterations_needed(
-                max_eigenvalue, min(0.9, settings.tolerance or DEFAULT_TOLERANCE) if settings.turns else settings.shrink
-            ),
-        )
+        tolerance = min(0.9, settings.tolerance or DEFAULT_TOLERANCE) if settings.turns == "auto" else settings.shrink
+        return min(settings.max_turns, iterations_needed(max_eigenvalue, tolerance))
 
     def record_contacts(self, name: str, contacts: Mapping[str, float] | UnsetType, now: float) -> None:
         """Record how many more seconds a ready member expects each of its neighbours to stay in range."""
@@ -178,15 +174,20 @@ class ConsensusLeader(Struct):
         elif broken_edges & edges_of(graph):
             graph = remove_edges(graph, broken_edges)
             component = components(graph)[0]  # members outside the largest component miss this round
-            graph, names = subgraph(graph, component), [names[old_index] for old_index in component]
-        self.members, self.iterations = (
-            tuple(names),
-            2 * self.iterations // 3 if self.settings.turns == "auto" else self.iterations_for(graph),
-        )
-        self.done_reports, self.slice_senders, self.slices = {}, {}, {}
+            graph = subgraph(graph, component)
+            names = [names[old_index] for old_index in component]
+        self.members = tuple(names)
+        if self.settings.turns == "auto":  # start below the last epoch's count, since iterations can only be added
+            self.iterations = 2 * self.iterations // 3
+        else:
+            self.iterations = self.iterations_for(graph)
+        self.done_reports = {}
+        self.slice_senders = {}
+        self.slices = {}
         self.epoch_count += 1
         self.epoch = (*lineage, self.epoch_count, round_number)
-        mixing_weights, max_examples = metropolis_weights(graph), max(examples[name] for name in names)
+        mixing_weights = metropolis_weights(graph)
+        max_examples = max(examples[name] for name in names)
         return [
             Send(
                 name,
@@ -267,13 +268,9 @@ class ConsensusLeader(Struct):
     @property
     def _slice_indices(self) -> range:
         """The indices of the graph's components if it has several, and otherwise those of the result's slices."""
-        return range(
-            len(set(self.component_by_member.values()))
-            if self.component_by_member
-            else len(self.members)
-            if self.uplink == "diversity"
-            else 1
-        )
+        if self.component_by_member:
+            return range(len(set(self.component_by_member.values())))
+        return range(len(self.members) if self.uplink == "diversity" else 1)
 
     @property
     def is_result_available(self) -> bool:
@@ -296,16 +293,16 @@ class ConsensusLeader(Struct):
             error = self._combined_error(
                 self._choose_senders(self._slice_indices, len(self._slice_indices), self.epoch[-1])
             )
-            if (
-                error
-                <= max(self._rounding_error, (settings.tolerance or DEFAULT_TOLERANCE) * self.error_metrics["step"])
-                or self.error <= self._rounding_error
-            ):
+            allowed_error = max(
+                self._rounding_error, (settings.tolerance or DEFAULT_TOLERANCE) * self.error_metrics["step"]
+            )
+            if error <= allowed_error or self.error <= self._rounding_error:
                 return []
             extra_iterations = self.iterations // 4
         else:
             return []
-        self.iterations, self.done_reports = min(settings.max_turns, self.iterations + max(1, extra_iterations)), {}
+        self.iterations = min(settings.max_turns, self.iterations + max(1, extra_iterations))
+        self.done_reports = {}
         return [Send(name, ExtendConsensus(self.epoch, self.iterations)) for name in self.members]
 
     # -- the result ------------------------------------------------------------------------
@@ -317,24 +314,21 @@ class ConsensusLeader(Struct):
         of it.
         """
         slice_count = 1 if from_one_member else len(self._slice_indices)
-        self.slice_senders, self.slices = dict.fromkeys(range(slice_count), ""), {}
+        self.slice_senders = dict.fromkeys(range(slice_count), "")
+        self.slices = {}
         return self._request_slices(list(range(slice_count)), round_number)
 
     def on_member_lost(self, name: str, round_number: int) -> list[Command]:
         """Ask other members for the slices of a lost one. After the consensus, their values include its data too."""
         self.done_reports.pop(name, None)
-        return (
-            self._request_slices(
-                [
-                    slice_index
-                    for slice_index, sender in self.slice_senders.items()
-                    if sender == name and slice_index not in self.slices
-                ],
-                round_number,
-            )
-            if self.is_result_available
-            else []
-        )
+        if not self.is_result_available:
+            return []
+        lost_slices = [
+            slice_index
+            for slice_index, sender in self.slice_senders.items()
+            if sender == name and slice_index not in self.slices
+        ]
+        return self._request_slices(lost_slices, round_number)
 
     def _request_slices(self, slice_indices: list[int], round_number: int) -> list[Command]:
         slice_count = len(self.slice_senders)
@@ -360,12 +354,10 @@ class ConsensusLeader(Struct):
         for slice_index in slice_indices:
             if self.component_by_member:
                 yield next(self.random_holders(self._holders(slice_index), round_number))
+            elif slice_count > 1 and self.members[slice_index] in self.done_reports:
+                yield self.members[slice_index]
             else:
-                yield (
-                    self.members[slice_index]
-                    if slice_count > 1 and self.members[slice_index] in self.done_reports
-                    else next(random_holders)
-                )
+                yield next(random_holders)
 
     def random_holders(self, holders: Sequence[str], round_number: int) -> Iterator[str]:
         """Yield random members of the sorted `holders` for ever. The sequence is fixed by the seed and the round."""
@@ -406,7 +398,8 @@ class ConsensusLeader(Struct):
         If a result is refused, its op fails with the tag ("part", member, *epoch).
         """
         assert self.component_by_member
-        running_sum, aggregation = Handle(f"parts-{self.epoch_count}"), Aggregation()
+        running_sum = Handle(f"parts-{self.epoch_count}")
+        aggregation = Aggregation()
         examples_by_component = [
             sum(examples[name] for name, component in self.component_by_member.items() if component == slice_index)
             for slice_index in self._slice_indices
@@ -438,5 +431,9 @@ class ConsensusLeader(Struct):
 
     def clear(self) -> None:
         """Forget the results of a finished round."""
-        self.done_reports, self.slices, self.slice_senders = {}, {}, {}
-        self.error_metrics, self.component_by_member, self.contacts = UNSET, UNSET, self.contacts and {}
+        self.done_reports = {}
+        self.slices = {}
+        self.slice_senders = {}
+        self.error_metrics = UNSET
+        self.component_by_member = UNSET
+        self.contacts = self.contacts and {}

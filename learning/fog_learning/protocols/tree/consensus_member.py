@@ -126,19 +126,15 @@ class ConsensusState(Struct):
         """
         if epoch <= self.epoch:
             return []
-        self.epoch, self.link_weights, self.iterations, self.iteration = (
-            epoch,
-            dict(sorted(link_weights.items())),
-            iterations,
-            0,
-        )
-        self.mass, self.max_mass, self.phase, self.value, self.sent_value = (
-            float(n),
-            max_examples * (1 + MASS_TOLERANCE),
-            "pairing",
-            None,
-            None,
-        )
+        self.epoch = epoch
+        self.link_weights = dict(sorted(link_weights.items()))
+        self.iterations = iterations
+        self.iteration = 0
+        self.mass = float(n)
+        self.max_mass = max_examples * (1 + MASS_TOLERANCE)
+        self.phase = "pairing"
+        self.value = None
+        self.sent_value = None
         valid_shares = {
             sender: [share for share in shares if share.epoch > epoch or self._is_valid_share(share)]
             for sender, shares in self.inbox.items()
@@ -166,19 +162,12 @@ class ConsensusState(Struct):
 
     def receive_share(self, sender: str, share: ConsensusShare) -> list[Command]:
         """Keep a neighbour's share until its iteration is due. Duplicate and outdated shares are dropped."""
-        if (
-            not 0 < share.mass < MAX_MASS
-            or share.epoch < self.epoch
-            or (
-                share.epoch == self.epoch
-                and (
-                    share.iteration < self.iteration
-                    or sender not in self.link_weights
-                    or not self._is_valid_share(share)
-                )
-            )
-        ):
+        if not 0 < share.mass < MAX_MASS or share.epoch < self.epoch:
             return []
+        if share.epoch == self.epoch:
+            is_outdated = share.iteration < self.iteration
+            if is_outdated or sender not in self.link_weights or not self._is_valid_share(share):
+                return []
         stored_shares = self.inbox.setdefault(sender, [])
         if any((other.epoch, other.iteration) == (share.epoch, share.iteration) for other in stored_shares):
             return []
@@ -191,26 +180,29 @@ class ConsensusState(Struct):
         """Continue after a `pair` or `mix` op. Ops of another epoch are ignored."""
         match event.tag:
             case ("paired", *epoch) if tuple(epoch) == self.epoch and self.phase == "pairing":
-                self.value, self.sent_value = event.refs["value"], event.refs["sent"]
+                self.value = event.refs["value"]
+                self.sent_value = event.refs["sent"]
                 self.channel.on_op_completed(event)
                 return self._send_shares()
             case ("mixed", iteration, *epoch) if (
                 tuple(epoch) == self.epoch and iteration == self.iteration and self.phase == "mixing"
             ):
-                self.value, self.sent_value = event.refs["value"], event.refs["sent"]
+                self.value = event.refs["value"]
+                self.sent_value = event.refs["sent"]
                 if invalid_position := int(event.numbers.get("bad", 0)):
-                    name = [name for name in self.link_weights if self._current_share(name) is not None][
-                        invalid_position - 1
-                    ]
+                    senders = [name for name in self.link_weights if self._current_share(name) is not None]
+                    name = senders[invalid_position - 1]
                     self.inbox[name] = [
                         share
                         for share in self.inbox[name]
                         if (share.epoch, share.iteration) != (self.epoch, self.iteration)
                     ]
-                    self.phase, self.got_invalid_share = "waiting", True
+                    self.phase = "waiting"
+                    self.got_invalid_share = True
                     return []
                 self.channel.on_op_completed(event)
-                self.last_change_norm, metrics = event.numbers.get("change", 0.0), event.numbers
+                self.last_change_norm = event.numbers.get("change", 0.0)
+                metrics = event.numbers
                 self.mass += sum(
                     metrics.get(f"kept{i}", 1.0) * w * (share.mass - self.mass)
                     for i, (w, share) in enumerate(self._weighted_shares())
@@ -222,15 +214,17 @@ class ConsensusState(Struct):
 
     def missing_neighbours(self) -> tuple[str, ...]:
         """Return the neighbours whose share of this iteration has not arrived."""
-        return (
-            tuple(name for name in self.link_weights if self._current_share(name) is None)
-            if self.phase == "waiting"
-            else ()
-        )
+        if self.phase != "waiting":
+            return ()
+        return tuple(name for name in self.link_weights if self._current_share(name) is None)
 
     def stop(self) -> None:
         """Abandon the epoch and forget its values. A later epoch may still start."""
-        self.phase, self.value, self.sent_value, self.link_weights, self.inbox = "idle", None, None, {}, {}
+        self.phase = "idle"
+        self.value = None
+        self.sent_value = None
+        self.link_weights = {}
+        self.inbox = {}
 
     # -- helpers -------------------------------------------------------------------------
 
@@ -249,14 +243,10 @@ class ConsensusState(Struct):
         return [*(Send(name, share, once=True) for name in self.link_weights), *self._mix_if_ready()]
 
     def _current_share(self, name: str) -> ConsensusShare | None:
-        return next(
-            (
-                share
-                for share in self.inbox.get(name, ())
-                if share.epoch == self.epoch and share.iteration == self.iteration
-            ),
-            None,
-        )
+        for share in self.inbox.get(name, ()):
+            if share.epoch == self.epoch and share.iteration == self.iteration:
+                return share
+        return None
 
     def _weighted_shares(self) -> list[tuple[float, ConsensusShare]]:
         return [(w, share) for name, w in self.link_weights.items() if (share := self._current_share(name)) is not None]

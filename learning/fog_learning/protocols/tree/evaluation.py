@@ -94,6 +94,6 @@ class EvaluationSums(Struct, frozen=True, omit_defaults=True):
     def round_metrics(self, job_metrics: JobMetrics | UnsetType) -> Metrics:
         """Return the metrics for the record of the evaluated round."""
         federated_values = federated_metrics(dict(enumerate(self.subtotals)), job_metrics)
-        return {name: value for name, value in federated_values.items() if not name.startswith(PER_SLOT_PREFIX)} | {
-            f"{PER_SLOT_PREFIX}{slot}": value for slot, value in self.metric_by_slot.items()
-        }
+        pooled = {name: value for name, value in federated_values.items() if not name.startswith(PER_SLOT_PREFIX)}
+        per_slot = {f"{PER_SLOT_PREFIX}{slot}": value for slot, value in self.metric_by_slot.items()}
+        return pooled | per_slot

@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable, Mapping, Sequence
+from itertools import pairwise
 from typing import Literal
 
 Graph = tuple[tuple[int, ...], ...]
@@ -112,13 +113,9 @@ def multi_site_graph(sites: Sequence[str], make_site_graph: Callable[[int], Grap
     for nodes in members.values():
         edges |= {(nodes[a], nodes[b]) for a, b in edges_of(make_site_graph(len(nodes)))}
     groups = list(members.values())
-    adjacent_sites = (
-        zip(groups, groups[1:] + groups[:1], strict=True)
-        if len(groups) > 2
-        else [(groups[0], groups[1])]
-        if len(groups) == 2
-        else []
-    )
+    adjacent_sites = list(pairwise(groups))
+    if len(groups) > 2:  # close the ring
+        adjacent_sites.append((groups[-1], groups[0]))
     edges |= {(one[-1], other[0]) for one, other in adjacent_sites}
     return graph_from_edges(len(sites), edges)
 
@@ -138,13 +135,13 @@ def contact_graph(
         needed_s: Returns how many seconds an exchange takes on a given graph.
     """
     index = {name: position for position, name in enumerate(names)}
-    seconds_left = {
-        (index[one], index[other]): seconds
-        for one in names
-        for other, until in contacts.get(one, {}).items()
-        if index[one] < index.get(other, -1)
-        and (seconds := min(until, contacts.get(other, {}).get(one, now)) - now) > 0
-    }
+    seconds_left: dict[tuple[int, int], float] = {}
+    for one in names:
+        for other, until in contacts.get(one, {}).items():
+            if index[one] < index.get(other, -1):
+                seconds = min(until, contacts.get(other, {}).get(one, now)) - now
+                if seconds > 0:
+                    seconds_left[index[one], index[other]] = seconds
     exchange_s = needed_s(graph_from_edges(len(names), set(seconds_left)))
     # Go through the links from the longest-lived to the shortest, and track which nodes they connect so far.
     edges, component_of = set(), list(range(len(names)))

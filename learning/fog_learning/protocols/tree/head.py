@@ -186,14 +186,13 @@ class ClusterHead(Struct):
 
     def set_roster(self, roster: tuple[Peer, ...], member_tasks: tuple[str, ...]) -> None:
         """Replace the known tasks with `roster`, of which `member_tasks` are the members of this cluster."""
-        by_name, member_set = {peer.task: peer for peer in roster}, set(member_tasks)
+        by_name = {peer.task: peer for peer in roster}
+        member_set = set(member_tasks)
         for peer in roster:
             self.intake.subtrees.add_peer(peer, peer.task in member_set)
-        self.own_lineage = (
-            (by_name[self.task_id].since, by_name[self.task_id].incarnation, *self.own_lineage[2:])
-            if self.task_id in by_name
-            else self.own_lineage
-        )
+        if self.task_id in by_name:
+            own_peer = by_name[self.task_id]
+            self.own_lineage = (own_peer.since, own_peer.incarnation, *self.own_lineage[2:])
         self.children = {
             name: Child.from_peer(by_name[name])
             for name in sorted(member_tasks)
@@ -204,7 +203,8 @@ class ClusterHead(Struct):
         self, roster: tuple[Peer, ...], member_tasks: tuple[str, ...], now: float
     ) -> list[Command]:
         """Resume from a checkpoint. Members may have joined or left since it was saved."""
-        previous_children, self.consensus.broken_links = self.children, []
+        previous_children = self.children
+        self.consensus.broken_links = []
         self.set_roster(roster, member_tasks)
         self.awaited_heads.drop_expired(-math.inf, self.children)
         for name in previous_children.keys() - self.children.keys():
@@ -234,7 +234,9 @@ class ClusterHead(Struct):
         self.set_roster(
             tuple(peer for peer in tasks if peer.live), tuple(peer.task for peer in member_peers if peer.live)
         )
-        self.phase, self.awaited_heads.deadlines, self.consensus.epoch = "idle", {}, ()
+        self.phase = "idle"
+        self.awaited_heads.deadlines = {}
+        self.consensus.epoch = ()
         self.open_count += 1
         for peer in member_peers:
             if not peer.live:
@@ -242,7 +244,8 @@ class ClusterHead(Struct):
 
     def enable_mobility(self) -> None:
         """Switch to mobile members, which average only with those in range and cannot be relied on to relay weights."""
-        self.call_state.downlink, self.consensus.contacts = "direct", self.consensus.contacts or {}
+        self.call_state.downlink = "direct"
+        self.consensus.contacts = self.consensus.contacts or {}
 
     def on_call_repeated(self, parent_lineage: Lineage) -> list[Command]:
         """Call the members that have not answered again, if the parent has repeated its call with a newer lineage."""
@@ -358,15 +361,14 @@ class ClusterHead(Struct):
         if self.call_state.d2d and self.answers:
             names = tuple(name for name in names if self.children[name].site in sites)
         self.backoff.recall(names)
-        self.called_members, self.backed_off = (
-            tuple(sorted({*self.called_members, *names})),
-            tuple(name for name in self.backed_off if name not in names),
-        )
+        self.called_members = tuple(sorted({*self.called_members, *names}))
+        self.backed_off = tuple(name for name in self.backed_off if name not in names)
         was_d2d = self.call_state.d2d
         if not self.answers:
             self._choose_mode()
         if self.call_state.d2d != was_d2d:
-            self.call_state.holders, names = (), tuple(name for name in self.called_members if name in self.children)
+            self.call_state.holders = ()
+            names = tuple(name for name in self.called_members if name in self.children)
         return self._send_call(names)
 
     def _send_call(self, names: tuple[str, ...]) -> list[Command]:
@@ -412,13 +414,20 @@ class ClusterHead(Struct):
         self.call_state.open_round(
             round_number, root_round, (*parent_lineage, *self.own_lineage), weights, is_full_model, base, cohort
         )
-        self.excluded_blocks, self.call_state.evaluate = excluded_blocks, evaluate
+        self.excluded_blocks = excluded_blocks
+        self.call_state.evaluate = evaluate
         self.open_count += 1
-        self.phase, self.result, self.failure_reason = "gathering", None, ""
+        self.phase = "gathering"
+        self.result = None
+        self.failure_reason = ""
         self.intake.open_round()
-        self.answers, self.errors_by_member, self.empty_members = {}, {}, ()
+        self.answers = {}
+        self.errors_by_member = {}
+        self.empty_members = ()
         self.consensus.retry_needed_links(sorted(self.children))
-        self.consensus.members, self.consensus.done_reports, self.consensus.error = (), {}, 0.0
+        self.consensus.members = ()
+        self.consensus.done_reports = {}
+        self.consensus.error = 0.0
         self.awaited_heads.drop_expired(now)
         chosen = cohort.select_members(
             self.children, self.awaited_heads.deadlines, f"clusters/{self.seed}/{self.task_id}/{round_number}"
@@ -441,10 +450,13 @@ class ClusterHead(Struct):
 
     def _choose_mode(self) -> None:
         """Choose between vertical and d2d averaging for the members called so far."""
-        call_state, size_bytes, channel = self.call_state, self._model_bytes, self.channel
+        call_state = self.call_state
+        size_bytes = self._model_bytes
+        channel = self.channel
         channel.reset()
         if any(map(channel.masks_member, self.children.values())):
-            call_state.d2d, self.mode_chooser.reason = False, "secure aggregation"
+            call_state.d2d = False
+            self.mode_chooser.reason = "secure aggregation"
             return
         if call_state.evaluate == "only":  # nothing is averaged
             call_state.d2d = False
@@ -497,19 +509,16 @@ class ClusterHead(Struct):
                 and self.phase == "pulling"
                 and consensus.was_asked_for(sender, message.slice_index, message.slice_count)
             ):
-                if consensus.store_slice(
-                    consensus.component_by_member[sender] if consensus.component_by_member else message.slice_index,
-                    message.weights,
-                ):
+                components = consensus.component_by_member
+                slice_index = components[sender] if components else message.slice_index
+                if consensus.store_slice(slice_index, message.weights):
                     return self._join_result()
         return []
 
     def _join_result(self) -> list[Command]:
-        self.phase, template, tag = (
-            "joining",
-            self.call_state.template,
-            ("joined", self.call_state.round_number, self.open_count),
-        )
+        self.phase = "joining"
+        template = self.call_state.template
+        tag = ("joined", self.call_state.round_number, self.open_count)
         if not self.consensus.component_by_member:
             return [self.consensus.join_op(template, tag, self.excluded_blocks)]
         return self.consensus.average_components(
@@ -538,11 +547,8 @@ class ClusterHead(Struct):
         is_training_round = call_state.evaluate != "only"
         # An answer of the wrong kind belongs to a call from before the switch between vertical and d2d.
         if isinstance(message, Ready) != self._answers_with_ready(sender):
-            return (
-                self._resend_call([sender])
-                if self.phase in ("gathering", "agreeing") and sender not in self.answers
-                else []
-            )
+            is_awaited = self.phase in ("gathering", "agreeing") and sender not in self.answers
+            return self._resend_call([sender]) if is_awaited else []
         call_state.add_holder(sender)
         if sender in self.answers:
             return [ReportMetric("updates", 1, "repeated")]
@@ -550,9 +556,8 @@ class ClusterHead(Struct):
             return [ReportMetric("updates", 1, "late")]
         if is_training_round and self.intake.is_outdated(message):
             return [ReportMetric("updates", 1, "late")]
-        if (
-            reason := self.intake.refusal_reason(sender, message, self.children, self.answers, self.missing_members())
-        ) is not None:
+        reason = self.intake.refusal_reason(sender, message, self.children, self.answers, self.missing_members())
+        if reason is not None:
             return self._refuse_update(sender, reason, now) if reason else []
         self.closing_policy.record_arrival(now)
         self.errors_by_member.pop(sender, None)
@@ -570,10 +575,8 @@ class ClusterHead(Struct):
         return [*add_ops, *self._close_if_ready(now)]
 
     def _add_update_op(self, name: str, update: MemberUpdate) -> Command:
-        running_sum, tag = (
-            Handle(f"sum{self.call_state.round_number}-{self.open_count}"),
-            ("added", self.call_state.round_number, self.open_count, name),
-        )
+        running_sum = Handle(f"sum{self.call_state.round_number}-{self.open_count}")
+        tag = ("added", self.call_state.round_number, self.open_count, name)
         return self.intake.add_update_op(
             self._inner_channel, name, update, self.call_state.template, running_sum, tag, self.excluded_blocks
         )
@@ -625,17 +628,14 @@ class ClusterHead(Struct):
         # Members in back-off are counted, so that backing off does not lower the quorum.
         member_count = sum(1 for name in self.called_members if name in self.children) + len(backed_off)
         all_answered = not self.missing_members()
-        if (
-            all_answered
-            and backed_off
-            and not self._has_enough_answers(member_count)
-            and (calls := self._call_more_members(backed_off))
-        ):
+        needs_backed_off = all_answered and backed_off and not self._has_enough_answers(member_count)
+        if needs_backed_off and (calls := self._call_more_members(backed_off)):
             return calls
         if self.closing_policy.decide(now, len(self.answers), member_count, all_answered) != "open":
             return self._close_round(now)
         if all_answered and (failed_members := sorted(self.errors_by_member.keys() - set(self.intake.refused_members))):
-            self.phase, self.failure_reason = "idle", f"{failed_members[0]}: {self.errors_by_member[failed_members[0]]}"
+            self.phase = "idle"
+            self.failure_reason = f"{failed_members[0]}: {self.errors_by_member[failed_members[0]]}"
         # If all members chosen for this round are gone, call the others.
         elif all_answered and (
             uncalled_members := tuple(name for name in self.children if name not in self.called_members)
@@ -674,10 +674,8 @@ class ClusterHead(Struct):
         if not self._has_usable_answers():
             if self.errors_by_member and not self.missing_members():
                 name = min(self.errors_by_member)
-                self.phase, self.failure_reason = (
-                    "idle",
-                    f"too few {TOO_FEW_SUBJECT}: {name}: {self.errors_by_member[name]}",
-                )
+                self.phase = "idle"
+                self.failure_reason = f"too few {TOO_FEW_SUBJECT}: {name}: {self.errors_by_member[name]}"
             return []
         self.answers = {name: answer for name, answer in self.answers.items() if name not in masked}
         self._record_attendance(self.answers, now)
@@ -706,12 +704,12 @@ class ClusterHead(Struct):
                 "joining",
             ):
                 self.size_bytes = int(event.numbers.get("bytes", self.size_bytes))
-                self.intake.last_underfilled_round = (
-                    self.call_state.round_number if event.numbers.get("median") else self.intake.last_underfilled_round
-                )
+                if event.numbers.get("median"):  # too few updates for the rule, so the op took their median
+                    self.intake.last_underfilled_round = self.call_state.round_number
                 self._finish_round(event.refs.get("weights") or self.consensus.slices[0])
             case tag if tag == self.consensus.error_op_tag and self.phase == "judging":
-                self.consensus.error, self.consensus.error_metrics = event.numbers["error"], event.numbers
+                self.consensus.error = event.numbers["error"]
+                self.consensus.error_metrics = event.numbers
                 return self._on_error_measured()
         return []
 
@@ -724,7 +722,8 @@ class ClusterHead(Struct):
                 self.phase = "gathering"
                 return self._close_if_ready(now)
             case ("part", str() as name, *epoch) if tuple(epoch) == self.consensus.epoch and self.phase == "joining":
-                self.phase, self.open_count = "agreeing", self.open_count + 1
+                self.phase = "agreeing"
+                self.open_count = self.open_count + 1
                 return self._refuse_update(name, event.why, now)
             case ("joined", round_number, open_count) if open_count == self.open_count and self.phase == "joining":
                 # Ask one member for the full result, so that a wrong result can be traced to its sender.
@@ -734,14 +733,12 @@ class ClusterHead(Struct):
                 self.phase = "agreeing"
                 return self._refuse_update(self.consensus.slice_senders[0], event.why, now)
             case ("mean", _, open_count) if open_count == self.open_count:
-                self.phase, self.failure_reason = (
-                    "idle",
-                    f"averaging failed in round {self.call_state.round_number}: {event.why}",
-                )
+                self.phase = "idle"
+                self.failure_reason = f"averaging failed in round {self.call_state.round_number}: {event.why}"
             case ("spread", _, *epoch) if tuple(epoch) == self.consensus.epoch:
-                self.phase, self.failure_reason = (
-                    "idle",
-                    f"measuring the consensus error failed in round {self.call_state.round_number}: {event.why}",
+                self.phase = "idle"
+                self.failure_reason = (
+                    f"measuring the consensus error failed in round {self.call_state.round_number}: {event.why}"
                 )
         return []
 
@@ -760,7 +757,8 @@ class ClusterHead(Struct):
                 key=lambda pair: pair[1].slots.members,
             )
             self.result = replace(self.result, member_models=tuple(member_models))
-        self.phase, self.call_state.weights = "idle", None
+        self.phase = "idle"
+        self.call_state.weights = None
         self.intake.open_round()
         self.consensus.clear()
 
@@ -784,7 +782,8 @@ class ClusterHead(Struct):
             case AttemptAbandoned(dropped):
                 commands += self._gather_again(dropped, now)
             case AggregationFailed(reason):
-                self.phase, self.failure_reason = "idle", f"secure aggregation failed: {reason}"
+                self.phase = "idle"
+                self.failure_reason = f"secure aggregation failed: {reason}"
         return commands
 
     def _masked_answers(self) -> dict[str, MemberInput]:
@@ -838,11 +837,9 @@ class ClusterHead(Struct):
         examples = {name: self.answers[name].examples for name in sorted(self.answers) if name in self.children}
         if not examples:
             # Members that answered too late are called again.
-            self.phase, self.answers, self.call_state.holders = (
-                "gathering",
-                {},
-                (),
-            )
+            self.phase = "gathering"
+            self.answers = {}
+            self.call_state.holders = ()
             return [*self._call_unreached(self.missing_members()), *self._close_if_ready(now)]
         self.phase = "agreeing"
         share_s = self.mode_chooser.costs.d2d_latency_s + self._model_bytes / self.mode_chooser.costs.d2d_bytes_s
@@ -854,10 +851,8 @@ class ClusterHead(Struct):
         """Restart the consensus after losing a member. If it heads a cluster, first wait for its replacement."""
         if name not in self.awaited_heads.deadlines:
             return self._start_consensus(now)
-        self.phase, self.answers = (
-            "gathering",
-            {other: each for other, each in self.answers.items() if other in self.children},
-        )
+        self.phase = "gathering"
+        self.answers = {other: each for other, each in self.answers.items() if other in self.children}
         return [*self._call_unreached(self.missing_members()), *self._close_if_ready(now)]
 
     def _on_error_measured(self) -> list[Command]:
@@ -880,33 +875,29 @@ class ClusterHead(Struct):
         backoff_note = self.backoff.status_note(
             self.children, self.intake.strikes.node_by_task, self.closing_policy.stragglers, may_accept_late=False
         )
-        return "; ".join(
-            filter(
-                None,
-                (
-                    mode_note,
-                    self.channel.status_note(),
-                    self.intake.status_note(),
-                    backoff_note,
-                    self.channel.problem_note(),
-                ),
-            )
+        notes = (
+            mode_note,
+            self.channel.status_note(),
+            self.intake.status_note(),
+            backoff_note,
+            self.channel.problem_note(),
         )
+        return "; ".join(filter(None, notes))
 
     def waiting(self) -> Waiting | None:
-        if waiting := self.channel.waiting(
+        waiting = self.channel.waiting(
             self.is_stalled(), len(self.answers), self.empty_members, self.closing_policy.opened_at
-        ):
+        )
+        if waiting:
             return waiting
         match self.phase:
             case "gathering" if not self.missing_members() and not self.answers:
                 return Waiting("members", 0, 1, (), self.closing_policy.opened_at)
             case "gathering":
-                awaited_tasks, received_count = self.missing_members(), len(self.answers)
-                description, until = (
-                    "ready members" if self.call_state.d2d else "updates",
-                    self.closing_policy.latest_close_at(received_count, received_count + len(awaited_tasks)),
-                )
+                awaited_tasks = self.missing_members()
+                received_count = len(self.answers)
+                description = "ready members" if self.call_state.d2d else "updates"
+                until = self.closing_policy.latest_close_at(received_count, received_count + len(awaited_tasks))
                 return Waiting(
                     description,
                     received_count,

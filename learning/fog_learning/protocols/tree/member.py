@@ -124,7 +124,8 @@ class ClusterMember(Struct):
     def on_tree_changed(self, tree_number: int, own_peers: Iterable[Peer]) -> bool:
         """Handle a TreeChanged event, and return whether the tree is a new one."""
         self.update_parent(own_peers)
-        is_new_tree, self.tree_number = tree_number != self.tree_number, tree_number
+        is_new_tree = tree_number != self.tree_number
+        self.tree_number = tree_number
         if is_new_tree:
             self.consensus.stop()
             self.stall_deadline_at = None
@@ -148,7 +149,10 @@ class ClusterMember(Struct):
         """
         # If the member has changed its cluster, start afresh. The lineages of two heads cannot be compared.
         if call.head != self.head:
-            self.head, self.lineage, self.call, self.pending_relays = call.head, (), None, []
+            self.head = call.head
+            self.lineage = ()
+            self.call = None
+            self.pending_relays = []
         if call.lineage < self.lineage:
             return []
         already_has_weights = call.weights in self.relayed_weights.values() or (
@@ -158,7 +162,8 @@ class ClusterMember(Struct):
             name: weights for name, weights in self.relayed_weights.items() if weights != call.weights
         }
         if self.call is None or (call.lineage, call.round_number) >= (self.call.lineage, self.call.round_number):
-            self.call, self.head = replace(call, relay_to=(), base=None), call.head
+            self.call = replace(call, relay_to=(), base=None)
+            self.head = call.head
         due_relays = [
             request
             for request in self.pending_relays
@@ -195,7 +200,8 @@ class ClusterMember(Struct):
             return "elsewhere"
         if call.lineage < self.lineage:
             return "drop"
-        has_newer_lineage, self.lineage = call.lineage > self.lineage, call.lineage
+        has_newer_lineage = call.lineage > self.lineage
+        self.lineage = call.lineage
         if call.round_number < newest_round and not has_newer_lineage:
             return "drop"
         if (
@@ -204,9 +210,10 @@ class ClusterMember(Struct):
             and _weights_digest(call) == self.base_digest
         ):
             return "again"
-        if current_call is not None and (call.round_number, _weights_digest(call)) == (
-            current_call.round_number,
-            _weights_digest(current_call),
+        if (
+            current_call is not None
+            and call.round_number == current_call.round_number
+            and _weights_digest(call) == _weights_digest(current_call)
         ):
             return "adopt"
         return "begin" if has_newer_lineage or call.round_number > newest_round else "drop"
@@ -226,20 +233,18 @@ class ClusterMember(Struct):
 
         The arguments after `call` are the fields of MemberUpdate with the same names.
         """
-        self.root_round, self.input_sent_to, self.previous_round = call.root_round, call.head, max(0, self.round_number)
-        self.round_number, self.base_digest, self.examples, self.slots, self.metrics = (
-            call.round_number,
-            _weights_digest(call),
-            examples,
-            slots,
-            metrics,
-        )
-        self.weights, self.examples_per_slot, self.generation, self.borrowed_rows = (
-            weights,
-            examples_per_slot,
-            generation,
-            borrowed_rows,
-        )
+        self.root_round = call.root_round
+        self.input_sent_to = call.head
+        self.previous_round = max(0, self.round_number)
+        self.round_number = call.round_number
+        self.base_digest = _weights_digest(call)
+        self.examples = examples
+        self.slots = slots
+        self.metrics = metrics
+        self.weights = weights
+        self.examples_per_slot = examples_per_slot
+        self.generation = generation
+        self.borrowed_rows = borrowed_rows
         self.consensus.stop()
         self.stall_deadline_at = None
 
@@ -250,18 +255,8 @@ class ClusterMember(Struct):
 
     def decline_duplicate(self, call: Call) -> list[Command]:
         """Tell the head that another cluster already has this node's input to the round."""
-        return [
-            Send(
-                call.head,
-                NoUpdate(
-                    call.round_number,
-                    call.lineage,
-                    f"its part of round {call.root_round} is with {self.input_sent_to}",
-                    is_empty=True,
-                ),
-                latest=True,
-            )
-        ]
+        reason = f"its part of round {call.root_round} is with {self.input_sent_to}"
+        return [Send(call.head, NoUpdate(call.round_number, call.lineage, reason, is_empty=True), latest=True)]
 
     def send_input(self, call: Call) -> list[Command]:
         """Answer the call with the stored input. This is repeated if the head restarts or did not receive it."""
@@ -342,18 +337,9 @@ class ClusterMember(Struct):
                 tuple(epoch) == self.consensus.epoch and iteration == self.consensus.iteration
             ):
                 exact = event.numbers.get("exact", 0.0) == 1.0
-                return [
-                    Send(
-                        self.head,
-                        ConsensusDone(
-                            self.consensus.epoch,
-                            self.consensus.iteration,
-                            self.consensus.mass,
-                            event.refs["sketch"],
-                            exact,
-                        ),
-                    )
-                ]
+                consensus = self.consensus
+                done = ConsensusDone(consensus.epoch, consensus.iteration, consensus.mass, event.refs["sketch"], exact)
+                return [Send(self.head, done)]
             case ("pulled", int() as slice_index, int() as slice_count, *epoch) if tuple(epoch) == self.consensus.epoch:
                 result_slice = MemberUpdate(
                     self.round_number,
@@ -375,17 +361,8 @@ class ClusterMember(Struct):
                 tuple(rest[-len(self.consensus.epoch) :]) == self.consensus.epoch
             ):
                 self.consensus.stop()
-                return [
-                    Send(
-                        self.head,
-                        NoUpdate(
-                            self.round_number,
-                            self.lineage,
-                            f"averaging with its neighbours failed ({op_kind}): {event.why}",
-                        ),
-                        latest=True,
-                    )
-                ]
+                reason = f"averaging with its neighbours failed ({op_kind}): {event.why}"
+                return [Send(self.head, NoUpdate(self.round_number, self.lineage, reason), latest=True)]
         return []
 
     def on_timer(self, now: float) -> list[Command]:
@@ -417,10 +394,12 @@ class ClusterMember(Struct):
         if consensus.phase != "waiting":
             self.stall_deadline_at = None
         elif self.stall_deadline_at is None or self.timed_iteration != position:
-            self.stall_deadline_at, self.timed_iteration = now + self.consensus_settings.stall_s, position
+            self.stall_deadline_at = now + self.consensus_settings.stall_s
+            self.timed_iteration = position
         # Report an invalid share at once, so that the head drops the link.
         if consensus.got_invalid_share:
-            self.stall_deadline_at, consensus.got_invalid_share = now, False
+            self.stall_deadline_at = now
+            consensus.got_invalid_share = False
         if consensus.phase == "settled" and self.sketched_iteration != position and consensus.value is not None:
             self.sketched_iteration = position
             params: dict[str, float | int | str] = {

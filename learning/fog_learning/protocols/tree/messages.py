@@ -369,13 +369,12 @@ class ClusterResult(Struct, frozen=True):
         """
         examples = sum(each.examples for each in inputs)
         metrics = mean_metrics((each.examples, each.metrics) for each in inputs)
-        errors = [
-            each
-            for member_input in inputs
-            if (each := member_input.metrics.get("consensus_error")) is not None and is_plausible(each, 0.0)
-        ]
-        if error is not None or errors:
-            metrics["consensus_error"] = max([*errors, *([] if error is None else [error])])
+        reported_errors = (member_input.metrics.get("consensus_error") for member_input in inputs)
+        errors = [each for each in reported_errors if each is not None and is_plausible(each, 0.0)]
+        if error is not None:
+            errors.append(error)
+        if errors:
+            metrics["consensus_error"] = max(errors)
             metrics[CONSENSUS_BOUND] = (
                 bound + sum(each.examples * consensus_bound_of(each.metrics) for each in inputs) / examples
             )

@@ -49,13 +49,13 @@ class LinkCosts(Struct, frozen=True, forbid_unknown_fields=True):
 def apply_known_links(costs: LinkCosts, links: Sequence[NodeLink]) -> LinkCosts:
     """Return `costs` with the uplink values replaced by the slowest and most expensive of the known `links`."""
     rates = [rate for link in links if (rate := link.bandwidth_bytes_s or 0.0) > 0.0]
-    max_rtt_s, max_byte_j = (
-        max((link.rtt_s or 0.0 for link in links), default=0.0),
-        max((link.byte_j or 0.0 for link in links), default=0.0),
-    )
+    max_rtt_s = max((link.rtt_s or 0.0 for link in links), default=0.0)
+    max_byte_j = max((link.byte_j or 0.0 for link in links), default=0.0)
     overrides: dict[str, float] = {"up_bytes_s": min(rates)} if rates else {}
-    overrides |= {"up_latency_s": max_rtt_s / 2} if max_rtt_s > 0.0 else {}
-    overrides |= {"up_j_per_byte": max_byte_j} if max_byte_j > 0.0 else {}
+    if max_rtt_s > 0.0:
+        overrides["up_latency_s"] = max_rtt_s / 2
+    if max_byte_j > 0.0:
+        overrides["up_j_per_byte"] = max_byte_j
     return replace(costs, **overrides)
 
 
@@ -109,7 +109,8 @@ def compare_modes(
             uplink.
     """
     size, n = size_bytes or DEFAULT_MODEL_BYTES, len(graph)
-    directed_links, max_degree = sum(len(row) for row in graph), max((len(row) for row in graph), default=0)
+    directed_links = sum(len(row) for row in graph)
+    max_degree = max((len(row) for row in graph), default=0)
     vertical_bytes, d2d_bytes = 2 * n * size, (2 if relay else n + 1) * size
     relay_bytes = (n - 1) * size if relay else 0
     neighbour_bytes = iterations * directed_links * size + relay_bytes
@@ -151,11 +152,14 @@ class ModeChooser(Struct):
         """
         sites = {member.site for member in members}
         if self.mode != "vertical" and len(sites) > 1:
-            d2d, self.reason = False, f"members of {len(sites)} sites: D2D stays inside a site"
+            d2d = False
+            self.reason = f"members of {len(sites)} sites: D2D stays inside a site"
         elif self.mode != "auto":
-            d2d, self.reason = self.mode == "d2d", "as set in the job file"
+            d2d = self.mode == "d2d"
+            self.reason = "as set in the job file"
         elif called_count < 2:
-            d2d, self.reason = False, "fewer than two members"
+            d2d = False
+            self.reason = "fewer than two members"
         else:
             graph = consensus.build_graph(called_count)
             slices = called_count if consensus.uplink == "diversity" else 1
@@ -163,5 +167,6 @@ class ModeChooser(Struct):
             choice = compare_modes(
                 graph, consensus.iterations_for(graph), size_bytes, costs, self.objective, slices, relay
             )
-            d2d, self.reason = choice.d2d, choice.reason
+            d2d = choice.d2d
+            self.reason = choice.reason
         return d2d

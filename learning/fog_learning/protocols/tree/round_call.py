@@ -131,19 +131,19 @@ class CallState(Struct):
         cohort: Cohort,
     ) -> None:
         """Start the Call of a new round, which no member has yet."""
-        self.round_number, self.root_round, self.weights, self.is_full_model, self.base, self.cohort = (
-            round_number,
-            root_round,
-            weights,
-            is_full_model,
-            base,
-            cohort,
-        )
+        self.round_number = round_number
+        self.root_round = root_round
+        self.weights = weights
+        self.is_full_model = is_full_model
+        self.base = base
+        self.cohort = cohort
         self.set_lineage(lineage)
 
     def set_lineage(self, lineage: Lineage) -> None:
         """Give the Call a newer lineage, so that all members need it again."""
-        self.lineage, self.holders, self.relay_by_member = lineage, (), {}
+        self.lineage = lineage
+        self.holders = ()
+        self.relay_by_member = {}
 
     def matches(self, round_number: int, lineage: Lineage) -> bool:
         """Whether an answer with this round number and lineage belongs to the Call."""
@@ -237,21 +237,15 @@ class CallState(Struct):
                 if name in children and name not in names:
                     holder_by_site.setdefault(children[name].site, name)
             for site, neighbour in holder_by_site.items():
-                if relay_targets := self._assign_relay(
-                    neighbour, [name for name in direct_targets if children[name].site == site]
-                ):
+                same_site = [name for name in direct_targets if children[name].site == site]
+                if relay_targets := self._assign_relay(neighbour, same_site):
                     commands.append(Send(neighbour, RelayRequest(self.round_number, self.lineage, relay_targets)))
             direct_targets = [name for name in names if name not in self.relay_by_member]
             if direct_targets and self.d2d:
-                relay_targets = self._assign_relay(direct_targets[0], direct_targets[1:])
-                commands.append(
-                    Send(
-                        direct_targets[0],
-                        replace(self.call_for(direct_targets[0]), relay_to=relay_targets),
-                        latest=True,
-                    )
-                )
-                self.add_holder(direct_targets[0])
+                relay = direct_targets[0]
+                relay_targets = self._assign_relay(relay, direct_targets[1:])
+                commands.append(Send(relay, replace(self.call_for(relay), relay_to=relay_targets), latest=True))
+                self.add_holder(relay)
                 direct_targets = [name for name in direct_targets[1:] if name not in relay_targets]
         for name in direct_targets:
             self.add_holder(name)

@@ -96,7 +96,9 @@ class PublicCopies(ShareChannel):
     """Whether the changes of the current iteration are sent uncompressed."""
 
     def restart(self, common_model: Ref | None = None) -> None:
-        self.public_copy, self.disagreement, self.is_uncompressed = common_model, None, False
+        self.public_copy = common_model
+        self.disagreement = None
+        self.is_uncompressed = False
 
     def pair_op(self, refs: dict[str, Ref], tag: Tag, params: OpParams, output_handles: dict[str, Handle]) -> RunOp:
         self.is_uncompressed = self.public_copy is None
@@ -125,9 +127,11 @@ class PublicCopies(ShareChannel):
         return RunOp("public_mix", refs | self._state_refs(), tag, params, output_handles)
 
     def on_op_completed(self, event: OpCompleted) -> None:
-        self.public_copy, self.seed = event.refs["public"], self.seed + 1
+        self.public_copy = event.refs["public"]
+        self.seed = self.seed + 1
         if "pull" in event.refs:
-            self.disagreement, self.is_uncompressed = event.refs["pull"], False
+            self.disagreement = event.refs["pull"]
+            self.is_uncompressed = False
 
     def _current_scheme(self) -> str:
         return str(Scheme() if self.is_uncompressed else self.scheme)

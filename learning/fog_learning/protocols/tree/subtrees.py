@@ -44,7 +44,8 @@ class SubtreeIndex(Struct):
         previous_members = {slot: self.member_of_slot(slot) for slot in moved_slots}
         if peer.slot >= 0:
             self.parent_by_slot[peer.slot] = peer.task if is_member else peer.parent
-            self.rows_by_slot |= {peer.slot: peer.examples} if peer.examples else {}
+            if peer.examples:
+                self.rows_by_slot[peer.slot] = peer.examples
         else:
             self.parent_by_head[peer.task] = peer.parent
         for slot, name in previous_members.items():

@@ -57,7 +57,10 @@ class UpdateIntake(Struct):
     """The compressed part of `ClusterHead.channel`. It is a field here because checkpoints store it here."""
 
     def open_round(self) -> None:
-        self.running_sum, self.member_models, self.refused_members, self.disputed_inputs = None, {}, (), {}
+        self.running_sum = None
+        self.member_models = {}
+        self.refused_members = ()
+        self.disputed_inputs = {}
         self.subtrees.open_round()
 
     def refusal_reason(
@@ -141,21 +144,15 @@ class UpdateIntake(Struct):
     def pop_resolved_dispute(self, missing: Iterable[str]) -> tuple[str, Ready | MemberUpdate] | None:
         """Remove and return a disputed input, with its sender, that no longer waits for another member's answer."""
         missing = tuple(missing)
-        name = next(
-            (
-                name
-                for name, message in self.disputed_inputs.items()
-                if not self._awaits_other_owner(name, message, missing)
-            ),
-            None,
-        )
-        return None if name is None else (name, self.disputed_inputs.pop(name))
+        for name, message in self.disputed_inputs.items():
+            if not self._awaits_other_owner(name, message, missing):
+                return name, self.disputed_inputs.pop(name)
+        return None
 
     def _awaits_other_owner(self, name: str, message: Ready | MemberUpdate, missing: Iterable[str]) -> bool:
         """Whether another member, which has one of these slots in the placement, has yet to answer."""
-        return not (set(missing) - self.disputed_inputs.keys()).isdisjoint(
-            self.subtrees.other_owners(name, message.slots)
-        )
+        silent_members = set(missing) - self.disputed_inputs.keys()
+        return not silent_members.isdisjoint(self.subtrees.other_owners(name, message.slots))
 
     def add_update_op(
         self,
@@ -201,13 +198,9 @@ class UpdateIntake(Struct):
         )
 
     def status_note(self) -> str:
-        return "; ".join(
-            filter(
-                None,
-                (
-                    self.strikes.status_note(),
-                    self.last_dispute,
-                    too_few_updates_note(self.aggregation, self.last_underfilled_round),
-                ),
-            )
+        notes = (
+            self.strikes.status_note(),
+            self.last_dispute,
+            too_few_updates_note(self.aggregation, self.last_underfilled_round),
         )
+        return "; ".join(filter(None, notes))

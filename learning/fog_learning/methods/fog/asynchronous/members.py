@@ -130,7 +130,9 @@ class RootBridge(Struct):
 
     def _abandon_training(self, now: float) -> None:
         """End the `train` op without telling the root, so that the root's next call starts a new one."""
-        tag, self.training_tag, self.is_cluster_empty = self.training_tag, (), False
+        tag = self.training_tag
+        self.training_tag = ()
+        self.is_cluster_empty = False
         if tag:
             self.trainer.step(OpFailed(tag, "abandoned"), now)
 
@@ -140,21 +142,15 @@ class RootBridge(Struct):
         for command in self.trainer.step(event, now):
             match command:
                 case RunOp("train"):
-                    self.training_tag, self.is_cluster_empty, self.lineage = (
-                        command.tag,
-                        False,
-                        (*self.lineage[:2], self.lineage[2] + 1),
-                    )
+                    self.training_tag = command.tag
+                    self.is_cluster_empty = False
+                    self.lineage = (*self.lineage[:2], self.lineage[2] + 1)
                     round_number = self.trainer.base.version + 1
-                    commands += self._step_cluster_task(
-                        task_step,
-                        Delivered(
-                            SERVER, Call(round_number, round_number, command.refs["weights"], SERVER, self.lineage)
-                        ),
-                        now,
-                    )
+                    call = Call(round_number, round_number, command.refs["weights"], SERVER, self.lineage)
+                    commands += self._step_cluster_task(task_step, Delivered(SERVER, call), now)
                 case Cancel(tag) if tag == self.training_tag:
-                    self.training_tag, self.is_cluster_empty = (), False
+                    self.training_tag = ()
+                    self.is_cluster_empty = False
                 case Send(_, LocalRoundUpdate() as update):
                     commands.append(Send(SERVER, self._to_cluster_update(update), latest=True))
                 case _:
@@ -183,7 +179,9 @@ class RootBridge(Struct):
         if isinstance(answer, NoUpdate) and answer.is_empty:
             self.is_cluster_empty = True
             return [Send(SERVER, ClusterEmpty(self.trainer.local_round, self.trainer.newest_call[1]), latest=True)]
-        tag, self.training_tag, self.is_cluster_empty = self.training_tag, (), False
+        tag = self.training_tag
+        self.training_tag = ()
+        self.is_cluster_empty = False
         if isinstance(answer, NoUpdate):
             return self._step_buffer_trainer(
                 task_step, OpFailed(tag, answer.reason.removeprefix("training failed: ")), now
@@ -196,9 +194,8 @@ class RootBridge(Struct):
         )
         self.recent_updates = [*self.recent_updates, update_info][-MAX_REMEMBERED_UPDATES:]
         if self.consensus_bounds or CONSENSUS_BOUND in answer.metrics:
-            self.consensus_bounds = [*(self.consensus_bounds or ()), answer.metrics.get(CONSENSUS_BOUND)][
-                -MAX_REMEMBERED_UPDATES:
-            ]
+            bounds = [*(self.consensus_bounds or ()), answer.metrics.get(CONSENSUS_BOUND)]
+            self.consensus_bounds = bounds[-MAX_REMEMBERED_UPDATES:]
         return self._step_buffer_trainer(
             task_step,
             OpCompleted(tag, {"weights": answer.weights}, {**answer.metrics, "examples": float(answer.examples)}),
@@ -212,9 +209,8 @@ class RootBridge(Struct):
         also has.
         """
         newest_first = list(zip_longest(self.recent_updates[::-1], (self.consensus_bounds or [])[::-1]))
-        (*_, slots, error), bound = next(
-            (each for each in newest_first if each[0][:2] == (update.local_round, update.base.branch)), newest_first[0]
-        )
+        matching = (each for each in newest_first if each[0][:2] == (update.local_round, update.base.branch))
+        (*_, slots, error), bound = next(matching, newest_first[0])
         return ClusterUpdate(update, slots, error, bound)
 
 
@@ -225,11 +221,9 @@ class AsyncAggregator(Aggregator, kw_only=True):
 
     def step(self, event: Event, now: float) -> list[Command]:
         if isinstance(event, Delivered) and isinstance(call := event.message, EvaluationCall):
-            return [
-                Send(name, call, newest=MAX_OPEN_EVALUATIONS)
-                for name in self.head.children
-                if self.member.accepts_from(event.sender, call)
-            ]
+            if not self.member.accepts_from(event.sender, call):
+                return []
+            return [Send(name, call, newest=MAX_OPEN_EVALUATIONS) for name in self.head.children]
         return self.root_bridge.wrap_step(super().step, event, now)
 
 

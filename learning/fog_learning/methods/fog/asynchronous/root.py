@@ -69,7 +69,8 @@ class AsyncRoot(BufferServer, kw_only=True):
         commands: list[Command] = []
         match event:
             case Started(roster) | Restored(_, roster):
-                self.live_trainers, self.parked_members = {}, {}
+                self.live_trainers = {}
+                self.parked_members = {}
                 members = [member for peer in roster if (member := self._track_peer(peer))]
                 commands = super()._handle_event(replace(event, roster=tuple(members)), now)
             case Joined(peer):
@@ -107,16 +108,10 @@ class AsyncRoot(BufferServer, kw_only=True):
         self.subtrees.add_peer(peer, is_member)
         if peer.slot >= 0:
             self.live_trainers[peer.slot] = peer.task
-        return (
-            replace(
-                peer,
-                role="trainer",
-                slot=self.member_indices.setdefault(peer.task, len(self.member_indices)),
-                examples=0,
-            )
-            if is_member
-            else None
-        )
+        if not is_member:
+            return None
+        member_index = self.member_indices.setdefault(peer.task, len(self.member_indices))
+        return replace(peer, role="trainer", slot=member_index, examples=0)
 
     def _remove_member(self, task: str) -> None:
         if task in self.member_indices:
@@ -128,7 +123,9 @@ class AsyncRoot(BufferServer, kw_only=True):
     # -- updates ---------------------------------------------------------------------------
 
     def _receive_cluster_update(self, sender: str, message: ClusterUpdate, now: float) -> list[Command]:
-        member, update, version = self.member_indices[sender], message.update, message.update.base.version
+        member = self.member_indices[sender]
+        update = message.update
+        version = message.update.base.version
         if self._is_open and self.local_rounds.expects(member, update):
             has_foreign_slot = self.subtrees.has_foreign_slot(sender, message.slots)
             self.subtrees.former_members = {
@@ -224,12 +221,14 @@ class AsyncRoot(BufferServer, kw_only=True):
 
         If the record's `order` has no room for all slots, it names one slot of each update.
         """
-        record, infos = super()._round_record(arrivals, now), [self.update_infos[arrival.slot] for arrival in arrivals]
+        record = super()._round_record(arrivals, now)
+        infos = [self.update_infos[arrival.slot] for arrival in arrivals]
         for each in infos:
             self.last_counted_version |= {
                 slot: max(each.version, self.last_counted_version.get(slot, 0)) for slot in each.slots
             }
-        slots, busy_member_bits = {slot for each in infos for slot in each.slots}, record.unchosen
+        slots = {slot for each in infos for slot in each.slots}
+        busy_member_bits = record.unchosen
         pending_slots = [
             slot
             for slot in self.live_trainers

@@ -70,7 +70,9 @@ def mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argume
         weighted_shares = [(w * clip_factors[f"kept{i}"], other) for i, (w, other) in enumerate(weighted_shares)]
     squared_change = 0.0
     for name, tensor in value.items():
-        own_sent, added, difference = to_float64(sent[name]), np.zeros(tensor.shape), np.empty(tensor.shape)
+        own_sent = to_float64(sent[name])
+        added = np.zeros(tensor.shape)
+        difference = np.empty(tensor.shape)
         for w, other in weighted_shares:
             np.subtract(other[name], own_sent, out=difference)
             if name in backend.untrained_tensors:  # a mask may hold infinity, which differs from itself by NaN
@@ -101,7 +103,9 @@ def settle(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
 
     If the param `of` is above 1, return only slice number `part` of that many, as one flat tensor named `slice`.
     """
-    m, slice_index, slice_count = float(params["m"]), int(params.get("part", 0)), int(params.get("of", 1))
+    m = float(params["m"])
+    slice_index = int(params.get("part", 0))
+    slice_count = int(params.get("of", 1))
     value: Arrays = inputs["value"]
     if slice_count == 1:
         return {
@@ -147,10 +151,8 @@ def sketch(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     The param `seed`, a number or a string, fixes the buckets and signs. Sketches that are compared must share it.
     """
     size = int(params["size"])
-    untrained, value = (
-        backend.untrained_tensors,
-        inputs["value"].only(parse_block_names(params.get("without")), inside=False),
-    )
+    untrained = backend.untrained_tensors
+    value = inputs["value"].only(parse_block_names(params.get("without")), inside=False)
     flat = _flatten(
         {
             name: tensor
@@ -183,11 +185,10 @@ def spread(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     With `base` = 1, the last sketch is of the weights from which the members trained. The metrics then also include
     each member's error0, error1 …, and `step`, which is the distance of the mean from those weights.
     """
-    names, base_count = [f"sketch{i}" for i in range(len(inputs))], int(params.get("base", 0))
-    sketches, masses = (
-        [to_float64(inputs[name]["sketch"]) for name in names],
-        [float(params[f"m{i}"]) for i in range(len(inputs) - base_count)],
-    )
+    names = [f"sketch{i}" for i in range(len(inputs))]
+    base_count = int(params.get("base", 0))
+    sketches = [to_float64(inputs[name]["sketch"]) for name in names]
+    masses = [float(params[f"m{i}"]) for i in range(len(inputs) - base_count)]
     if len({len(row) for row in sketches}) > 1:
         raise OpError("the members' sketches have different lengths; do the nodes have different models?")
 
@@ -199,7 +200,8 @@ def spread(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
         component: mean([i for i, member_component in enumerate(components) if member_component == component])
         for component in set(components)
     }
-    overall_mean, margin = mean(range(len(masses))), 1.0 if int(params.get("exact", 0)) else sqrt(2)
+    overall_mean = mean(range(len(masses)))
+    margin = 1.0 if int(params.get("exact", 0)) else sqrt(2)
     errors = [
         sqrt(_squared_norm(sketches[i] / masses[i] - means[component])) * margin
         for i, component in enumerate(components)
@@ -226,11 +228,9 @@ def apply_gain(backend: ArrayBackend, weights: Arrays, weights_before: Arrays, g
         if name.startswith(TRACKING_PREFIX):
             result[name] = to_float64(tensor) * gain
         else:
-            old, new, tensor_gain = (
-                to_float64(weights_before[name]),
-                to_float64(tensor),
-                min(1.0, gain) if name in untrained else gain,
-            )
+            old = to_float64(weights_before[name])
+            new = to_float64(tensor)
+            tensor_gain = min(1.0, gain) if name in untrained else gain
             # The two forms are equal, but the first is exact at a gain of 0 and the second at 1.
             result[name] = (
                 old + tensor_gain * (new - old) if tensor_gain < 0.5 else new + (tensor_gain - 1.0) * (new - old)

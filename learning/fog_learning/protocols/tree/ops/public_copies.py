@@ -47,10 +47,8 @@ def public_mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
 
     If from{i} is not a finite change of this model encoded by `scheme`, nothing changes, and the metric `bad` is i + 1.
     """
-    layout, allowed_schemes = (
-        VectorLayout(inputs["public"], backend.untrained_tensors),
-        [Scheme.parse(str(params["scheme"]))],
-    )
+    layout = VectorLayout(inputs["public"], backend.untrained_tensors)
+    allowed_schemes = [Scheme.parse(str(params["scheme"]))]
     own_change, own_buffers = layout.unpack(inputs["sent"])
     disagreement = (
         inputs["pull"][DISAGREEMENT_KEY].astype(np.float64) if "pull" in inputs else np.zeros(len(own_change))
