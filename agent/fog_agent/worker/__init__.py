@@ -1,4 +1,7 @@
-"""The worker process, which runs the tasks of one job on one node. Read `core.py` first, which decides. `threads.py` runs it live."""
+"""The worker process, which runs the tasks of one job on one node.
+
+Read `core.py` first: it is the state machine that makes the decisions. `threads.py` does the I/O for it on a real node.
+"""
 
 from fog_common.compat.deprecation import keep_old_names
 

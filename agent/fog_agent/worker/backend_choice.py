@@ -1,4 +1,9 @@
-"""The backend with which a live worker begins: the plain one if its tasks need no torch."""
+"""Chooses and opens the backend of a worker on a real node.
+
+A backend runs a job's ops, which are named tensor computations such as `train`. A worker whose tasks need no torch
+starts with the plain numpy backend. If a task arrives later that its backend cannot run, the worker exits and is
+replaced by one that can.
+"""
 
 from __future__ import annotations
 
@@ -37,13 +42,18 @@ log = logging.getLogger(__name__)
 
 
 def open_initial_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
-    """Before its preflight. ConfigError without a library or a file that it needs. Refused: shipped code that may not run here."""
+    """Open the backend for the tasks that are placed on this node now. Its preflight check has not run yet.
+
+    Raises:
+        ConfigError: A library or a file that the backend needs is missing.
+        Refused: The job ships code that this node's policy does not allow.
+    """
     for group, module in pinned_modules(desired.spec).items():
         if not (reason := setup.modules.refusal(module)):  # a task with this model may come later
             trust_module(module, FolderFileStore.in_state_dir(Path(setup.state_dir)).path(module.file.digest))
         elif group in model_groups_on(desired.placement.tasks, setup.node):
             raise Refused(reason)
-    gc.disable()  # imports make many objects, and all of them stay
+    gc.disable()  # imports create many objects and no garbage, so collecting would only waste time
     try:
         return _with_strategy(_choose_backend(setup, job, desired), setup, job, desired)
     finally:
@@ -79,9 +89,8 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
             }
         options |= {} if job.learner else {"inherited": desired.inputs}
     if desired.torch_free:
-        os.environ.setdefault(
-            "NUMPY_MADVISE_HUGEPAGE", "0"
-        )  # huge pages in the heap make memory resident that nothing uses
+        # Huge pages in the heap would make unused memory resident.
+        os.environ.setdefault("NUMPY_MADVISE_HUGEPAGE", "0")
     if method_of(job).serves:
         return open_backend(
             "onnx" if setup.backend == "torch" else "standin_sessions",
@@ -117,7 +126,10 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
 
 
 def _learner_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> dict[str, Any]:
-    """The options `weights` and `project` of a backend that runs a Learner. Only a trusted archive becomes the project, never a path in the job."""
+    """Return the options `weights` and `project` for a backend that runs a Learner, the user's training code.
+
+    Only an archive that the node trusts becomes the project folder. A path that the job names is never used.
+    """
     files, learner_files = FolderFileStore.in_state_dir(Path(setup.state_dir)), job_learner_files(desired.spec)
     base_weight_paths = {
         local_name(reference): str(files.path(file.digest).absolute())
@@ -139,7 +151,10 @@ def _learner_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> d
 
 
 def _with_strategy(backend: Backend, setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
-    """Give the root's ops the job's own Strategy. Only a trusted archive becomes its project, never a path in the job."""
+    """Wrap the backend so that the ops of the root task aggregate with the job's custom Strategy, if it has one.
+
+    Only an archive that the node trusts becomes the Strategy's project folder. A path that the job names is never used.
+    """
     if job.strategy is UNSET or setup.backend != "torch":
         return backend
     from fog_learning.training.backends.strategy import StrategyProcess, with_strategy
@@ -164,7 +179,7 @@ def _with_strategy(backend: Backend, setup: WorkerSetup, job: JobFile, desired: 
 
 
 def _unpack_project(setup: WorkerSetup, project: ShippedProject, name: str) -> Path:
-    """Unpack a project into the job's folder of that name. Refused unless the node trusts it."""
+    """Unpack a project into the subfolder `name` of the job's folder. Raise Refused if the node does not trust it."""
     if reason := setup.modules.project_refusal(project):
         raise Refused(reason)
     folder = Path(setup.state_dir).absolute() / "jobs" / setup.job / name
@@ -173,7 +188,7 @@ def _unpack_project(setup: WorkerSetup, project: ShippedProject, name: str) -> P
 
 
 def with_providers(state: WorkerState, backend: Backend) -> WorkerState:
-    """The worker's report, with the execution providers and the measured memory of each task that has loaded a model."""
+    """Add the ONNX execution provider and the measured memory to each reported task that has loaded a model."""
     if (providers := getattr(backend, "providers", None)) is None:
         return state
 
@@ -195,7 +210,10 @@ def with_providers(state: WorkerState, backend: Backend) -> WorkerState:
 
 
 def _peak_rss_bytes() -> int:
-    """Of this process; 0 without /proc. `getrusage` would count that of the parent, too."""
+    """Return the peak resident memory of this process, or 0 if /proc is not available.
+
+    `getrusage` is not used because it would include the peak of the parent process.
+    """
     try:
         return int(Path("/proc/self/status").read_bytes().partition(b"VmHWM:")[2].split()[0]) * 1024
     except (OSError, IndexError):
@@ -203,6 +221,10 @@ def _peak_rss_bytes() -> int:
 
 
 def _exit_as_unfit(reason: str) -> None:
-    """End the worker, since a failed op would end the job. The next one refuses in its preflight, and the coordinator moves the task on."""
+    """Exit because this worker's backend cannot run a task that has moved here.
+
+    Failing the op instead would end the whole job. If the next worker cannot run the task either, it refuses in its
+    preflight check, and the coordinator moves the task to another node.
+    """
     log.error("cannot run a task that moved here: %s", as_problem(reason).unsealed)  # the agent may report this line
     os._exit(EXIT_NEEDS_FULL_WORKER)

@@ -1,11 +1,14 @@
-"""Saves of a worker on their way to the disk, one at a time. Pure.
+"""Decides which checkpoint a worker writes to disk next. This module does no I/O.
 
-A task's own Saves are written in order: an older one written after a newer one would undo it, and so no copy overtakes one of its task.
-Copies for other nodes have a queue of their own. While both queues wait they take turns: neighbours delay an own Save by one copy at most,
-and a busy disk still keeps copies.
+One checkpoint is written at a time. There are two queues: one for the checkpoints of local tasks, and one for replicas,
+which are copies of other nodes' checkpoints.
 
-What a full disk refuses is tried again after RETRY_S, for ever;
-meanwhile no copy is written, and an own Save only if it was a copy that was refused.
+- Local checkpoints are written in order, because an older one that was written after a newer one would undo it. For the
+  same reason, a replica never overtakes a local checkpoint of the same task.
+- While both queues have work, they take turns. A local checkpoint is thus delayed by at most one replica, and replicas
+  are still stored when the disk is busy.
+- A write that the disk refuses, for example because it is full, is retried every RETRY_S seconds without limit. Until
+  the retry no replica is written, and local checkpoints are written only if the refused write was a replica.
 """
 
 from __future__ import annotations
@@ -16,28 +19,33 @@ from typing import Final
 from fog_common.runtime.effects import Persist
 
 RETRY_S: Final = 2.0
-"""Seconds until a Save that the disk refused (full) is tried again."""
+"""The number of seconds after which a write that the disk refused is retried."""
 
 
 class CheckpointQueue:
+    """The checkpoints and replicas that wait to be written, each as a Persist effect."""
+
     def __init__(self) -> None:
         self.disk_error: str | None = None
-        """Reason for which the disk refuses Saves; None while it takes them."""
+        """The reason why the disk refuses checkpoints, or None while it accepts them."""
         self.retry_at: float | None = None
         self._local: list[Persist] = []
         self._replicas: list[Persist] = []
         self._writing: Persist | None = None
         self._failing_since: float | None = None
         self._refused_was_replica = False
-        """It was a copy that the disk refused last."""
+        """Whether the last write that the disk refused was a replica."""
         self._replica_goes_next = False
-        """A copy has waited for the own Save that ended last."""
+        """Whether a replica was waiting when the last local checkpoint finished, so that it is now its turn."""
 
     def add(self, persist: Persist) -> None:
         (self._replicas if persist.replica else self._local).append(persist)
 
     def start_next(self, is_needed: Callable[[Persist], bool]) -> Persist | None:
-        """The Save to be written now; None if one is being written, or none may be. needed: whether it is still to be written."""
+        """Return the checkpoint to write now, or None if a write is in progress or nothing may be written.
+
+        Checkpoints for which `is_needed` returns False are dropped.
+        """
         while (self._local or self._replicas) and self._writing is None and (queue := self._pick_queue()):
             if is_needed(persist := queue.pop(0)):
                 self._writing, self._replica_goes_next = persist, False
@@ -47,7 +55,7 @@ class CheckpointQueue:
         return None
 
     def take_local(self) -> list[Persist]:
-        """The waiting checkpoints of this node's tasks, for a worker that ends."""
+        """Remove and return the waiting checkpoints of local tasks, for a worker that is shutting down."""
         local, self._local = self._local, []
         return local
 
@@ -69,7 +77,7 @@ class CheckpointQueue:
         )
 
     def on_write_ended(self) -> None:
-        """The Save is on the disk, or never will be."""
+        """Record that the current write has ended, either on disk or with an error that no retry can fix."""
         assert self._writing is not None
         if self._writing.replica or not self._refused_was_replica:
             self.disk_error, self._failing_since = None, None
@@ -77,7 +85,7 @@ class CheckpointQueue:
         self._writing = None
 
     def on_write_refused(self, now: float, reason: str) -> None:
-        """The disk did not take the Save; it is offered again. why: the text of the OSError."""
+        """Put the current checkpoint back at the front of its queue. `reason` is the text of the OSError."""
         assert self._writing is not None
         self._refused_was_replica = self._writing.replica
         (self._replicas if self._refused_was_replica else self._local).insert(0, self._writing)
@@ -89,7 +97,7 @@ class CheckpointQueue:
             self.retry_at = None
 
     def retry_status(self, now: float) -> tuple[float, float] | tuple[None, None]:
-        """(seconds for which the disk has refused Saves, seconds until it is tried again); (None, None) while it takes them."""
+        """Return the seconds since writes began to fail and until the next retry, or (None, None) if they succeed."""
         if self._failing_since is None:
             return None, None
         return now - self._failing_since, max(0.0, (self.retry_at or now) - now)

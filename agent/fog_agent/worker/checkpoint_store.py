@@ -1,13 +1,18 @@
-"""Saves and their blobs on this node's disk: one folder per job, content-addressed, temp name + fsync + rename.
+"""Stores the checkpoints of one job on this node's disk.
+
+A checkpoint consists of a small record and of blobs, the large values such as weights. A blob is named by the hash of
+its content, so checkpoints can share it. A label is the number of a checkpoint within its task.
 
     {state}/jobs/{job}/blobs/{digest}
-    {state}/jobs/{job}/saves/{task}/{label}.save       (replicas of other nodes' tasks: saves/{task}/{label}.replica)
-    {state}/jobs/{job}/logs/{task}/{number}.entry      (fog_agent.worker.task_log_folder)
+    {state}/jobs/{job}/saves/{task}/{label}.save       (the record of a local task's checkpoint)
+    {state}/jobs/{job}/saves/{task}/{label}.replica    (the record of a replica from another node)
+    {state}/jobs/{job}/logs/{task}/{number}.entry      (see fog_agent.worker.task_log_folder)
 
-The blobs of a Save are written first, then its record (fog_agent.worker.durable_folder); then both folders are fsynced. A torn
-file is never read, because a record counts only under its final name and if all its blobs are there with their size.
+The blobs are written first and then the record, each under a temporary name that is synced and renamed
+(fog_agent.worker.durable_folder). Then both folders are synced. A partly written file is never read, because a record
+counts only under its final name, and only if all its blobs exist with the right size.
 
-Names of files come from other nodes. They are made of checked values only: the hash of a blob, the id of a task, a whole number.
+File names come from other nodes, so they are built only from validated values: a blob's hash, a task id and an integer.
 """
 
 from __future__ import annotations
@@ -39,31 +44,35 @@ from fog_common.runtime.effects import Persist
 from fog_common.runtime.machine import Blob
 
 BlobReader = Callable[[str], memoryview | None]
-"""digest -> bytes of a blob that the worker holds in memory."""
+"""A function that returns the bytes of a blob by its digest, or None if the worker does not have them."""
 
 
 class CheckpointWritten(Struct, frozen=True):
-    """The Save is durable after `seconds` of writing."""
+    """The checkpoint is durable. Writing it took `seconds`."""
 
     persist: Persist
     seconds: float
 
 
 class CheckpointWriteFailed(Struct, frozen=True):
-    """The disk refused the Save; the older Saves are unchanged. why: text of the OSError."""
+    """The disk refused the checkpoint, and older ones are unchanged. `reason` is the text of the OSError."""
 
     reason: str
 
 
 class CheckpointInvalid(Struct, frozen=True):
-    """Something is wrong with the Save itself: another try would end as this one. why: for a person."""
+    """The checkpoint itself is faulty, so a retry would fail too. `reason` is a message for the user."""
 
     persist: Persist
     reason: str
 
 
 class CheckpointThread:
-    """put() and close() from any thread; every put ends as one Saved, CheckpointWriteFailed or CheckpointInvalid, and no Save ends the thread."""
+    """The thread that writes checkpoints to disk.
+
+    Any thread may call `put` and `close`. Each `put` leads to exactly one call of `on_end`, and no error in a
+    checkpoint ends the thread.
+    """
 
     def __init__(
         self,
@@ -82,7 +91,7 @@ class CheckpointThread:
         self._queue.put(persist)
 
     def close(self, wait: bool = False) -> None:
-        """End the thread after the Saves that wait."""
+        """End the thread once it has written the queued checkpoints."""
         self._queue.put(None)
         if wait:
             self._thread.join()
@@ -108,7 +117,10 @@ _TASK_ID: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,95}")
 
 
 class CheckpointStore:
-    """Saves of one job on one node. `write` runs on the disk thread, `read` on any thread, `load` before both."""
+    """The checkpoints and replicas of one job on one node.
+
+    Call `load` first. After that, only the disk thread may call `write`, and any thread may call `read`.
+    """
 
     def __init__(self, state_dir: str | Path, job: str) -> None:
         self.folder = Path(state_dir) / "jobs" / job
@@ -118,20 +130,19 @@ class CheckpointStore:
         self._record_files: dict[str, DurableFolder] = {}  # by task
         self._logs: dict[str, LogFolder] = {}  # by task
         self._checkpoints_dir.mkdir(parents=True, exist_ok=True)
-        self._digests_by_record: dict[
-            tuple[str, str], set[str]
-        ] = {}  # (task, record file) -> digests of its blobs; used by the disk thread after load()
-        self._verified_blobs: set[str] = set()  # blobs whose bytes this process has written or compared with their name
-        self._mapped_blobs: set[str] = set()  # blobs that were read: their files are never written again
+        # The blob digests of each record, by task and file name. After `load`, only the disk thread uses it.
+        self._digests_by_record: dict[tuple[str, str], set[str]] = {}
+        self._verified_blobs: set[str] = set()  # blobs that this process has written, or checked against their hash
+        self._mapped_blobs: set[str] = set()  # blobs that may be memory-mapped, so their files are never reused
         self._mapping_lock = threading.Lock()
 
     @property
     def written_bytes(self) -> int:
-        """Of checkpoints and replicas, by this process."""
+        """The bytes of checkpoints and replicas that this process has written."""
         return sum(folder.written_bytes for folder in (self._blob_files, *self._record_files.values()))
 
     def read(self, digest: str) -> memoryview | None:
-        """The bytes of a durable blob, mapped; None without them."""
+        """Return a stored blob as a memory map, or None if it cannot be read."""
         if not _BLOB_NAME.fullmatch(digest):
             return None
         try:
@@ -142,7 +153,7 @@ class CheckpointStore:
             return None
 
     def log(self, task: str) -> LogFolder:
-        """The log of a task, for the thread of the ops. WireError for an id that cannot name a folder."""
+        """Return a task's log, for use on the op thread. Raise WireError if the id is not a safe folder name."""
         if not _TASK_ID.fullmatch(task):
             raise WireError(f"task {task[:100]!r} cannot name a folder")
         if task not in self._logs:
@@ -150,10 +161,12 @@ class CheckpointStore:
         return self._logs[task]
 
     def load(self) -> CheckpointIndex:
-        """Read all whole checkpoints, and remove what a crash has left half written. A damaged record is renamed to `NAME.damaged`.
+        """Index all complete checkpoints, and remove what a crash has left half written.
+
+        A damaged record is renamed to `NAME.damaged`.
 
         Raises:
-            FormatError: A record has a newer or unknown version. Nothing on the disk has changed then.
+            FormatError: A record has a newer or unknown format version. The disk is left unchanged.
         """
         records_by_path = {
             path: self._read_record(path)
@@ -179,7 +192,7 @@ class CheckpointStore:
         return checkpoint_index
 
     def _read_record(self, path: Path) -> CheckpointRecord | None:
-        """None if the file is damaged."""
+        """Return the record in this file, or None if the file is damaged."""
         try:
             record = checkpoints.read(path.read_bytes(), f"the checkpoint {path}")
         except (WireError, OSError):
@@ -193,9 +206,13 @@ class CheckpointStore:
             return False
 
     def write(self, record: CheckpointRecord, replica: bool, read_blob: Callable[[str], memoryview | None]) -> None:
-        """Make the record and its blobs durable. content: bytes by digest.
+        """Make the record and its blobs durable, then remove the task's checkpoints that are no longer needed.
 
-        OSError (disk full, …) or WireError (a blob is missing, or has another size or hash than the record says) leave the older Saves unchanged.
+        If the write fails, the older checkpoints are unchanged.
+
+        Raises:
+            OSError: The disk refused the write, for example because it is full.
+            WireError: A blob is missing or does not match the record, or the record cannot be used as a file name.
         """
         checkpoints.check_blob_names(record)
         if not _TASK_ID.fullmatch(record.task) or record.label < -1:
@@ -217,7 +234,7 @@ class CheckpointStore:
                     sum(len(each) for each in missing_blobs.values() if not isinstance(each.obj, MappedFile))
                 )
             for digest, data in missing_blobs.items():
-                if isinstance(data.obj, MappedFile):  # that very file may get the name
+                if isinstance(data.obj, MappedFile):  # the mapped file itself may be linked under this name
                     self._mapped_blobs.add(digest)
                 self._blob_files.write(digest, data)
             record_folder.write(record_name, checkpoints.encode(record))
@@ -240,7 +257,7 @@ class CheckpointStore:
         self._remove_unreferenced_blobs()
 
     def _check_free_space(self, size_bytes: int) -> None:
-        """OSError if a copy of so many bytes would leave too little of the disk to this node's own Saves."""
+        """Raise OSError if a replica of this size would leave too little disk space for local checkpoints."""
         if size_bytes > spare_disk_bytes(self._blobs_dir):
             raise OSError(
                 errno.ENOSPC,
@@ -248,7 +265,7 @@ class CheckpointStore:
             )
 
     def _has_blob(self, blob: Blob, replica: bool) -> bool:
-        """Whether the blob is on the disk as its name says. The bytes are read for copies only, and once."""
+        """Whether the blob is on disk with the right size. For a replica, its hash is also verified, once."""
         path = f"{self._blobs_dir}/{blob.digest}"
         try:
             if not os.path.isfile(path) or os.path.getsize(path) != blob.size:
@@ -261,7 +278,6 @@ class CheckpointStore:
         return True
 
     def _remove_unreferenced_blobs(self) -> None:
-        """Remove blobs that no Save names."""
         referenced = {digest for digests in self._digests_by_record.values() for digest in digests}
         for name in self._blob_files.names():
             if name not in referenced:
@@ -275,7 +291,10 @@ class CheckpointStore:
 
 
 def measure_checkpoint_seconds(folder: Path) -> float | None:
-    """Fixed cost of a durable Save on the disk of this folder: the fastest of a few with one small blob. None if the disk refuses them."""
+    """Measure the fixed cost of writing a checkpoint in this folder. Return None if the disk refuses the writes.
+
+    The result is the shortest time of a few checkpoints with one tiny blob each.
+    """
     times = []
     with suppress(OSError), TemporaryDirectory(dir=folder) as scratch:
         store = CheckpointStore(scratch, "trial")

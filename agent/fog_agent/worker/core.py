@@ -1,19 +1,15 @@
-"""The worker as a pure state machine around one job's host on this node, driven by `threads` live and by the simulator in virtual time.
+"""The worker's state machine, which makes all its decisions and does no I/O.
 
-Call a handler, then perform the effects of `take()`, in order, until it returns none; call `on_timer(now)` when `next_timer()` is reached.
+A shell drives it and does the I/O: `threads.py` on a real node, or the simulator in virtual time. The shell calls an
+`on_…` handler, then performs the effects from `take()` in order until there are none. It also calls `on_timer` when the
+time from `next_timer()` is reached.
 
-Phases (the agent passes them on in every report):
+Three terms recur in this package:
 
-    starting   --assigned-->   preparing      a process without a job file
-    starting   --doubted-->    refused        the table is not believed (fog_agent.worker.desired_job_verifier); a later phase ignores such a table
-    preparing  --prepared-->   connecting     the shell builds the backend and runs the preflight
-    preparing  --refused-->    refused        the preflight, or the method, found problems
-    refused    --assigned-->   preparing      every new assignment tries again: the node may be repaired
-    connecting --connected-->  ready          the host exists; its tasks wait for the broker
-    ready      --connected-->  ready          the connection is back
-
-Rules: an assignment in a later phase is a placement for the host; one that comes while the backend is prepared replaces the earlier one.
-Saves go to the disk one at a time (fog_agent.worker.checkpoint_queue). Reports go to the agent every REPORT_INTERVAL_S, urgent ones MIN_REPORT_INTERVAL_S after the last report.
+- The *desired job* (DesiredJob) is the coordinator's description of a job, including the placement of its tasks.
+  Messages for users call it the job's table.
+- The *host* (Host) is the runtime that runs the state machines of the job's tasks on this node.
+- An *incarnation* is a number that tells a worker process from earlier workers of the same job on this node.
 """
 
 from __future__ import annotations
@@ -67,12 +63,14 @@ if TYPE_CHECKING:
 
 
 def standalone_desired_job(desired: DesiredJob, node: str, incarnation: int) -> DesiredJob:
-    """The table by which a worker serves until the coordinator has named it, which takes for ever if the coordinator is away (ADR 54).
+    """Return the desired job under which a new worker serves until the coordinator has acknowledged it (ADR 54).
 
-    The table in which this worker runs the node's entry task, and no other task runs; any other job's table as it is.
+    Waiting for that would take for ever if the coordinator is down. In the result, this worker runs the node's entry
+    task and no other task counts as running, because other nodes would reject this worker's messages. The candidate
+    version of a rollout is left out, since it answers no requests and may be what crashed the previous worker. When the
+    real placement arrives, the task continues without interruption.
 
-    Other nodes would refuse the worker, so it does not count on them. It leaves out the candidate of a rollout, which answers no request and may
-    be what has ended the last worker. The task goes on without a break under the table that names the worker.
+    Training jobs, and serving jobs in which this node is only a helper, are returned unchanged.
     """
     deployment = desired.deployment
     if deployment is None or deployment.is_helper:
@@ -86,9 +84,9 @@ def standalone_desired_job(desired: DesiredJob, node: str, incarnation: int) -> 
 
 
 REPORT_INTERVAL_S: Final = 2.0
-"""Seconds between two reports to the agent without urgent changes."""
+"""The seconds between two reports to the agent when nothing urgent has changed."""
 MIN_REPORT_INTERVAL_S: Final = 0.05
-"""Seconds between two reports of urgent changes; the agent passes them on no more often."""
+"""The minimum seconds between two urgent reports. The agent does not forward them more often than this."""
 PHASE_TRANSITIONS: Final = {
     ("starting", "assigned"): "preparing",
     ("starting", "doubted"): "refused",
@@ -98,11 +96,39 @@ PHASE_TRANSITIONS: Final = {
     ("connecting", "connected"): "ready",
     ("ready", "connected"): "ready",
 }
-"""(phase, event) -> phase; other events leave the phase as it is."""
+"""The next phase, by phase and event. The event "doubted" means that a desired job failed verification."""
 
 
 class WorkerCore:
-    """See the module text. All times are `now` as given, in seconds of one monotonic clock."""
+    """Runs one job on one node: opens its host, routes events to it, and reports its state to the agent.
+
+    The core holds the last verified desired job, the host, the queue of checkpoints to write, and the counters for
+    reports. Every report includes the phase:
+
+    - `starting`: The process has no job yet. A desired job leads to `preparing`, or to `refused` if it fails
+      verification (see DesiredJobVerifier).
+    - `preparing`: The shell builds the backend and runs the preflight check. Success leads to `connecting`, and any
+      problem to `refused`. A desired job that arrives meanwhile replaces the earlier one.
+    - `refused`: The node cannot run the job. Each new desired job leads back to `preparing`, because the node may have
+      been repaired.
+    - `connecting`: The host exists, and its tasks wait for the connection to the broker.
+    - `ready`: The worker has connected. It stays in this phase if the connection is lost and comes back.
+
+    These invariants hold:
+
+    - The host exists exactly in `connecting` and `ready`. From then on, a desired job is passed to it as a new
+      placement.
+    - A desired job that fails verification is never acted on. After `starting`, it does not change the phase either.
+    - At most one checkpoint is being written at a time (see CheckpointQueue).
+    - Errors of the preflight check and of ops pass through ErrorFilter before a task or the agent sees them.
+    - A report goes out every REPORT_INTERVAL_S, or MIN_REPORT_INTERVAL_S after the last one if something urgent has
+      changed.
+
+    The core stores nothing of its own. After a crash, a new worker begins in `starting`, and its host finds the tasks'
+    checkpoints on disk.
+
+    All times are in seconds of one monotonic clock, which the shell passes as `now`.
+    """
 
     def __init__(
         self,
@@ -111,42 +137,46 @@ class WorkerCore:
         joules: Callable[[], EnergyBreakdown] = EnergyBreakdown,
         read_keys: ReadKeys | None = None,
     ) -> None:
-        """joules: modelled joules of this process so far. read_keys: None on a node without an identity."""
+        """Create a core in the phase `starting`.
+
+        `joules` returns the modelled energy that this process has used so far. `read_keys` is None on a node without an
+        identity.
+        """
         self.setup, self._verifier = setup, DesiredJobVerifier(setup, read_keys)
         self._usage_counter = UsageCounter(joules)
         self.phase = "starting"
         self.host: Host | None = None
         self.desired: DesiredJob | None = None
         self.sent = dict.fromkeys(("up", "down", "d2d", "cast"), 0)
-        """Payload bytes by plane."""
+        """The payload bytes sent, by plane: up or down the tiers, device to device within a site, or broadcast."""
         self.received = dict.fromkeys(("up", "down", "d2d", "cast"), 0)
         self._is_placed = False
-        """The coordinator knows this worker: some task of the table runs here."""
+        """Whether the current placement assigns a task to this incarnation of the worker."""
         self._was_ever_placed = False
-        """A table has named this worker."""
+        """Whether any placement has done so."""
         self._prepared: PreparedJob | None = None
         self._gateway: DeviceGateway | None = None
         self._preflight_problems: tuple[str, ...] = ()
         self._error_filter = ErrorFilter(setup)
         self._warnings: dict[str, str | None] = {}
-        """A warning of the backend -> the form in which it leaves the node, if it may."""
+        """For each warning of the backend, the text that may leave the node, or None if it is withheld."""
         self._throttle_reason: str | None = None
         self._broker_error: str | None = None
-        """Reason for which the last attempt to reach the broker failed; None while it is reached."""
+        """The reason why the last attempt to reach the broker failed, or None while connected."""
         self._max_payload = 0
-        """Largest payload that the broker announces, in bytes; 0 = unknown."""
+        """The payload limit that the broker announces, in bytes, or 0 if it is unknown."""
         self._denied_filters: tuple[str, ...] = ()
-        """Filters that the broker refuses on this connection."""
+        """The topic filters whose subscription the broker has denied on this connection."""
         self.metrics = WorkerMetrics(setup.metrics)
         self._ops_by_name: dict[str, Op] = {}
-        """Ops of the job's method."""
+        """The ops that the job's method declares."""
         self._has_progressed = False
         """See WorkerState.made_progress."""
         self._first_op_rounds: dict[str, int] = {}
-        """Task -> round in which its first op ended."""
+        """For each task, the round in which its first op completed."""
         self._epsilon_spent: float | UnsetType = UNSET
         self._internal_error_count = 0
-        """Errors of this program that ended neither the job nor the process."""
+        """The number of unexpected exceptions that ended neither the job nor the process."""
         self._checkpoint_queue = CheckpointQueue()
         self._broadcast_filters: tuple[str, ...] = ()
         self._report_at = now
@@ -158,13 +188,13 @@ class WorkerCore:
     # -- out -------------------------------------------------------------------------------
 
     def take(self) -> list[Effect]:
-        """Effects to be performed now, in order."""
+        """Remove and return the effects that the shell must perform now, in order."""
         self._collect_host_effects()
         effects, self._effects = self._effects, []
         return effects
 
     def next_timer(self) -> float:
-        """Time at which on_timer() is due."""
+        """Return the time at which `on_timer` is due."""
         next_at, host_due_at = self._next_report_at(), self.host.next_timer() if self.host is not None else None
         if host_due_at is not None and host_due_at < next_at:
             next_at = host_due_at
@@ -172,7 +202,7 @@ class WorkerCore:
 
     @property
     def problems(self) -> tuple[str, ...]:
-        """Problems of the job here, each as a sentence for a person."""
+        """The job's current problems on this node, each as a sentence for the user."""
         disk_problems = (
             (
                 f"cannot write a checkpoint: {self._checkpoint_queue.disk_error}; free some space, and the job will continue",
@@ -208,7 +238,7 @@ class WorkerCore:
         )
 
     def is_training(self, compute: Compute) -> bool:
-        """For any thread."""
+        """Whether this op runs training steps. Any thread may call this."""
         return (
             (op := self._ops_by_name.get(compute.op)) is not None
             and op.steps is not no_step
@@ -216,7 +246,11 @@ class WorkerCore:
         )
 
     def node_secrets(self, random: Callable[[int], bytes], has_aes: bool) -> NodeSecrets:
-        """Return what the ops of a private job get from this node. aes: of its processor; a sealed job knows those of all its nodes."""
+        """Return the keys, randomness and limits that this node gives to the ops of a private job.
+
+        `has_aes` says whether this processor has AES instructions. A sealed (end-to-end encrypted) job ignores it and
+        follows the job's cipher, which was chosen for all its nodes.
+        """
         assert self.desired is not None
         job, grant = self.desired, self.desired.grant
         has_aes = has_aes if grant is None else grant.cipher == "aes-gcm"
@@ -227,7 +261,7 @@ class WorkerCore:
     # -- in: the agent ---------------------------------------------------------------------
 
     def on_assign(self, now: float, desired: DesiredJob) -> None:
-        """The job as the coordinator wants it here."""
+        """Handle a new desired job from the coordinator."""
         if not self._verifier.accept(now, desired):
             self.phase, self._report_is_urgent = PHASE_TRANSITIONS.get((self.phase, "doubted"), self.phase), True
             return
@@ -245,13 +279,16 @@ class WorkerCore:
             self._effects.append(PrepareBackend(desired))
 
     def on_stop(self, now: float) -> None:
-        """End the open requests and make the last report; the shell then ends the process."""
+        """End the open requests and send the last report. The shell then ends the process."""
         if self.host is not None:
             self.host.on_stop(now)
         self._send_report(now)
 
     def take_unwritten_checkpoints(self) -> list[Persist]:
-        """After `on_stop`: the checkpoints to write before the process ends, because each may stand for many rounds."""
+        """Return the checkpoints to write before the process exits. Call this after `on_stop`.
+
+        Only a job with `checkpoint_every_s` has any, because there a single checkpoint may cover many rounds.
+        """
         return (
             self._checkpoint_queue.take_local()
             if self._prepared is not None and self._prepared.job.checkpoint_every_s
@@ -261,7 +298,7 @@ class WorkerCore:
     # -- in: the shell ---------------------------------------------------------------------
 
     def on_prepared(self, now: float, prepared: PreparedJob) -> None:
-        """The backend is built, and the preflight has found no problem: open the host."""
+        """Open the host, now that the backend is built and has passed its preflight check."""
         assert self.desired is not None
         setup = self.setup
         try:
@@ -277,34 +314,37 @@ class WorkerCore:
         self._apply_placement(now, host)
 
     def on_request(self, now: float, request_id: int, message: Any) -> None:
-        """A request of this node itself; it ends as the effect Respond with its ticket."""
+        """Handle a local inference request. Its reply is a Respond effect with the same `request_id`."""
         if self.host is None:
             self._effects.append(Respond(request_id, None))
         else:
             self.host.on_request(now, request_id, message)
 
     def on_feedback_reply(self, device: str, reply: bytes) -> None:
-        """The end of a SubmitLabels."""
+        """Send a device the reply to the labels of a SubmitLabels effect."""
         assert self._gateway is not None
         self._gateway.send_reply(device, reply)
 
     def on_throttle(self, reason: str | None) -> None:
-        """why: training yields; None if it does not."""
+        """Record why training is being slowed down or paused. `reason` is None when it runs at full speed."""
         self._throttle_reason, self._report_is_urgent = reason, True
 
     def on_congested(self) -> None:
-        """The shell has dropped a PublishReply."""
+        """Count a PublishReply that the shell dropped because its connection is congested."""
         self.metrics.add("rejected_congested_total", 1)
 
     def on_prepare_failed(self, now: float, problems: tuple[str, ...]) -> None:
-        """This node cannot run the job. problems: reasons, each as a sentence for a person."""
+        """Refuse the job. `problems` are the reasons, each as a sentence for the user."""
         self._transition("refused")
         self._preflight_problems, self._report_is_urgent = tuple(map(self._redact_error, problems)), True
 
     def on_op_completed(
         self, now: float, compute: Compute, outputs: dict[str, Any], metrics: Metrics, seconds: float
     ) -> None:
-        """The op is done. outputs: its values by name; those of `compute.into` are in the host's refs already. seconds: its duration."""
+        """Pass the result of an op that took `seconds` to the host.
+
+        `outputs` has the op's values by name. Those that `compute.into` names are already in the host's RefStore.
+        """
         self.metrics.pending_ops -= 1
         if not self._has_progressed:
             round_number = self._opened_host.rounds().get(compute.task, 0)
@@ -320,17 +360,17 @@ class WorkerCore:
         )
 
     def on_op_failed(self, now: float, compute: Compute, reason: str) -> None:
-        """The op raised an error. why: its text, for a person."""
+        """Pass an op's error to the host, without the details that may not leave the node."""
         self.metrics.pending_ops -= 1
         self._opened_host.on_op_failed(now, compute, self._redact_error(reason))
 
     def on_op_withdrawn(self, compute: Compute) -> None:
-        """The op had not begun, and will not run."""
+        """Record that an op was taken out of the queue before it started."""
         self.metrics.pending_ops -= 1
         self._opened_host.on_op_withdrawn(compute)
 
     def on_checkpoint_written(self, now: float, persist: Persist, seconds: float) -> None:
-        """The Save is durable. seconds: the time of its write."""
+        """Record that a checkpoint is durable. Writing it took `seconds`."""
         self._checkpoint_queue.on_write_ended()
         self.metrics.record_checkpoint(persist.record, seconds)
         if not (persist.replica or persist.is_rewrite or self._has_progressed):
@@ -338,12 +378,12 @@ class WorkerCore:
         self._opened_host.on_persisted(now, persist.record, persist.replica)
 
     def on_checkpoint_write_failed(self, now: float, reason: str) -> None:
-        """The disk did not take the Save; it is offered again. why: the text of the OSError."""
+        """Schedule a retry of the checkpoint that the disk refused. `reason` is the text of the OSError."""
         self._checkpoint_queue.on_write_refused(now, reason)
         self._report_is_urgent = True
 
     def on_checkpoint_invalid(self, now: float, persist: Persist, reason: str) -> None:
-        """Something is wrong with the Save itself, so that it is never written. why: for a person."""
+        """Give up on a checkpoint that is faulty in itself. `reason` is a message for the user."""
         self._checkpoint_queue.on_write_ended()
         self._effects.append(
             LogMessage(
@@ -354,7 +394,7 @@ class WorkerCore:
         self._opened_host.on_unwritable(now, persist.record, persist.replica, reason)
 
     def on_timer(self, now: float) -> None:
-        """Call when `next_timer()` is reached (or at any other time)."""
+        """Do the work that is due by `now`. It is safe to call this at any time."""
         self._checkpoint_queue.on_timer(now)
         host = self.host
         if host is not None and (due_at := host.next_timer()) is not None and now >= due_at:
@@ -366,7 +406,7 @@ class WorkerCore:
     # -- in: the bus -----------------------------------------------------------------------
 
     def on_link(self, stats: LinkStats, cap_bytes_per_s: float | None = None) -> None:
-        """The bus has measured its link anew. cap_bytes_per_s: the bus's limit, if it has one."""
+        """Apply a new measurement of the link to the broker. `cap_bytes_per_s` is the bus's rate limit, if any."""
         self._opened_host.endpoint.set_link(
             LinkRates.of(stats.up_bytes_per_s, stats.down_bytes_per_s, stats.rtt_s, cap_bytes_per_s)
         )
@@ -419,7 +459,7 @@ class WorkerCore:
                 self._effects += hosting.dropped_frame_warnings(
                     self._opened_host, route.sender, self._opened_host.on_frame(now, route, payload)
                 )
-        except Exception as error:  # whatever a frame does, it does not end the worker
+        except Exception as error:  # no incoming frame may crash the worker
             self._record_internal_error(f"a frame of {route.sender}", error)
 
     # -- inside ----------------------------------------------------------------------------
@@ -430,14 +470,18 @@ class WorkerCore:
         return self.host
 
     def _redact_error(self, error: str) -> str:
-        """Return the form of an error that may leave the node, and keep the full text here if that is another."""
+        """Return the form of an error that may leave the node. If that is not the full text, record the text locally."""
         assert self.desired is not None
         if (text := self._error_filter.redact(error, self.desired, self._verifier.keys)) != error:
             self._effects.append(RecordWithheldError(str(error)))
         return text
 
     def _take_warnings(self) -> None:
-        """Take over the backend's new warnings. In a private job, even the presence of one that has no public form may reveal a row."""
+        """Collect the backend's new warnings for the next report.
+
+        In a private job, a warning that has no public form is withheld entirely, because even its presence may reveal
+        something about a row of data.
+        """
         assert self.desired is not None
         assert self._prepared is not None
         for text in hosting.warnings_of(self._prepared.backend, self.setup, self.desired):
@@ -452,7 +496,7 @@ class WorkerCore:
         self.phase = PHASE_TRANSITIONS[self.phase, event]
 
     def _apply_payload_limits(self, host: Host) -> None:
-        """Send frames no longer than all brokers on the way are known to take."""
+        """Limit the size of frames to what all brokers on their path are known to accept."""
         assert self.desired is not None
         limits, max_payload_bytes = (
             host.endpoint.limits,
@@ -482,7 +526,7 @@ class WorkerCore:
         self._report_is_urgent = True
 
     def _collect_host_effects(self) -> None:
-        """Take over the effects of the host."""
+        """Take the host's effects, handle those that concern the core, and queue the rest for the shell."""
         if self.host is None:
             return
         self._usage_counter.enter_round(self.host.round, self.desired.stored_rounds if self.desired else 0)
@@ -514,7 +558,7 @@ class WorkerCore:
         self._effects.append(effect)
 
     def _record_internal_error(self, where: str, error: Exception) -> None:
-        """An error of this program cost no more than `where`. The log has the 1st, 2nd, 4th, 8th …"""
+        """Count an unexpected exception that affected only `where`, and log the 1st, 2nd, 4th, 8th and so on."""
         self._internal_error_count += 1
         self.metrics.add("rejected_fault_total", 1)
         if self._internal_error_count & (self._internal_error_count - 1) == 0:

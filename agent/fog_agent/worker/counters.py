@@ -1,4 +1,4 @@
-"""The counters and gauges of a worker's reports. Pure."""
+"""Collects the counters, gauges and resource usage for a worker's reports. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -19,23 +19,30 @@ from fog_learning.core.op import Op
 
 
 class UsageCounter:
-    """Bytes and computing count for the round in which the worker's tasks are. Receiving counts for the round of the next op, because the
-    model of a round arrives before a task knows of the round."""
+    """Attributes the worker's bytes and energy to rounds, as one cumulative snapshot per round.
+
+    Sending and computing count towards the round that the tasks are in. Receiving counts towards the round of the next
+    op, because a round's model arrives before a task knows that the round has begun.
+    """
 
     def __init__(self, joules: Callable[[], EnergyBreakdown]) -> None:
-        """joules: modelled joules of the worker's process so far."""
+        """`joules` returns the modelled energy that the worker's process has used so far."""
         self._joules = joules
         self._round = 0
-        """0 until a task runs."""
+        """The current round, or 0 until a task runs."""
         self._sent_bytes = 0
         self._preparing_j = 0.0
         self._received_j = 0.0
-        """Joules of receiving up to the last op."""
+        """The energy spent on receiving up to the last op, in joules."""
         self._snapshots: list[UsageSnapshot] = []
         self._reported_count = 0
 
     def enter_round(self, round_number: int | None, closed_rounds: int = 0) -> None:
-        """Note the round of the tasks; None without a task. Tasks that know no round yet (0) count for the one after those that are `closed_rounds`."""
+        """Record the round that the tasks are in, and take a snapshot if it has changed.
+
+        `round_number` is None if there is no task. It is 0 if the tasks know no round yet, and their usage then counts
+        towards the round after `closed_rounds`.
+        """
         if round_number is None or (round_number or closed_rounds + 1) == self._round:
             return
         joules = self._joules()
@@ -52,7 +59,7 @@ class UsageCounter:
         self._received_j = self._joules().receive
 
     def report(self) -> Usage:
-        """The marks since the last call."""
+        """Return the snapshots of the rounds that ended since the last call, and one of the current round."""
         joules = self._joules()
         if not self._round:
             return Usage(preparing_j=joules.compute)
@@ -67,20 +74,22 @@ class UsageCounter:
 
 
 class WorkerMetrics:
+    """The counters and gauges of one worker."""
+
     def __init__(self, enabled: bool) -> None:
-        """wanted: False for a worker that neither counts nor measures."""
+        """With `enabled` False, the worker reports only ALWAYS_REPORTED_COUNTERS."""
         self.roles: dict[str, str] = {}
-        """task -> role, as placed here."""
+        """The role of each task that is placed here."""
         self.pending_ops = 0
-        """Number of ops that were begun or wait."""
+        """The number of ops that are running or queued."""
         self._enabled = enabled
         self._counters: dict[str, float] = {}
         self._step_s: float | None = None
-        """Seconds of one training step, by the last op that trained."""
+        """The duration of one training step, measured in the last op that trained."""
         self.sent_bytes = dict.fromkeys(SENT_COUNTER_BY_USE, 0)
-        """By use."""
+        """The bytes sent, by what they were used for."""
         self._last_checkpoint_blobs: dict[str, set[str]] = {}
-        """Task -> blobs of its last Save, which the next one does not write again."""
+        """For each task, the blobs of its last checkpoint, which the next one does not write again."""
 
     def add(self, name: str, amount: float) -> None:
         if self._enabled:
@@ -93,7 +102,7 @@ class WorkerMetrics:
         self.sent_bytes[overhead_use] += len(frame.payload) - frame.blob_bytes
 
     def record_checkpoint(self, record: CheckpointRecord, seconds: float) -> None:
-        """A Save, or the copy of one, is on the disk."""
+        """Count a checkpoint or a replica that was written to disk."""
         previous_blobs = self._last_checkpoint_blobs.get(record.task, ())
         self._last_checkpoint_blobs[record.task] = record.digests()
         self.add(
@@ -106,7 +115,11 @@ class WorkerMetrics:
     def record_op(
         self, compute: Compute, op: Op | None, seconds: float, metrics: Mapping[str, float] | None = None
     ) -> None:
-        """An op is done. row: None if the method does not name it. numbers: those that it gave; with `train.local_epochs` only they tell its steps."""
+        """Count the time of a completed op.
+
+        `op` is None if the method does not declare it. `metrics` are what the op returned. With `train.local_epochs`,
+        they are the only source for its number of steps.
+        """
         self.add("op_seconds", seconds)
         self.add(f"op_{compute.op}_seconds", seconds)
         if (role := self.roles.get(compute.task)) is not None:
@@ -118,7 +131,7 @@ class WorkerMetrics:
     def report(
         self, host: Host | None, extra_counters: Mapping[str, float]
     ) -> tuple[dict[str, float], dict[str, float]]:
-        """(counters, gauges) of the worker, its host and its endpoint. added: counts that add to those of the host."""
+        """Return the counters and gauges of the worker, its host and its transfers, with `extra_counters` added."""
         if host is None:
             return _finite_only(self._counters), {}
         if not self._enabled:
@@ -149,5 +162,5 @@ class WorkerMetrics:
 
 
 def _finite_only(values: Mapping[str, float]) -> dict[str, float]:
-    """Without those that are NaN or infinite, as the loss of a model that diverges: absent means unknown."""
+    """Drop NaN and infinite values, such as the loss of a diverging model. A missing value means unknown."""
     return {name: value for name, value in values.items() if math.isfinite(value)}

@@ -1,4 +1,11 @@
-"""Which tables a worker believes, and the key of a sealed job (ADR 37). Pure: the shell reads the node's keys."""
+"""Decides whether a worker trusts a desired job, and installs the key of a sealed job (ADR 37).
+
+The desired job is the coordinator's description of a job and its placement. Messages for users call it the job's table.
+A job is *sealed* if its messages are encrypted end to end. Its desired job then carries a *grant*: the job's key,
+wrapped for this node and signed by the coordinator.
+
+This module does no I/O. The caller supplies the function that reads the node's keys.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +29,7 @@ from fog_common.wire.security.job_key import KeyGrant
 from fog_common.wire.versions import MIN_VERSION_FOR_SEALING
 
 OLD_KEY_GRACE_S: Final = 60.0
-"""Time for which frames under the job's former key still count, because the members are not told of a new one at the same moment."""
+"""How long frames under the job's previous key are still accepted. Nodes do not all get a new key at once."""
 CHALLENGE_BYTES: Final = 12
 UNSEALED_JOB_ERROR: Final = (
     "the job is not sealed, and this node accepts only sealed jobs: submit it to a coordinator that has `identity` and no `insecure: true`, "
@@ -30,39 +37,45 @@ UNSEALED_JOB_ERROR: Final = (
     "nothing)"
 )
 ReadKeys = Callable[[], IdentityKeys]
-"""Reads the node's keys. ConfigError if it cannot."""
+"""A function that reads the node's keys, or raises ConfigError."""
 
 
 class DesiredJobVerifier:
+    """Verifies each desired job that one worker receives, and holds the cryptographic state that results."""
+
     def __init__(self, setup: WorkerSetup, read_keys: ReadKeys | None) -> None:
-        """read_keys: None on a node without an identity."""
+        """`read_keys` is None on a node without an identity."""
         self._setup, self._read_keys = setup, read_keys
         self.sealer: Sealer | None = None
-        """None for a job that is not sealed."""
+        """Encrypts and decrypts the job's frames. It is None if the job is not sealed."""
         self.challenge = ""
-        """See WorkerState.challenge."""
+        """A random value that a grant must repeat to prove that it is fresh. See WorkerState.challenge."""
         self.problems: tuple[str, ...] = ()
-        """Why the last table was not believed, for a person."""
+        """Why the last desired job was rejected, as a message for the user."""
         self._accepted: DesiredJob | None = None
         self._installed_key = (b"", "")
-        """(wrapped key, cipher) that the sealer has."""
+        """The wrapped key and the cipher that the sealer uses now."""
         self.keys: IdentityKeys | None = None
-        """The node's, in a sealed job."""
+        """The node's keys, if the job is sealed."""
         self._terms_and_digest: tuple[tuple[object, ...], bytes] = ((), b"")
         self._unsealed_inputs_cache: tuple[Inputs | None, Inputs | None] = (None, None)
-        """(as told, with the words)"""
+        """The job's inputs as they were received, and the same with their vocabulary decrypted."""
         self._sealed_examples_cache: tuple[object, ExampleSummary | None] = (None, None)
-        """((examples, coordinator's certificate), sealed for it)"""
+        """The last pair of example summary and coordinator certificate, and the summary sealed for it."""
 
     def accept(self, now: float, desired: DesiredJob) -> bool:
-        """Whether the worker may act on the table; if so, its key is the sealer's, unless the table may be older than this worker."""
+        """Verify a desired job, and return whether the worker may act on it.
+
+        If so, its key is installed in the sealer, unless the desired job could be a replay from before this worker
+        started.
+        """
         previous = self._accepted
         try:
             if previous is not None and (previous.grant is None) != (desired.grant is None):
                 raise WireError("a running job cannot change between sealed and not sealed")
             if desired.grant is not None:
                 if previous is not None and desired.placement.view < previous.placement.view:
-                    return False  # a removed member may know its key
+                    return False  # an outdated placement, whose key a removed node may know
                 self._verify_and_install_key(now, desired, desired.grant)
             elif self._read_keys is not None and not self._setup.broker.insecure:
                 raise ConfigError(UNSEALED_JOB_ERROR)
@@ -81,9 +94,8 @@ class DesiredJobVerifier:
         if desired.job != setup.job or (previous is not None and previous.submitted_at != desired.submitted_at):
             raise WireError("it belongs to another job")
         is_new_key = (grant.wrapped, grant.cipher) != self._installed_key
-        keys = (
-            self._read_keys() if is_new_key or self.keys is None else self.keys
-        )  # the node may have another certificate by now
+        # Read the keys again for a new job key, because the node may have a new certificate by now.
+        keys = self._read_keys() if is_new_key or self.keys is None else self.keys
         if (terms := signed_fields(desired)) != self._terms_and_digest[0]:
             self._terms_and_digest = (terms, fields_digest(terms))
         check_grant(keys, self._terms_and_digest[1], desired, grant)
@@ -91,9 +103,8 @@ class DesiredJobVerifier:
         if self.sealer is None:
             self.sealer = Sealer(keys.primitives, setup.node, f"{topics.BULK}~{setup.job}", setup.incarnation)
             self.challenge = keys.primitives.random_bytes(CHALLENGE_BYTES).hex()
-        if key is not None and (
-            self.sealer.has_key or grant.challenge == self.challenge
-        ):  # later tables are ordered by their views
+        # Only the first key must answer the challenge. After that, `accept` rejects replays by their view number.
+        if key is not None and (self.sealer.has_key or grant.challenge == self.challenge):
             self.sealer.set_key(key, grant.cipher, now + OLD_KEY_GRACE_S)
             self._installed_key = (grant.wrapped, grant.cipher)
         if (
@@ -110,7 +121,7 @@ class DesiredJobVerifier:
         self.keys = keys
 
     def unseal_inputs(self, desired: DesiredJob) -> DesiredJob:
-        """A table that was believed, with its vocabulary in the clear."""
+        """Return an accepted desired job with the vocabulary of its inputs decrypted."""
         return (
             replace(desired, inputs=self._unsealed_inputs_cache[1])
             if desired.inputs is not None and desired.inputs == self._unsealed_inputs_cache[0]
@@ -118,7 +129,10 @@ class DesiredJobVerifier:
         )
 
     def seal_examples(self, examples: ExampleSummary | None) -> ExampleSummary | None:
-        """The examples as a heartbeat may carry them: in a sealed job only the coordinator can read their words."""
+        """Return the summary of the node's examples in the form that a heartbeat may carry.
+
+        In a sealed job, the words of its text columns are encrypted so that only the coordinator can read them.
+        """
         desired, keys = self._accepted, self.keys
         if (
             examples is None

@@ -1,7 +1,8 @@
-"""A folder of durable files: each is written under a temporary name, fdatasynced, and renamed.
+"""Writes files atomically and durably: each is written under a temporary name, synced to disk, and renamed.
 
-A file that is not needed any more becomes a spare, and a later one is written over it: the file system then allocates and frees nothing. A spare
-is written only after the folder's next fsync, so that no power cut brings its old name back with the new bytes.
+A file that is no longer needed is kept as a *spare*, and a later file overwrites it. The file system then does not have
+to free and allocate blocks. A spare is overwritten only after the folder's next fsync. Otherwise a power cut could
+bring back its old name with the new content.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ from fog_common.system.durable_files import link_mapped_file, sync_folder
 
 MAX_SPARE_FILES: Final = 8
 MAX_SPARE_BYTES: Final = 64 << 20
-"""Most files and bytes that a folder keeps as spares; the oldest go first."""
+"""The limits on the number and total size of a folder's spares. The oldest are removed first."""
 
 
 class DurableFolder:
-    """For one thread. Every method may raise OSError."""
+    """A folder of atomically written files. It is not thread-safe, and every method may raise OSError."""
 
     def __init__(self, path: Path) -> None:
         path.mkdir(parents=True, exist_ok=True)
@@ -29,16 +30,16 @@ class DurableFolder:
         self._spare_numbers = count()
         self.written_bytes = 0
         self._spares: dict[str, int] = {}
-        """Name -> bytes, oldest first."""
+        """The size of each spare by its file name, oldest first."""
         self._unsynced_spares: set[str] = set()
         """Spares that may still have their old name on the disk."""
 
     def names(self) -> list[str]:
-        """Of all files but this object's spares."""
+        """Return the names of all files, except the spares that this object keeps."""
         return [name for name in os.listdir(self._path) if name not in self._spares]
 
     def write(self, name: str, content: bytes | memoryview, header: bytes = b"") -> None:
-        """The file appears whole or not at all; its name is durable after `sync`. head: goes before the content."""
+        """Write `header` and then `content` to a file atomically. Its name is durable only after `sync`."""
         if not header and is_large(len(content)) and link_mapped_file(content, Path(self._path + name), 0o600):
             return
         temporary = self._path + (self._take_spare(len(content)) or f"{name}.part")
@@ -70,7 +71,10 @@ class DurableFolder:
             os.unlink(self._path + name)
 
     def recycle(self, name: str) -> None:
-        """Make a spare of a file that nobody reads any more. One with a second name, as in a backup by hard links, is removed instead."""
+        """Turn a file that nobody reads any more into a spare.
+
+        A file with another hard link, such as one from a backup, must not be overwritten and is removed instead.
+        """
         stat = os.stat(self._path + name)
         spare = f"{next(self._spare_numbers)}.spare"
         if stat.st_nlink > 1:
@@ -89,7 +93,7 @@ class DurableFolder:
             self.remove(name)
 
     def _take_spare(self, size_bytes: int) -> str:
-        """A spare of about this size; '' without one."""
+        """Claim a spare of about this size and return its name, if there is one."""
         for name, size in self._spares.items():
             if name not in self._unsynced_spares and size // 2 <= size_bytes <= 2 * size:
                 del self._spares[name]

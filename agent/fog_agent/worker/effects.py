@@ -1,4 +1,7 @@
-"""Effects of the worker's core beside those of its host, performed in order by a shell (threads live, or the simulator)."""
+"""The effects with which WorkerCore asks for I/O, in addition to those that it passes on from its host.
+
+A shell performs them in order: `threads.py` on a real node, or the simulator.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +15,13 @@ from fog_common.wire.control.messages import DesiredJob
 
 
 class PrepareBackend(Struct, frozen=True):
-    """Build the job's backend and run its preflight; ends as on_prepared or on_refused."""
+    """Build the job's backend and run its preflight check, then call `on_prepared` or `on_prepare_failed`."""
 
     desired: DesiredJob
 
 
 class Connect(Struct, frozen=True):
-    """Open the worker's own connection to the broker with these subscriptions; its events come by on_bus."""
+    """Connect the worker to the broker with these subscriptions, and pass the connection's events to `on_bus`."""
 
     filters: tuple[str, ...]
 
@@ -32,24 +35,24 @@ class Unsubscribe(Struct, frozen=True):
 
 
 class AssignSlots(Struct, frozen=True):
-    """Tell the backend the data slots of this table and the job's inputs, before the ops that follow."""
+    """Give the backend the job's inputs and this node's slots (shares of the training data) before any later op."""
 
     desired: DesiredJob
 
 
 class PublishReply(PublishFrame, frozen=True):
-    """The reply to a device. No window bounds these, so a shell whose connection is congested drops them."""
+    """Publish a reply to a device. Replies have no flow control, so a shell drops them when it is congested."""
 
 
 class SubmitLabels(Struct, frozen=True):
-    """A device's message with labels; ends as on_labelled."""
+    """Store the labels that a device has sent, then call `on_feedback_reply`."""
 
     device: str
     payload: bytes
 
 
 class LogMessage(Struct, frozen=True):
-    """One fact for the log."""
+    """Write one line to the worker's log."""
 
     text: str
     warning: bool = False
@@ -62,7 +65,7 @@ class RecordWithheldError(Struct, frozen=True):
 
 
 class LogException(Struct, frozen=True):
-    """An error of this program, for the log."""
+    """Log an unexpected exception with its traceback."""
 
     text: str
     error: Exception

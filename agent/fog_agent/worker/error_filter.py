@@ -1,4 +1,4 @@
-"""Decides which form of an error leaves the node (ADR 75). Pure."""
+"""Decides how much of an error message may leave the node, since it could quote training data (ADR 75)."""
 
 from __future__ import annotations
 
@@ -16,27 +16,31 @@ from fog_common.wire.security.signatures import SealedEnvelope
 from fog_common.wire.text import printable
 
 MAX_SUMMARY_LENGTH: Final = 300
-"""Characters of a text that the coordinator must find again, although reports cut long ones."""
+"""The length limit of a summary. Reports truncate long texts, and the coordinator must still recognise it."""
 
 
 class ErrorFilter:
-    """All errors of one worker's preflight and ops pass through it, before a task or the agent sees them."""
+    """Redacts the errors of one worker's preflight check and ops, before a task or the agent sees them.
+
+    A private job reports only the public part of an error. Other training jobs report a summary that may travel
+    unencrypted. If such a job is sealed (encrypted end to end), the full text is also sent, encrypted for the
+    coordinator. Serving jobs and simulations that are not private report the full text.
+    """
 
     def __init__(self, setup: WorkerSetup) -> None:
         self._privacy_budgets, self._simulated = setup.privacy_budgets, setup.backend == "simulated"
         self._full_text_by_summary: dict[str, str] = {}
         self.sealed_envelope: SealedEnvelope | UnsetType = UNSET
-        """See WorkerState.error_details."""
+        """The full texts of recent errors, encrypted for the coordinator. See WorkerState.error_details."""
 
     def redact(self, text: str, job: DesiredJob, keys: IdentityKeys | None) -> str:
-        """Return the text that may travel in the clear. keys: the node's, in a sealed job."""
+        """Return the text that may travel unencrypted. `keys` are the node's keys if the job is sealed."""
         problem, full_text = as_problem(text), str(text)
         if is_private(job, self._privacy_budgets):
             hint = f"{RUN_CHECK_HINT}, or simulate without privacy.dp" if self._simulated else RUN_CHECK_HINT
             return full_text if problem.public == full_text else f"{problem.public}; {hint}"
-        if (
-            self._simulated or job.deployment is not None or problem.unsealed == full_text
-        ):  # a client needs to know why its request has failed
+        # A serving job withholds nothing, because a client needs to know why its request has failed.
+        if self._simulated or job.deployment is not None or problem.unsealed == full_text:
             return full_text
         if keys is None or job.grant is None:
             return f"{problem.unsealed}; {RUN_CHECK_HINT}"

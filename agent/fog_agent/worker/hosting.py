@@ -1,4 +1,8 @@
-"""The host of one job on one node, its ops and its slots, for the live worker and the simulator."""
+"""Opens a job's host and runs its ops. Both the real worker and the simulator use these functions.
+
+The *host* is the runtime that runs the state machines of one job's tasks on one node. An *op* is a named tensor
+computation that a task asks the backend for, and a *slot* is a numbered share of the job's training data.
+"""
 
 from __future__ import annotations
 
@@ -47,17 +51,17 @@ from fog_learning.validation.job_reader import resolve_method
 
 
 class NoiseReporter(Protocol):
-    """What a report needs of `fog_learning.privacy.guard.PrivacyGuard`."""
+    """The part of `fog_learning.privacy.guard.PrivacyGuard` that a worker's report needs."""
 
     noise: tuple[NoiseSetting, ...]
 
 
 class PreparedJob(Struct, frozen=True):
-    """Parts that a shell builds for a job, from which the core opens the host."""
+    """The parts that the worker builds for a job before WorkerCore can open its host."""
 
     job: JobFile
     backend: Backend
-    """After its preflight."""
+    """The backend, which has passed its preflight check."""
     disk: Disk
     checkpoint_index: CheckpointIndex
     speed_gauges: dict[str, float] = {}
@@ -89,7 +93,7 @@ def _cached_program(
     checkpoint_every_s: float,
     replicate_first: bool,
 ) -> Program:
-    """One for all hosts of a simulated fleet."""
+    """Build a Program. It is cached so that all hosts of a simulated fleet share one."""
     machines = {role.name: role.machine for role in roles}
     aggregating_roles = frozenset(role.name for role in roles if role.light and role.stateful and not lockstep)
     saves_calls = "server" in aggregating_roles and not (compressed or checkpoint_every_s)
@@ -111,14 +115,16 @@ def _cached_program(
 
 
 def program_of(job: JobFile, withhold: tuple[Statistic, ...] = ()) -> Program:
-    """Return the part of the job's method that a host needs. withhold: as in the node's policy."""
+    """Return the part of the job's method that a host needs.
+
+    `withhold` lists what the node's policy keeps on the node. Its value "own_model" means the personalised model.
+    """
     method = method_of(job)
     collection_policy = (
         None if (policy := personalised_model_terms(job)) is None else replace(policy, withheld="own_model" in withhold)
     )
-    needs_newer_format = job.compression is not None and (
-        job.rounds is not None or method.name == "fog"
-    )  # see fog_learning.migrations
+    # fog_learning.migrations describes the checkpoint formats.
+    needs_newer_format = job.compression is not None and (job.rounds is not None or method.name == "fog")
     return _cached_program(
         method.roles,
         method.messages,
@@ -133,7 +139,7 @@ def program_of(job: JobFile, withhold: tuple[Statistic, ...] = ()) -> Program:
 
 
 def migrate_checkpoint(job: JobFile, codebook: MethodCodec, record: CheckpointRecord) -> CheckpointRecord:
-    """Return a checkpoint from the disk in the present format. FormatError if the method cannot go on from it."""
+    """Convert a stored checkpoint to the current format. Raise FormatError if the method cannot resume from it."""
     try:
         if record.format < codebook.format:
             from fog_learning.migrations import convert_checkpoint  # imports five methods, which few workers need
@@ -146,7 +152,11 @@ def migrate_checkpoint(job: JobFile, codebook: MethodCodec, record: CheckpointRe
 
 
 def open_host(setup: WorkerSetup, desired: DesiredJob, prepared: PreparedJob, sealer: Sealer | None) -> Host:
-    """Build the job's host on this node. ConfigError if the method does not take the job, or cannot go on from a checkpoint on the disk."""
+    """Build the job's host on this node.
+
+    Raises:
+        ConfigError: The method rejects the job, or cannot resume from a checkpoint on disk.
+    """
     job, name = prepared.job, desired.job
     method, plan = resolve_method(job)
     program = program_of(job, setup.withhold)
@@ -155,7 +165,7 @@ def open_host(setup: WorkerSetup, desired: DesiredJob, prepared: PreparedJob, se
     blobs = BlobTable(prepared.disk)
     peer_count = max(desired.placement.slots + 1, len(desired.placement.tasks))
     limits = TransferLimits(chunk_bytes=setup.chunk_bytes, window_chunks=max(2, min(32, 900 // peer_count)))
-    if setup.memory_bytes:  # one peer may fill half of it with messages
+    if setup.memory_bytes:  # one peer's messages may take up to half of the worker's memory
         limits, program = (
             replace(limits, peer_bytes=setup.memory_bytes // 2),
             replace(program, max_replica_bytes=setup.memory_bytes),
@@ -176,7 +186,11 @@ def open_host(setup: WorkerSetup, desired: DesiredJob, prepared: PreparedJob, se
 
 
 def preflight(job: JobFile, backend: Backend, roles: Collection[str] | None = None) -> list[str]:
-    """The problems that the backend finds, or else the trials of these roles (None: all), each a sentence for a person."""
+    """Check that the backend can run the job, and return the problems as sentences for the user.
+
+    If the backend finds none itself, the dry-run op (`Role.trial`) of each role in `roles` is run. None means all
+    roles.
+    """
     if problems := backend.preflight():
         return problems
     for role in method_of(job).roles:
@@ -189,7 +203,11 @@ def preflight(job: JobFile, backend: Backend, roles: Collection[str] | None = No
 
 
 def plane_of(route: topics.Route, host: Host, tier: str) -> str:
-    """The plane of a received frame; between sites it is `up` if the sender's tier is not above this node's."""
+    """Return the traffic category under which a received frame is counted.
+
+    It is "d2d" (device to device) within a site, and "cast" for a broadcast. A frame between sites is "up" unless the
+    sender's tier is above this node's, and then it is "down".
+    """
     if route.plane in {"d2d", "cast"}:
         return route.plane
     sender_tier = (
@@ -201,7 +219,10 @@ def plane_of(route: topics.Route, host: Host, tier: str) -> str:
 
 
 def dropped_frame_warnings(host: Host, node: str, reason: str | None) -> list[LogMessage]:
-    """A line of the log about frames of that node that are dropped: at the 8th, 16th, 32nd … why: of this frame; None if it was taken."""
+    """Return a warning for the 8th, 16th, 32nd and so on of the frames from `node` that were dropped.
+
+    `reason` says why the current frame was dropped, and is None if it was accepted.
+    """
     count = host.endpoint.rejected_by_node.get(node, 0)
     if not reason or count < 8 or count.bit_count() > 1:
         return []
@@ -209,7 +230,7 @@ def dropped_frame_warnings(host: Host, node: str, reason: str | None) -> list[Lo
 
 
 def slots_of(desired: DesiredJob, node: str) -> tuple[dict[str, int], int]:
-    """(task -> slot of the node's data tasks, number of slots in the job's roster)."""
+    """Return the slot of each task on this node that has one, and the total number of slots in the job."""
     slot_holders = [peer for peer in desired.placement.tasks if peer.slot >= 0]
     return {peer.task: peer.slot for peer in slot_holders if peer.node == node}, desired.placement.slots or len(
         {peer.slot for peer in slot_holders}
@@ -219,7 +240,11 @@ def slots_of(desired: DesiredJob, node: str) -> tuple[dict[str, int], int]:
 def disclosable_examples(
     examples: ExampleSummary | None, setup: WorkerSetup, desired: DesiredJob | None
 ) -> ExampleSummary | None:
-    """The examples with the rows of the node's own slots (simulated nodes share a backend), and their class counts unless its policy withholds them."""
+    """Return the part of the summary of the training examples that this node reports.
+
+    It covers only the node's slots, which matters because simulated nodes share a backend. Class counts are left out if
+    the node's policy withholds them.
+    """
     if examples is None:
         return None
     local_slots = () if desired is None else slots_of(desired, setup.node)[0].values()
@@ -246,7 +271,10 @@ def warnings_of(backend: Backend, setup: WorkerSetup, desired: DesiredJob) -> li
 
 
 def disclosable_metrics(metrics: Metrics, op: Op | None, setup: WorkerSetup) -> Metrics:
-    """The numbers of an op, without those that the node's policy withholds."""
+    """Return an op's metrics without those that the node's policy withholds.
+
+    `op.tells` is the kind of statistic that the metrics disclose, and "rating" stands for evaluation results.
+    """
     if op is None or op.tells is None:
         return metrics
     if op.tells in setup.withhold:
@@ -257,7 +285,7 @@ def disclosable_metrics(metrics: Metrics, op: Op | None, setup: WorkerSetup) -> 
 
 
 def op_params(host: Host, compute: Compute) -> dict[str, Any]:
-    """The numbers of an op, with the group of its task."""
+    """Return an op's params, with the model group of its task added if it has one."""
     return with_model_group(compute.params, host.table.peers.get(compute.task))
 
 
@@ -275,9 +303,18 @@ def run_op(
     *,
     on_begun: Callable[[Compute], None] | None = None,
 ) -> OpResult:
-    """Run an op on the values of its refs, and store its outputs. files: of the node; logs: by task. OpError for a person, whatever went wrong.
+    """Run an op on the values that its refs point to, and store its outputs in the host.
 
-    on_begun: is called once an op that consumes an input has its values.
+    Args:
+        files: The node's file store, for ops that use files.
+        logs: Returns the log of a task, for ops that use one.
+        on_begun: Called once an op that consumes an input has fetched its values.
+
+    Returns:
+        The op's outputs and its metrics.
+
+    Raises:
+        OpError: Anything went wrong. Its text is meant for the user.
     """
     reads_rows = True
     try:

@@ -1,4 +1,4 @@
-"""Lines of a worker's log on its tasks and problems, made from its successive reports. Pure."""
+"""Derives log lines about a worker's tasks and problems by comparing its successive reports."""
 
 from __future__ import annotations
 
@@ -8,19 +8,21 @@ from fog_agent.worker.effects import LogMessage
 from fog_common.wire.control.messages import TaskState, WorkerState
 
 MIN_LOG_INTERVAL_S: Final = 10.0
-"""Least time between two lines on the round of a task, and between two sets of problems."""
+"""The minimum time between two lines about a task's round, and between two lists of problems."""
 
 
 class ProgressLog:
+    """Remembers what has been logged, so that only changes are logged."""
+
     def __init__(self) -> None:
         self._last_logged: dict[str, tuple[TaskState, float]] = {}
-        """Task -> (its state, the time) at its last line."""
+        """For each task, its state and the time when its last line was logged."""
         self._problems: tuple[str, ...] = ()
         self._problems_logged_at = -MIN_LOG_INTERVAL_S
         self._started = False
 
     def messages_for(self, now: float, state: WorkerState) -> list[LogMessage]:
-        """The news of a report."""
+        """Return the log lines for what is new in this report."""
         tasks = {task.task: task for task in state.tasks if task.since_view}
         messages = [LogMessage(f"{name} no longer runs here") for name in self._last_logged if name not in tasks]
         if not self._started and state.phase == "ready" and "cpu_seconds" in state.counters:

@@ -1,7 +1,9 @@
-"""The fixed cost of a message on this node, measured at preflight: two hosts in this process send a small blob back and forth.
+"""Measures the fixed CPU cost of one message on this node, during the preflight check.
 
-A message takes the whole way of a job's messages: machine, hash, frames, the MQTT client, the broker, the acknowledgement, and the thread of the
-op that it starts. Only this process's processor time counts; the agent measures the link's round trip (fog_agent.daemon.link_probes).
+Two hosts (task runtimes) in this process send a small blob back and forth. Each message takes the same path as a job's
+messages: the task's state machine, hashing, framing, the MQTT client, the broker, the acknowledgement, and the thread
+of the op that it starts. Only this process's CPU time counts. The agent measures the link's round-trip time separately
+(fog_agent.daemon.link_probes).
 """
 
 from __future__ import annotations
@@ -32,9 +34,9 @@ from fog_common.wire.control.messages import DesiredJob, Placement
 PROBE_MESSAGES: Final = 12
 BLOB_BYTES: Final = 64
 TIMEOUT_S: Final = 1.0
-"""Longest wait for the connection and all messages; a slow link carries fewer."""
+"""The time limit for connecting and exchanging all messages. On a slow link, fewer messages are measured."""
 _PROBE_NAME: Final = "rally"
-"""Of the fleet, the site, the job, the role and the op."""
+"""The placeholder name of the probe's fleet, site, job, role and op."""
 _PEER_OF: Final = {"ping": "pong", "pong": "ping"}
 _Inbox = queue.SimpleQueue[BusEvent | Compute]
 
@@ -44,6 +46,8 @@ class _ProbeMessage(Struct, frozen=True, tag="Ball"):
 
 
 class _EchoMachine(Machine):
+    """A task that runs an op for each message it receives, and sends the result back to its peer."""
+
     peer_task: str = field(name="other")
 
     def step(self, event: Event, now: float) -> list[Command]:
@@ -71,9 +75,10 @@ def measure_message_seconds(
     clock: Callable[[], float] = time.process_time,
     timeout_s: float = TIMEOUT_S,
 ) -> float | None:
-    """Processor seconds of one message in its sender and its receiver together, the median of up to MESSAGES; None if none arrived in time.
+    """Return the CPU seconds of one message, for its sender and receiver together.
 
-    topic: on which this node reaches itself; the name of a host is appended to its last level.
+    The result is the median of up to PROBE_MESSAGES messages, or None if none arrived in time. `topic` is a topic on
+    which this node can reach itself. Each host's name is appended to its last level.
     """
     inbox: _Inbox = queue.SimpleQueue()
     with closing(connect(inbox.put)) as bus, ThreadPoolExecutor(1, "rally") as executor:

@@ -1,4 +1,4 @@
-"""Ops between the worker's core, which adds and withdraws them, and the thread that runs them."""
+"""The queue of ops (tensor computations) between the worker's core and the thread that runs them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fog_common.runtime.effects import Compute
 
 
 class OpSucceeded(Struct, frozen=True):
-    """An op ended. seconds: its duration."""
+    """An op has completed. It took `seconds`."""
 
     compute: Compute
     outputs: dict[str, Any]
@@ -21,14 +21,14 @@ class OpSucceeded(Struct, frozen=True):
 
 
 class OpErrored(Struct, frozen=True):
-    """An op raised an error. why: its text."""
+    """An op has raised an error, whose text is `reason`."""
 
     compute: Compute
     reason: str
 
 
 class OpQueue:
-    """Ops in order; one that has not begun can be withdrawn. Any thread may call any method."""
+    """A thread-safe FIFO queue of ops, from which an op can be withdrawn until it starts."""
 
     def __init__(self) -> None:
         self._waiting: deque[Compute] = deque()
@@ -41,13 +41,13 @@ class OpQueue:
             self._changed.notify()
 
     def get(self) -> Compute | None:
-        """The next op to run; blocks until there is one. None once the queue is closed."""
+        """Wait for the next op and return it. Return None once the queue is closed."""
         with self._changed:
             self._changed.wait_for(lambda: self._waiting or self._closed)
             return None if self._closed else self._waiting.popleft()
 
     def withdraw(self, serial: int) -> Compute | None:
-        """The op with this serial, which now never runs; None if it has begun."""
+        """Remove and return the op with this serial number. Return None if it is no longer waiting."""
         with self._changed:
             withdrawn = next((compute for compute in self._waiting if compute.serial == serial), None)
             if withdrawn is not None:
@@ -55,7 +55,7 @@ class OpQueue:
             return withdrawn
 
     def close(self) -> None:
-        """End the queue and drop the waiting ops."""
+        """Close the queue. The waiting ops never run."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()

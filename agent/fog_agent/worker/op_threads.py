@@ -1,6 +1,8 @@
-"""The threads on which a live worker's ops run: one for the ordinary ops, one for those aside, and for short ones the thread that has asked.
+"""Decides on which thread each op (tensor computation) of a worker runs.
 
-Waking another thread and being woken by it takes longer than a small model computes (ADR 32).
+Ordinary ops run in order on one thread. Ops that are marked `concurrent`, such as loading a model, run on a second one,
+named "aside". A very short op runs inline, on the thread that received the request, because waking another thread and
+being woken by it takes longer than running a small model (ADR 32).
 """
 
 from __future__ import annotations
@@ -15,16 +17,19 @@ from fog_agent.worker.op_queue import OpErrored, OpQueue, OpSucceeded
 from fog_common.runtime.effects import Compute
 
 MAX_INLINE_S: Final = 0.00075
-"""Longest time for which an op is expected to keep the thread that has asked."""
+"""An op runs inline only if it is expected to take at most this many seconds."""
 MAX_BUS_INLINE_S: Final = 0.002
-"""The same for the bus's thread, on which no deadline waits."""
+"""The same limit for the MQTT thread. It is higher because no deadline depends on that thread."""
 
 CallSoon = Callable[[Callable[[], None]], object]
-"""Lets the present thread call a function once it has done what is ready, as `call_soon` of an event loop does."""
+"""Schedules a function on the current thread for when its ready work is done, like an event loop's `call_soon`."""
 
 
 class InlineRunner(NamedTuple):
-    """A thread that computes ops up to `max_op_s` itself. again: also the op that the end of one begins."""
+    """A thread that offers to run ops itself if they are expected to take at most `max_op_s`.
+
+    With `runs_follow_up_ops`, the offer also holds for an op that starts when the previous one completes.
+    """
 
     call_soon: CallSoon
     max_op_s: float = MAX_INLINE_S
@@ -32,23 +37,27 @@ class InlineRunner(NamedTuple):
 
 
 class OpExecutor:
-    """Its methods are called under the worker's lock."""
+    """Runs each op inline or on one of two threads. Its methods must be called under the worker's lock."""
 
     def __init__(
         self,
         run: Callable[[Compute], OpSucceeded | OpErrored],
         on_end: Callable[[OpSucceeded | OpErrored, InlineRunner | None], None],
     ) -> None:
-        """run, on_end: are called without that lock."""
+        """`run` computes an op, and `on_end` receives its outcome. Both are called without the worker's lock."""
         self._run, self._on_end = run, on_end
         self._queues: dict[bool, OpQueue] = {}
-        """By Compute.concurrent."""
+        """The queue of each thread, by the value of `Compute.concurrent`."""
         self._timed_refs: object = None
         self._seconds_per_flop = math.inf
-        """The refs of the last op that told its FLOPs, and the seconds of one FLOP on these."""
+        """The estimated time per FLOP for ops on `_timed_refs`, the refs of the last op that declared its FLOPs."""
 
     def put(self, compute: Compute, inline_runner: InlineRunner | None = None) -> None:
-        """lender: the present thread, if it may compute; only for a task that has one ordinary op at a time."""
+        """Schedule an op.
+
+        `inline_runner` is the current thread, if it may run the op itself. Pass it only for a task that has one
+        ordinary op at a time.
+        """
         if (
             inline_runner is not None
             and compute.refs == self._timed_refs
@@ -66,7 +75,7 @@ class OpExecutor:
         queue.put(compute)
 
     def withdraw(self, serial: int) -> Compute | None:
-        """See OpQueue."""
+        """Remove and return the op with this serial number. Return None if it is not waiting in a queue."""
         return next(filter(None, (queue.withdraw(serial) for queue in self._queues.values())), None)
 
     def close(self) -> None:
@@ -80,7 +89,8 @@ class OpExecutor:
     def _execute(self, compute: Compute, inline_runner: InlineRunner | None) -> None:
         outcome = self._run(compute)
         if isinstance(outcome, OpSucceeded) and (flops := _flops(compute)):
-            # The estimate falls at once and rises slowly: the fixed cost of a small op would make a full batch seem long.
+            # The estimate falls at once but rises slowly. Otherwise the fixed cost of one small op would make a full
+            # batch seem too long to run inline.
             self._seconds_per_flop = min(
                 outcome.seconds / flops, 1.1 * self._seconds_per_flop if compute.refs == self._timed_refs else math.inf
             )
@@ -89,5 +99,5 @@ class OpExecutor:
 
 
 def _flops(compute: Compute) -> float:
-    """0 if unknown, and for an op aside."""
+    """Return the FLOPs that an op declares, or 0 if it declares none or is concurrent."""
     return 0.0 if compute.concurrent else float(compute.params.get("flops", 0.0))

@@ -1,4 +1,4 @@
-"""Local requests that wait for their replies, in the live worker and the simulated one."""
+"""Tracks the local inference requests that wait for a reply, in both the real and the simulated worker."""
 
 from __future__ import annotations
 
@@ -14,11 +14,14 @@ NOT_SERVING_REFUSAL: Final = InferRefusal(
 
 
 class PendingRequests:
+    """The callbacks of the open requests, by request id."""
+
     def __init__(self) -> None:
         self._callbacks: dict[int, Callable[[InferReply], object]] = {}
         self._last_request_id = 0
 
     def register(self, on_reply: Callable[[InferReply], object]) -> int:
+        """Store the callback of a new request, and return the request's id, which is positive."""
         self._last_request_id += 1
         self._callbacks[self._last_request_id] = on_reply
         return self._last_request_id
@@ -27,6 +30,6 @@ class PendingRequests:
         self._callbacks.pop(respond.request_id)(respond.message or NOT_SERVING_REFUSAL)
 
     def refuse_all(self) -> None:
-        """The worker has ended."""
+        """Refuse all open requests, because the worker has ended."""
         for request_id in list(self._callbacks):
             self.resolve(Respond(request_id, None))

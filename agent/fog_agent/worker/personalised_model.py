@@ -1,4 +1,7 @@
-"""The file of a model that stays on its node (`own_models.to: nodes`), for the live worker and the simulator."""
+"""Writes a personalised model that stays on its node, as the job key `own_models.to: nodes` asks.
+
+Both the real worker and the simulator use this module.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +24,11 @@ from fog_learning.models.groups import job_for_group
 
 
 def write_model(setup: WorkerSetup, name: str, content: bytes) -> None:
-    """Write STATE_DIR/models/NAME.safetensors, which the agent never deletes. OSError if the disk is full.
+    """Write STATE_DIR/models/NAME.safetensors, which the agent never deletes.
 
-    FormatError if a model of an unknown format version has that name.
+    Raises:
+        OSError: The file cannot be written, for example because the disk is full.
+        FormatError: A model with an unknown format version already has this name.
     """
     from fog_learning.serving.results.result_file import check_replaceable
 
@@ -41,7 +46,12 @@ def store_personalised_model(
     compute: Compute,
     write: Callable[[str, bytes], None],
 ) -> OpResult:
-    """The op KEEP. write: makes the file durable, under the name JOB, or JOB.slot-N for a further slot of the node. OpError, whatever went wrong."""
+    """Run the op KEEP_MODEL_OP, which packs a task's personalised model into a file.
+
+    The op's ref "own" holds the personalised weights, and "shared", if present, those that all nodes share. `write`
+    stores the file durably under the name JOB, or JOB.slot-N for an additional slot (share of the data) on this node.
+    Any failure is raised as OpError.
+    """
     from fog_learning.core.model_card import job_card, pack_personalised_model
     from fog_learning.data.scaling import scale_from_moments
 

@@ -1,4 +1,4 @@
-"""The errors of HTTP requests."""
+"""The error with which an inference request is rejected, over HTTP or MQTT."""
 
 from __future__ import annotations
 
@@ -17,10 +17,13 @@ _STATUS: Final = {"unauthorized": 401, "unsupported": 415} | {
 
 
 class HttpError(WireError):
-    """Only its client reads the text; no log does."""
+    """An error with an HTTP status. Its text goes only to the client, and is never logged."""
 
     def __init__(self, reason: str, message: str, status: int = 0, headers: Mapping[str, str] | None = None) -> None:
-        """reason: by which it is counted (fog_common.telemetry.inference_counters). status: 0 = the usual one of the reason."""
+        """Create an error that is counted under `reason` (see fog_common.telemetry.inference_counters).
+
+        If `status` is 0, the default status for that reason is used.
+        """
         super().__init__(printable(message, 1000), reason)
         self.status = status or _STATUS[reason]
         self.headers = headers

@@ -1,9 +1,13 @@
-"""Forks workers from one process that has imported torch already: 16 of them in 0.3 s instead of 17 s, at a fraction of the memory.
+"""A fork server that starts workers from one process that has already imported torch.
 
-    python -m fog_agent.worker.spawner --socket PATH        (prints `ready`; ends, with its workers, when its standard input closes)
+It starts 16 workers in 0.3 s instead of 17 s, and they need a fraction of the memory.
 
-A spawner serves one agent (`warm_spawner: true`), or several on one machine, as in a demo (`spawner: PATH`). It stays single-threaded,
-because a fork inherits the locks of other threads for ever. The protocol is in fog_agent.shared.spawner_connection.
+    python -m fog_agent.worker.spawner --socket PATH
+
+The spawner prints `ready` once it can fork. When its standard input closes, it exits and kills its workers. It serves
+one agent (`warm_spawner: true`), or several agents on one machine, as in a demo (`spawner: PATH`). It must stay
+single-threaded, because a lock that another thread holds during a fork stays locked in the child for ever. The protocol
+is described in fog_agent.shared.spawner_connection.
 """
 
 from __future__ import annotations
@@ -27,7 +31,7 @@ from fog_common.system.die_with_parent import die_with_parent, raise_oom_score
 
 
 class Spawner:
-    """One listening socket, one connection per worker, one child per connection."""
+    """Listens on a Unix socket, and forks one worker for each connection. Closing the connection kills the worker."""
 
     def __init__(self, path: str, work: Callable[[int], int], parent_fd: int) -> None:
         self._worker_main = work
@@ -90,7 +94,7 @@ class Spawner:
             self._selector.register(connection, selectors.EVENT_READ)
 
     def _on_readable(self, connection: socket.socket) -> None:
-        """Take a request, or the end of a connection."""
+        """Handle a fork request, or the end of a connection."""
         try:
             request, fds, _, _ = socket.recv_fds(connection, 64, 2)
         except OSError:
@@ -119,7 +123,7 @@ class Spawner:
             connection.sendall(REPLY_FORMAT.pack(b"P", pid))
 
     def _run_child(self, sock_fd: int, log_fd: int) -> None:
-        """Run the worker in the child; never returns."""
+        """Run the worker in the forked child. This never returns."""
         code = 1
         try:
             die_with_parent(self._pid)
@@ -169,9 +173,9 @@ class Spawner:
 
 
 def warm_up() -> None:
-    """Import the modules of every worker, without starting a thread."""
+    """Import the modules that every worker needs, without starting a thread."""
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # otherwise numpy starts threads, which do not survive a fork
-    gc.disable()  # imports make many objects, and all of them stay
+    gc.disable()  # imports create many objects and no garbage, so collecting would only waste time
     import fog_agent.worker.threads  # noqa: F401
 
     if importlib.util.find_spec("torch") is not None:
@@ -203,14 +207,13 @@ def main(argv: list[str] | None = None) -> int:
     )
     parser.add_argument("--socket", required=True, type=Path, help="Unix socket to listen on")
     arguments: Any = parser.parse_args(argv)
-    spawner = Spawner(
-        str(arguments.socket), _run_worker, sys.stdin.fileno()
-    )  # it listens already: an early client waits in the backlog
+    # Listen before the slow imports, so that an early client waits in the socket's backlog.
+    spawner = Spawner(str(arguments.socket), _run_worker, sys.stdin.fileno())
     warm_up()
     print("ready", flush=True)  # noqa: T201 - the parent waits for this line
     try:
         spawner.run()
-    except OSError as error:  # each worker needs a connection here
+    except OSError as error:  # for example, no file descriptor is left for another connection
         sys.exit(f"the spawner and its workers end: {error.strerror or error}")
     return 0
 

@@ -1,4 +1,7 @@
-"""A task's log on this node's disk: one file per entry, `NUMBER.entry`, which begins with the crc32 of its number and content."""
+"""Stores a task's log on this node's disk. This is a log of numbered binary entries, not of text lines.
+
+Each entry is one file, `NUMBER.entry`, which begins with a CRC-32 of its number and content.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ _CHECKSUM_BYTES: Final = 4
 
 
 class LogFolder:
-    """A TaskLog, for one thread. No method raises OSError."""
+    """The TaskLog of one task, kept in a folder. It is not thread-safe, and no method raises OSError."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -43,7 +46,7 @@ class LogFolder:
             ]:
                 for entry_number in superseded:
                     folder.remove(_entry_name(entry_number))
-                folder.sync()  # no power cut leaves an undone entry behind the new one
+                folder.sync()  # so that a power cut cannot bring back a removed entry after the new one
             folder.write(_entry_name(number), memoryview(content), _checksum(number, content))
             folder.sync()
         except OSError:
@@ -68,7 +71,7 @@ class LogFolder:
         return sorted(int(match[1]) for name in self._folder().names() if (match := _ENTRY_NAME.fullmatch(name)))
 
     def _folder(self) -> DurableFolder:
-        """The folder, without the torn files and spares of an earlier process."""
+        """Return the folder. On first use, remove the partial and spare files that an earlier process has left."""
         if self._open_folder is None:
             folder = DurableFolder(self._path)
             for name in folder.names():

@@ -1,10 +1,13 @@
-"""The worker's live shell: owns the backend, a connection to the broker, and the threads around the core.
+"""The worker's shell on a real node: the threads, backend and broker connection around WorkerCore.
 
-    python -m fog_agent.worker --fd N        (N: socket to the daemon; the worker ends when it closes)
+    python -m fog_agent.worker --fd N
 
-There is one thread each for the bus, for ops, for the disk and for frames of the daemon. The first three pass their events to the core
-themselves, one at a time, and perform its effects (ADR 26). The main thread does so for timers and for the frames of the daemon.
-A worker that serves takes requests on the thread that asks, and has further ways to run ops (fog_agent.worker.op_threads).
+N is a socket to the agent's daemon, and the worker exits when it closes.
+
+There is one thread each for the bus (the MQTT connection), for ops, for the disk and for reading the daemon's frames.
+The first three pass their events to the core themselves, under one lock, and then perform its effects (ADR 26). The
+main thread does the same for timers and for the daemon's frames. A serving worker handles each request on the thread
+that received it, and may run short ops there too (fog_agent.worker.op_threads).
 """
 
 from __future__ import annotations
@@ -101,7 +104,11 @@ if TYPE_CHECKING:
 def measure_speed_gauges(
     setup: WorkerSetup, backend: Backend, folder: Path, connect: Callable[[OnEvent], Bus]
 ) -> dict[str, float]:
-    """Gauges for placement: the standard op, slowed by `duty` and the CPU quota, a message and a Save; {} if the backend measures nothing."""
+    """Measure this node's speed, and return it as the gauges that placement uses.
+
+    They cover a benchmark op, scaled by the node's duty cycle and CPU quota, one message and one checkpoint. The result
+    is empty if the backend does not measure its speed.
+    """
     full_speed, quota = backend.speed(), hardware_probes.cpu_quota()
     if full_speed is None:
         return {}
@@ -121,27 +128,34 @@ log = logging.getLogger(__name__)
 keep_old_names(__name__)
 
 RSS_READ_INTERVAL_S: Final = 1.0
-"""Seconds between two reads of the resident memory: reports of short rounds are frequent, and the read is their most expensive part."""
+"""The minimum seconds between two reads of the resident memory.
+
+Short rounds cause frequent reports, and this read is the most expensive part of a report.
+"""
 OPEN_FILES_LIMIT: Final = 16_384
 MAX_INLINE_FLUSH_BYTES: Final = 16 << 10
-"""Frames up to this sum are written by the thread that has made them: waking the bus's thread takes longer."""
+"""Frames up to this total size are sent by the thread that made them, which is faster than waking the bus."""
 CONGESTED_BYTES: Final = 4_000_000
-"""While so much waits for the broker, replies to devices are dropped."""
+"""While more than this many bytes are queued for the broker, replies to devices are dropped."""
 
 
 class DaemonGone(Struct, frozen=True):
-    """The socket closed."""
+    """The socket to the daemon has closed."""
 
 
 class FeedbackReply(Struct, frozen=True):
-    """The monitor's reply to a device."""
+    """The monitor's reply to a device that has sent labels."""
 
     device: str
     reply: bytes
 
 
 class Worker:
-    """One worker process: performs the core's effects and passes events to it."""
+    """One worker process. It passes events to WorkerCore, and performs the effects that come back.
+
+    Only the thread that holds `_core_lock` may step the core. If a step raises on any thread, the worker accepts no
+    more events, refuses its open requests, and raises the error again on the main thread, which ends the process.
+    """
 
     def __init__(self, sock: socket.socket, setup: WorkerSetup) -> None:
         self._progress_log = ProgressLog()
@@ -154,24 +168,27 @@ class Worker:
         self._sock = sock
         self._setup = setup
         self._inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        """For the main thread: frames of the daemon, errors of other threads, and None when the timer is due earlier."""
+        """The main thread's queue: frames from the daemon, replies of the monitor and errors of other threads.
+
+        None wakes the main thread when the core's timer has moved to an earlier time.
+        """
         self._core_lock = threading.Lock()
-        """Held by the thread that works on the core."""
+        """Held by the thread that is using the core."""
         self._wakes_at = 0.0
-        """Time until which the main thread sleeps."""
+        """The time until which the main thread sleeps."""
         self._op_executor = OpExecutor(self._run_op, self.handle)
         self._files = FolderFileStore.in_state_dir(Path(setup.state_dir))
         self._pending_requests = PendingRequests()
         self._last_trimmed_versions = ServedVersions()
-        """The one after which freed memory was last returned."""
+        """The served versions at the time when freed memory was last returned to the operating system."""
         self._cached_rss = (0.0, -inf)
-        """(resident bytes, time of the read)."""
+        """The resident memory in bytes, and the time when it was read."""
         self._bus: MqttBus | None = None
         self._link_stats: LinkStats | None = None
-        """The last measurement that the core was given."""
+        """The last link measurement that was passed to the core."""
         self._link_terms = LinkLimits()
         self._probe_buses: list[MqttBus] = []
-        """Connections that have measured the cost of a message."""
+        """The connections that were used to measure the cost of a message. Their bytes are reported too."""
         self._prepared: PreparedJob | None = None
         self._checkpoint_thread: CheckpointThread | None = None
         self._spill_folder: SpillFolder | None = None
@@ -184,7 +201,7 @@ class Worker:
     # -- life ------------------------------------------------------------------------------
 
     def run(self) -> int:
-        """Run until the daemon sends Stop or is gone; returns 0, or 3 if another worker holds the job's folder."""
+        """Run until the daemon sends Stop or is gone. Return 0, or 3 if another worker holds the job's folder."""
         threading.Thread(target=self._read_pipe, name="pipe", daemon=True).start()
         try:
             self._store = CheckpointStore(self._setup.state_dir, self._setup.job)
@@ -207,7 +224,7 @@ class Worker:
         return 0
 
     def _next_item(self) -> Any:
-        """The next item of the inbox; None when the core's timer is due."""
+        """Wait for the next item in the inbox. Return None when the core's timer is due."""
         with self._core_lock:
             self._wakes_at = self.core.next_timer()
         try:
@@ -216,13 +233,20 @@ class Worker:
             return None
 
     def handle(self, item: Any, inline_runner: InlineRunner | None = None) -> None:
-        """Pass an item (None: only time has passed) to the core, then perform its effects. For any thread; an error ends the worker."""
+        """Pass an item to the core, and perform the resulting effects.
+
+        An item of None means that only time has passed. Any thread may call this. An error ends the worker.
+        """
         with self._core_lock:
             if not self._ended.is_set():
                 self._step_or_stop(item, inline_runner)
 
     def _on_bus(self, event: BusEvent) -> None:
-        """In a job that serves, the bus's thread computes one short op after a read; with further ones it might never read again."""
+        """Handle an event on the bus's thread.
+
+        In a serving job, this thread may run one short op after each read. It runs no follow-up ops, or it might never
+        get back to reading.
+        """
         is_serving = isinstance(event, Received) and self.served_versions.model
         self.handle(
             event,
@@ -234,7 +258,7 @@ class Worker:
     def submit_request(
         self, request: InferRequest, on_reply: Callable[[InferReply], None], call_soon: CallSoon | None = None
     ) -> None:
-        """See fog_agent.worker.http.worker_interface."""
+        """Hand a request to the serving task. See `InferenceWorker.submit_request`."""
         with self._core_lock:
             if self._ended.is_set():
                 on_reply(NOT_SERVING_REFUSAL)
@@ -318,9 +342,8 @@ class Worker:
                     case PublishReply() if self._connection.queued_bytes > CONGESTED_BYTES:
                         self.core.on_congested()
                     case PublishFrame(topic, payload, _):
-                        with contextlib.suppress(
-                            TooLarge
-                        ):  # the broker takes less since it is back: its `Connected` follows
+                        # The broker may have a lower limit after a reconnect. A Connected event with it follows.
+                        with contextlib.suppress(TooLarge):
                             self._connection.enqueue(topic, payload, copy=False)
                         published_bytes += len(topic) + len(payload)
                     case Compute():
@@ -368,9 +391,7 @@ class Worker:
         result: PreparedJob | list[str]
         try:
             result = self._build(desired)
-        except (
-            FogError
-        ) as error:  # of the job's file or of a backend that cannot open; a preflight returns its problems
+        except FogError as error:  # the job file is invalid, or the backend cannot be opened
             result = [problem_of(error, reads_rows=False)]
         except Exception as error:  # a broken node must report it instead of restarting for ever
             log.exception("preparing the job failed job=%s", desired.job)
@@ -382,7 +403,7 @@ class Worker:
             self.core.on_prepared(now, result)
 
     def _build(self, desired: DesiredJob) -> PreparedJob | list[str]:
-        """The backend after its preflight, or the problems that the preflight found."""
+        """Build the job's backend and stores. Return them, or the problems that the preflight check has found."""
         METHODS.allow(self._setup.methods)
         setup, job = self._setup, job_from(desired.spec, f"job {desired.job}")
         backend = open_initial_backend(setup, job, desired)
@@ -430,7 +451,7 @@ class Worker:
         return self._probe_buses[-1]
 
     def _connect(self, filters: tuple[str, ...]) -> None:
-        """Start the HTTP server, the thread of Saves and the connection to the broker, for the new host."""
+        """Start the monitor, the HTTP server, the checkpoint thread and the broker connection for the new host."""
         setup, host = self._setup, self.core.host
         assert host is not None
         self._start_monitor(host)
@@ -463,7 +484,7 @@ class Worker:
         self._link_stats = None  # the core gets the new cap with its next event
 
     def _add_link_stats(self, report: StateReport) -> StateReport:
-        """Return the report with the bytes of all connections, and the transfers."""
+        """Return the report with the byte counts of all broker connections and the transfers in progress."""
         stats = LinkStats() if self._bus is None else self._bus.stats
         sent_bytes = stats.sent_bytes + sum(bus.stats.sent_bytes for bus in self._probe_buses)
         received_bytes = stats.received_bytes + sum(bus.stats.received_bytes for bus in self._probe_buses)
@@ -564,9 +585,8 @@ class Worker:
                 frame = None
             if frame is None:
                 self._inbox.put(DaemonGone())
-                threading.Timer(
-                    2.0, os._exit, (1,)
-                ).start()  # an op may block the main thread, but the worker must not outlive its daemon
+                # An op may block the main thread, but the worker must not outlive its daemon.
+                threading.Timer(2.0, os._exit, (1,)).start()
                 return
             self._inbox.put(frame)
 
@@ -603,13 +623,13 @@ class Worker:
                     )
         except OpError as error:
             problem = problem_of(error)
-            if isinstance(error.__cause__, FogError):  # it may quote a cell, and a log travels unsealed
+            if isinstance(error.__cause__, FogError):  # it may quote data, and logs are sent unencrypted
                 log.error("op failed op=%s task=%s: %s", compute.op, compute.task, problem.unsealed)
             else:
                 log.exception("op failed op=%s task=%s", compute.op, compute.task)
             return OpErrored(compute, problem)
         busy_s, duty = clock() - started_at, self._setup.duty
-        if not self._setup.shares_machine:  # a night's pause says nothing of the node's speed
+        if not self._setup.shares_machine:  # time spent paused by the throttle says nothing about the node's speed
             busy_s = max(0.0, busy_s - (self._pacer.paused_s - paused_before_s))
         if duty < 1.0:
             self._ended.wait(busy_s * (1.0 / duty - 1.0))
@@ -617,12 +637,12 @@ class Worker:
 
 
 def _op_time() -> float:
-    """CPU seconds of this thread, and of the process of a Learner or a provider for which it waits."""
+    """Return the CPU seconds of this thread, plus those of the child processes that run a Learner or a provider."""
     return time.thread_time() + child_process.children_time()
 
 
 def _read_keys(identity: IdentityConfig) -> IdentityKeys:
-    from fog_common.identity.keyring import Keyring  # only the worker of a sealed job pays for `cryptography`
+    from fog_common.identity.keyring import Keyring  # only a sealed job needs to import `cryptography`
 
     return Keyring.read(identity)
 
@@ -652,7 +672,7 @@ def main(fd: int) -> int:
         sys.stdout.reconfigure(line_buffering=True)
     log_to_stderr(setup.log_level, f"worker {setup.node}/{setup.job}")
     keep_freed_memory()
-    with contextlib.suppress(ValueError, OSError):  # each update that waits in a file keeps that open
+    with contextlib.suppress(ValueError, OSError):  # each update that is spilled to disk keeps a file open
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, OPEN_FILES_LIMIT)), hard))
     return Worker(sock, setup).run()

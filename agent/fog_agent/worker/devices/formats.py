@@ -1,4 +1,8 @@
-"""The two forms of a device's request and of its reply: the JSON of the HTTP server, and a binary one (docs/reference/protocols.md). Pure."""
+"""Parses the MQTT requests of devices, and encodes their replies.
+
+There are two formats: the JSON that the HTTP server also takes, and a compact binary one (see
+docs/reference/protocols.md). A format object remembers what is needed to reply to one request. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +25,14 @@ from fog_learning.serving.inference.checks import FILE_MAGIC_BYTES, ITEM_BYTES
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest, InferTensor
 
 BINARY_MARKER: Final = 1
-"""First byte of the binary form; no JSON begins with it."""
-REQUEST_HEADER: Final = struct.Struct("<BBHI")  # BINARY, coding of the values, deadline in ms, id
-REPLY_HEADER: Final = struct.Struct("<BxHII")  # BINARY, status, id, version
+"""The first byte of the binary format. No JSON text begins with it."""
+REQUEST_HEADER: Final = struct.Struct("<BBHI")  # BINARY_MARKER, coding of the values, deadline in ms, id
+REPLY_HEADER: Final = struct.Struct("<BxHII")  # BINARY_MARKER, status, id, version
 CODING_MODEL_DTYPE, CODING_UINT8, CODING_FILE = 0, 1, 2
-"""Codings: the datatype of the model's input, one unsigned byte for each FP32 value, or one image file, WAV file or text."""
+"""How a binary request encodes its input: in the model's datatype, as one unsigned byte for each FP32 value, or as a
+single image file, WAV file or text."""
 CHUNK_BYTES: Final = 16_384
-"""Bytes that are widened at once."""
+"""How many bytes are converted to floats at a time."""
 
 
 class _RequestIdOnly(Struct, gc=False):
@@ -38,16 +43,21 @@ _ID_DECODER: Final = msgspec.json.Decoder(_RequestIdOnly)
 
 
 class JsonFormat(Struct, frozen=True, gc=False):
+    """The JSON format of one request and its reply."""
+
     id: str = ""
     parsed: ParsedRequest | None = field(default=None, name="posted")
-    """None: the request was not read beyond its id."""
+    """The request without its inputs, or None if only its id has been read."""
 
     def parse(self, payload: bytes, signature: Signature, limit_bytes: int) -> tuple[JsonFormat, InferRequest]:
-        """(the form of the answer, the request). limit_bytes: of the tensors. HttpError."""
+        """Return the format for the reply, and the request.
+
+        Raise HttpError if the request is invalid, or if its tensors need more than `limit_bytes`.
+        """
         parsed = parse_request(payload, None, limit_bytes, signature)
         if parsed.binary or any(parsed.outputs.values()):
             raise HttpError("bad_input", "a JSON request over MQTT has no binary outputs; send it in the binary form")
-        if len(parsed.id) > MAX_ID_CHARS:  # the form stays in memory while the request is open
+        if len(parsed.id) > MAX_ID_CHARS:  # the id stays in memory until the reply is sent
             raise HttpError(
                 "bad_input", f"the id of a request over MQTT may have {MAX_ID_CHARS} characters, got {len(parsed.id)}"
             )
@@ -63,10 +73,12 @@ class JsonFormat(Struct, frozen=True, gc=False):
 
 
 class BinaryFormat(Struct, frozen=True, gc=False):
+    """The binary format of one request and its reply: a fixed header, followed by the raw values."""
+
     id: int = 0
 
     def parse(self, payload: bytes, signature: Signature, limit_bytes: int) -> tuple[BinaryFormat, InferRequest]:
-        """As JsonFormat.parse."""
+        """Return the format for the reply, and the request. Raise HttpError as `JsonFormat.parse` does."""
         spec = signature.inputs[0]
         if len(payload) < REQUEST_HEADER.size:
             raise HttpError(
@@ -128,7 +140,7 @@ RequestFormat = JsonFormat | BinaryFormat
 
 
 def detect_format(payload: bytes) -> RequestFormat:
-    """The form of any bytes, with their id if that can be read."""
+    """Return the format of a non-empty payload, valid or not, with the request's id if it can be read."""
     if payload[0] == BINARY_MARKER:
         return BinaryFormat(REQUEST_HEADER.unpack_from(payload)[3] if len(payload) >= REQUEST_HEADER.size else 0)
     try:

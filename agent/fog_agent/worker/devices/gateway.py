@@ -1,7 +1,11 @@
-"""The requests of devices to one worker that serves: one plain message in, one plain message out (ADR 34). Pure.
+"""Passes the MQTT requests of devices to a serving task, and sends back the replies (ADR 34).
 
-A request goes to the task as those of HTTP do, under a negative ticket; the shell's tickets are positive.
-The address of a reply comes from the table of devices alone, as it is when the reply leaves.
+A device is a client of the broker that runs no agent. It sends one plain MQTT message and gets one back. Here it is
+identified by `user`, its login at the broker, which is the sender level of the topic.
+
+A request reaches the task in the same way as an HTTP request, but with a negative request id, while HTTP requests have
+positive ones. The address of a reply is taken only from the table of registered devices, as it is when the reply is
+sent. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -29,9 +33,9 @@ from fog_learning.serving.inference.checks import IMAGE_MAGIC_BYTES
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, tensor_bytes
 
 MAX_MESSAGE_BYTES: Final = 1_000_000
-"""Longest request, and longest reply."""
+"""The size limit of a request and of a reply."""
 MAX_PENDING_PER_DEVICE: Final = 8
-"""Requests of one device that may wait for their replies, so that one device does not fill the task's queue."""
+"""How many requests one device may have open, so that it cannot fill the task's queue on its own."""
 
 
 class _PendingRequest(Struct, frozen=True, gc=False):
@@ -41,6 +45,8 @@ class _PendingRequest(Struct, frozen=True, gc=False):
 
 
 class DeviceGateway:
+    """Checks, parses and tracks the requests that devices send to one served model on this node."""
+
     def __init__(
         self,
         setup: WorkerSetup,
@@ -56,20 +62,23 @@ class DeviceGateway:
             for each in topics.inbox_filters(setup.fleet, setup.site, setup.node, kind)
         )
         self.counters: dict[str, float] = {}
-        """Of requests that the task has not seen, and of answers that could not be sent."""
+        """Counts the requests that never reached the task, and the answers that could not be sent."""
         self._setup, self._model, self._host, self._emit = setup, model, host, emit
         self._devices, self._max_reply_bytes = DeviceTable(), MAX_MESSAGE_BYTES
         self._pending: dict[int, _PendingRequest] = {}
-        """By ticket; the task's queue bounds their number."""
+        """The open requests by request id. The task's queue limit bounds their number."""
         self._pending_per_device: Counter[str] = Counter()
         self._last_request_id = self._unauthorised_count = self._internal_error_count = 0
 
     def update_devices(self, table: DeviceTable | None, payload_bytes: int) -> None:
-        """payload_bytes: longest message that the brokers are known to pass on; 0 = of any length."""
+        """Set the registered devices, and the largest payload that the brokers forward (0 if no limit is known)."""
         self._devices, self._max_reply_bytes = table or DeviceTable(), min_known_limit(MAX_MESSAGE_BYTES, payload_bytes)
 
     def _admit_message(self, user: str, payload: bytes, retained: bool) -> bool:
-        """user: the sender's level of the topic. An empty message only clears a retained one."""
+        """Return whether a message should be handled, and count it if not.
+
+        Retained messages are dropped, and so are empty ones, which only clear a retained message.
+        """
         if retained or not payload:
             self._increment("rejected_retained_total")
         elif not self._devices.site_of(user):
@@ -119,7 +128,7 @@ class DeviceGateway:
         self._host.on_request(now, self._last_request_id, request, user)
 
     def on_respond(self, respond: Respond) -> None:
-        """The end of a request with a negative ticket."""
+        """Send the task's reply to the device that made the request."""
         request, reply = self._pending.pop(respond.request_id), respond.message or NOT_SERVING_REFUSAL
         self._pending_per_device[request.user] -= 1
         if not self._pending_per_device[request.user]:
@@ -158,7 +167,7 @@ class DeviceGateway:
             self._emit(PublishReply(topic, payload, "d2d" if site == setup.site else "down"))
 
     def _record_unauthorised(self, user: str) -> None:
-        """The log has the 1st, 2nd, 4th, 8th …"""
+        """Count a message from an unregistered sender, and log the 1st, 2nd, 4th, 8th and so on."""
         count_request(self.counters, "unauthorized")
         self._unauthorised_count += 1
         if self._unauthorised_count.bit_count() == 1:
@@ -166,7 +175,7 @@ class DeviceGateway:
             self._emit(LogMessage(text, warning=True))
 
     def _to_http_error(self, error: Exception) -> HttpError:
-        """An error of this program is logged without its text, which may quote an input."""
+        """Return the error to send to the device. An unexpected one is logged without its text, which may quote input."""
         if isinstance(error, HttpError):
             return error
         self._internal_error_count += 1

@@ -1,5 +1,7 @@
-"""Accepts connections in place of uvicorn's own server, which bounds neither their number nor the time of a slow client, and wakes ten times a
-second when idle. Importing this module raises ImportError if uvicorn lacks one of the internals that this takes.
+"""Accepts HTTP connections in place of uvicorn's server.
+
+That server limits neither the number of connections nor the time that a slow client may take, and it wakes up ten times
+a second when idle. Importing this module raises ImportError if uvicorn lacks an internal that is needed here.
 """
 
 from __future__ import annotations
@@ -20,20 +22,22 @@ from fog_agent.worker.http.connection import HttpConnection, closing_response
 from fog_agent.worker.request_errors import HttpError
 
 ACCEPT_PAUSE_S: Final = 0.1
-"""Pause after a connection could not be accepted, as when no file is left."""
+"""The pause after `accept` has failed, for example because the process is out of file descriptors."""
 
 
 class Acceptor:
+    """Accepts up to `http.max_connections` connections, and drops clients that are too slow."""
+
     def __init__(
         self, uvicorn_config: Config, config: HttpConfig, tls: ssl.SSLContext | None, on_error: Callable[[str], None]
     ) -> None:
-        """on_error: see HttpConnection."""
+        """`on_error` is called with the reason of each request that is rejected before the application sees it."""
         self._uvicorn_config, self._config, self._tls, self._on_error = uvicorn_config, config, tls, on_error
         self._state = ServerState()
         self._connection_tasks: dict[HttpConnection, asyncio.Task[None]] = {}
 
     async def serve(self, listener: socket.socket, closing: asyncio.Event, grace_s: float) -> None:
-        """Serve until `closing` is set; then close the socket, and let open requests end."""
+        """Serve until `closing` is set. Then close the socket, and give open requests `grace_s` seconds to finish."""
         with listener:
             accept_task = asyncio.create_task(self._accept(listener))
             await closing.wait()
@@ -59,7 +63,10 @@ class Acceptor:
             await asyncio.sleep(0)  # sock_accept does not yield while connections keep coming
 
     def _free_connection_slot(self) -> bool:
-        """Whether a further connection may be opened. Silent clients give way, so that they cannot lock others out."""
+        """Make room for another connection if possible, and return whether there is room.
+
+        At the limit, the client that has been idle longest is dropped, so that idle clients cannot lock others out.
+        """
         if len(self._connection_tasks) < self._config.max_connections:
             return True
         oldest = min(
@@ -82,7 +89,7 @@ class Acceptor:
                 client.recv(1 << 16)  # closing with unread bytes would reset the connection
 
     async def _run_connection(self, client: socket.socket, connection: HttpConnection) -> None:
-        """The life of a connection: until it is lost, or its client is too slow."""
+        """Keep a connection open until it is lost or its client is too slow."""
         timeout_s = self._config.client_timeout_s
         try:
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -1,4 +1,7 @@
-"""Access to the HTTP server from the `http:` section: token, TLS context, socket, URL. Imports no server."""
+"""Builds the token, TLS context, socket and URL of the HTTP server from the agent's `http:` section.
+
+This module does not import the server's libraries, so it works where they are not installed.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +20,15 @@ from fog_common.system.credentials import credential_path, read_credential
 
 REQUIRED_PACKAGES: Final = ("starlette", "uvicorn", "httptools")
 MIN_TOKEN_LENGTH: Final = 16
-"""Characters; wrong guesses are not slowed down."""
+"""The minimum length of a token. It must be hard to guess, because failed attempts are not rate-limited."""
 
 
 class PortInUse(ConfigError):
-    """Another process listens there."""
+    """Another process is already listening on the configured port."""
 
 
 def disabled_reason(config: HttpConfig) -> str | None:
-    """Why this node has no HTTP server, for a person; None if it has one."""
+    """Return a message that says why this node has no HTTP server, or None if it can have one."""
     if not config.enabled:
         return "HTTP is off in the agent's configuration"
     missing = next((name for name in REQUIRED_PACKAGES if find_spec(name) is None), None)
@@ -33,7 +36,10 @@ def disabled_reason(config: HttpConfig) -> str | None:
 
 
 def bearer_token(config: HttpConfig, key: str = "token_file") -> bytes:
-    """b'' without that key. ConfigError if the file cannot be read or holds no usable token."""
+    """Read the token from the file that the configuration key `key` names. Return b"" if the key is not set.
+
+    Raise ConfigError if the file cannot be read or holds no usable token.
+    """
     if not (file := getattr(config, key)):
         return b""
     token = read_credential(file, f"http.{key}").strip()
@@ -49,7 +55,10 @@ def bearer_token(config: HttpConfig, key: str = "token_file") -> bytes:
 
 
 def server_tls_context(config: HttpConfig) -> ssl.SSLContext | None:
-    """None without `tls_cert`. ConfigError if certificate and key cannot be read, or do not belong together."""
+    """Return the server's TLS context, or None if `tls_cert` is not set.
+
+    Raise ConfigError if the certificate and the key cannot be read or do not match.
+    """
     if not config.tls_cert:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -63,7 +72,7 @@ def server_tls_context(config: HttpConfig) -> ssl.SSLContext | None:
 
 
 def listen(config: HttpConfig) -> socket.socket:
-    """A listening socket. PortInUse, or ConfigError for any other obstacle."""
+    """Open the listening socket. Raise PortInUse if the port is taken, and ConfigError for any other failure."""
     family = socket.AF_INET6 if ":" in config.host else socket.AF_INET
     try:
         return socket.create_server(
@@ -81,7 +90,7 @@ def listen(config: HttpConfig) -> socket.socket:
 
 
 def server_url(config: HttpConfig, port: int) -> str:
-    """Without a path. A server on all addresses is named by the machine's name."""
+    """Return the server's base URL. A server that listens on all addresses is named by the machine's host name."""
     host = f"[{config.host}]" if ":" in config.host else config.host
     if ipaddress.ip_address(config.host).is_unspecified and re.fullmatch(
         r"[A-Za-z0-9._-]{1,253}", name := socket.gethostname()

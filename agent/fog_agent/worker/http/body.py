@@ -1,4 +1,4 @@
-"""Bodies of requests: read and decompressed within a limit for each, and a budget for all."""
+"""Reads and decompresses request bodies, with a size limit for each and a shared memory budget for all."""
 
 from __future__ import annotations
 
@@ -14,30 +14,30 @@ from fog_agent.shared.http_config import HttpConfig
 from fog_agent.worker.request_errors import HttpError
 
 BUDGET_IN_MAX_BODIES: Final = 4
-"""The budget, in longest bodies."""
+"""The shared budget, as a multiple of the size limit of one body."""
 SMALL_BODY_BYTES: Final = 65_536
-"""Bytes that a request may hold whatever the others hold, so that a few large ones lock no small one out."""
+"""A request may hold this much regardless of the budget, so that large requests cannot lock out small ones."""
 WINDOW_BITS: Final = {b"gzip": 31, b"x-gzip": 31, b"deflate": 15}
-"""Content-Encoding -> its format as zlib names it."""
+"""The `wbits` argument of zlib for each supported Content-Encoding."""
 INFLATE_CHUNK_BYTES: Final = 262_144
 BODY_COMPLETE_KEY: Final = "arrived"
-"""Key in the `state` of a request's scope, once its whole body is here."""
+"""The key that is set in the `state` of a request's ASGI scope once its full body has arrived."""
 
 
 class BodyBudget:
-    """Bytes that the open requests of a server and their responses hold. For one thread."""
+    """Tracks the memory that a server's open requests and their responses hold. It is not thread-safe."""
 
     def __init__(self, config: HttpConfig) -> None:
         self.config = config
         self.held_bytes = 0
         self.large_requests: dict[RequestBody, None] = {}
-        """Requests beyond SMALL_BODY_BYTES, oldest first."""
+        """The requests that hold more than SMALL_BODY_BYTES, as an ordered set with the oldest first."""
         self.freed = asyncio.Event()
-        """Set, and replaced, whenever one of them ends."""
+        """An event that is set, and then replaced, whenever a large request ends."""
 
 
 class RequestBody:
-    """One request's part of the budget, until `release`."""
+    """Reads the body of one request, and holds its share of the budget until `release` is called."""
 
     def __init__(self, budget: BodyBudget) -> None:
         self._budget, self._config = budget, budget.config
@@ -46,9 +46,13 @@ class RequestBody:
         self._is_waiting_for_budget = False
 
     async def read(self, headers: Mapping[bytes, bytes], receive: Receive, is_complete: bool = False) -> bytes:
-        """The decompressed body. arrived: all of it, so that a small one needs no timer. HttpError as soon as it is known to be too long, broken or late.
+        """Read and return the decompressed body.
 
-        While the budget is used up, a large body is not read on, so its client waits.
+        While the budget is used up, reading of a large body pauses, so its client has to wait. `is_complete` says that
+        the full body has already arrived, in which case a small one needs no timeout.
+
+        Raises:
+            HttpError: The body is too long, malformed or late. It is raised as soon as that is known.
         """
         encoding = headers.get(b"content-encoding", b"identity").lower()
         if encoding != b"identity" and encoding not in WINDOW_BITS:
@@ -85,7 +89,7 @@ class RequestBody:
         return bytes(body)
 
     def reserve(self, size_bytes: int) -> None:
-        """Count the bytes of a response. HttpError if other requests leave no room for them."""
+        """Count a response against the budget. Raise HttpError if other requests leave no room for it."""
         self._add_held_bytes(size_bytes)
         if (
             SMALL_BODY_BYTES < self._held_bytes < self._budget.held_bytes
@@ -108,9 +112,11 @@ class RequestBody:
             self._budget.large_requests.setdefault(self)
 
     async def _append_chunk(self, body: bytearray, chunk: bytes, max_body_bytes: int) -> None:
-        """A large body goes on while there is room for all the rest of it, so that half-read ones do not fill the budget. whole_bytes: its most.
+        """Append a chunk to the body, first waiting for room in the budget if the body is large.
 
-        The oldest large request never waits, or all could wait for each other; half of the budget is left for it and for responses.
+        A large body continues only when there is room for all the rest of it, up to `max_body_bytes`, so that half-read
+        bodies cannot fill the budget. The oldest large request never waits, which prevents a deadlock. Half of the
+        budget is reserved for that request and for responses.
         """
         budget = self._budget
         self._check_size(size_bytes := len(body) + len(chunk))

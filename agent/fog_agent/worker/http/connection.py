@@ -1,6 +1,7 @@
-"""One connection: uvicorn's HTTP/1.1 protocol, with the bounds that it lacks and with errors in JSON.
+"""Extends uvicorn's HTTP/1.1 protocol class with limits on headers and pipelining, and with errors in JSON.
 
-That protocol is not part of uvicorn's public API. Importing this module raises ImportError if uvicorn lacks a name that is used here.
+That class is not part of uvicorn's public API. Importing this module raises ImportError if uvicorn lacks a name that is
+used here.
 """
 
 from __future__ import annotations
@@ -23,9 +24,12 @@ from fog_agent.worker.request_errors import HttpError
 MAX_HEADER_BYTES: Final = 16_384
 MAX_HEADERS: Final = 100
 MAX_READ_BYTES: Final = 65_536
-"""Of one read. Each connection holds about two beside the budget of the bodies; asyncio's are four times as long."""
+"""The size of one socket read, a quarter of asyncio's default.
+
+Each connection holds about two such buffers, which the memory budget for bodies does not count.
+"""
 MAX_PIPELINED_REQUESTS: Final = 8
-"""Requests that may wait behind the one that is being answered."""
+"""How many requests on a connection may wait behind the one that is being answered."""
 UVICORN_INTERNALS: Final[dict[type, tuple[str, ...]]] = {
     HttpToolsProtocol: (
         *("cycle", "flow", "headers", "parser", "pipeline", "scope", "transport", "url"),
@@ -39,7 +43,10 @@ UVICORN_INTERNALS: Final[dict[type, tuple[str, ...]]] = {
 
 
 def _require_attributes(class_: type, names: tuple[str, ...]) -> None:
-    """ImportError unless the class has each name, or one of its methods uses it: attributes of instances exist only there."""
+    """Raise ImportError unless each name is a member of the class or is used by one of its methods.
+
+    Instance attributes do not exist on the class, so they can be found only in the code of its methods.
+    """
     members = {name: getattr(class_, name, None) for name in dir(class_)}
     used = {name for member in members.values() if hasattr(member, "__code__") for name in member.__code__.co_names}  # type: ignore[union-attr]
     if missing := sorted(set(names) - used - members.keys()):
@@ -51,22 +58,21 @@ for _kind, _names in UVICORN_INTERNALS.items():
 
 
 def closing_response(error: HttpError) -> bytes:
-    """All bytes of a response after which the connection ends."""
+    """Return the raw bytes of an error response that closes the connection."""
     head = b"content-type: application/json\r\ncontent-length: %d\r\nconnection: close\r\n\r\n" % len(error.body)
     return f"HTTP/1.1 {error.status} {HTTPStatus(error.status).phrase}\r\n".encode() + head + error.body
 
 
 class _Parser(HttpRequestParser):
-    """Keeps the bytes behind a head with `Upgrade`, which httptools takes for another protocol."""
+    """A request parser that keeps the bytes after an `Upgrade` request, which httptools treats as another protocol."""
 
     bytes_after_upgrade = b""
 
     def __init__(self, connection: HttpConnection) -> None:
         super().__init__(connection)
         if hasattr(self, "set_dangerous_leniencies"):
-            self.set_dangerous_leniencies(
-                lenient_data_after_close=True
-            )  # as uvicorn does, so that a last request gets its answer
+            # uvicorn sets this too, so that a request with `Connection: close` is answered even if data follows it.
+            self.set_dangerous_leniencies(lenient_data_after_close=True)
 
     def feed_data(self, data: bytes) -> None:  # type: ignore[override]
         try:
@@ -76,23 +82,28 @@ class _Parser(HttpRequestParser):
 
 
 class HttpConnection(HttpToolsProtocol):
+    """One client's connection. It ignores offers to upgrade to another protocol."""
+
     def __init__(self, config: Config, state: ServerState, on_error: Callable[[str], None]) -> None:
-        """on_error: hears the reason of each request that is refused before the application sees it."""
+        """`on_error` is called with the reason of each request that is rejected before the application sees it."""
         super().__init__(config, state, {})
         self.lost = asyncio.Event()
         self.waiting_since = time.monotonic()
-        """Start of the present wait for the client, if `is_waiting_for_client`."""
+        """When the current wait for the client began. It is valid only while `is_waiting_for_client`."""
         self._on_error = on_error
         self._header_bytes = 0
-        """Received since the last whole head or piece of a body; the parser keeps them."""
+        """The bytes received since the last complete header block or body chunk, which the parser buffers."""
         self._error: HttpError | None = None
         self.parser: _Parser = _Parser(self)
         self._head_to_reparse = b""
-        """The head of a request that offers another protocol, without the offer. It is parsed once more, so that its body is read."""
+        """The request line and headers of an `Upgrade` request, without that header.
+
+        They are parsed a second time, so that the request's body is read as usual.
+        """
 
     @property
     def is_waiting_for_client(self) -> bool:
-        """Whether the client is to act: to finish its handshake, send the head of a request, or read an answer."""
+        """Whether it is the client's turn: to finish the handshake, send a request's headers, or read a response."""
         return self.cycle is None or self.cycle.response_complete or self.flow.write_paused
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
@@ -103,7 +114,8 @@ class HttpConnection(HttpToolsProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         if hasattr(self, "_unset_keepalive_if_required"):
-            self._unset_keepalive_if_required()  # after a reset the timer would keep the connection's buffers until it ends
+            # After a reset, the keep-alive timer would hold on to the connection's buffers until it fires.
+            self._unset_keepalive_if_required()
         self.lost.set()
 
     def pause_writing(self) -> None:
@@ -166,7 +178,7 @@ class HttpConnection(HttpToolsProtocol):
         self._close_with_error(self._error or HttpError("bad_input", "the request is not valid HTTP/1.1"))
 
     def _close_with_error(self, error: HttpError) -> None:
-        """End the connection, with the error unless the client would take it for the answer to an earlier request."""
+        """Close the connection. Send the error first, unless the client would mistake it for an earlier response."""
         if self.transport.is_closing():
             return
         cycle = self.cycle

@@ -1,6 +1,6 @@
-"""The values of a tensor as a JSON array. Pure.
+"""Converts between JSON arrays and the raw bytes of tensors.
 
-Arrays are converted in pieces: as Python objects their values would take twenty times the memory of the text.
+Arrays are converted in chunks, because as Python objects their values would take twenty times the memory of the text.
 """
 
 from __future__ import annotations
@@ -33,15 +33,16 @@ _FORMATS: Final[dict[Datatype, tuple[str, msgspec.json.Decoder[Any]]]] = {
     "FP32": ("f", _FLOATS),
     "FP64": ("d", _FLOATS),
 }
-"""Datatype -> (its code in `struct`, decoder of a flat array). JSON has no FP16."""
+"""For each datatype, its `struct` code and a decoder for a flat array. FP16 cannot be sent as JSON."""
 _NON_STRUCTURAL_BYTES: Final = bytes(set(range(256)) - set(b"[],"))
 _STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
 
 
 def from_json(text: bytes, datatype: Datatype, shape: Sequence[int], null_as_nan: bool = False) -> bytes:
-    """Little-endian bytes of valid JSON: an array of numbers that is flat, or nested as `shape` says. missing: null is taken as NaN.
+    """Convert a JSON array of numbers to little-endian bytes.
 
-    ValueError, without a value in it, for all else.
+    `text` must be valid JSON. The array may be flat, or nested as `shape` says. Anything else raises a ValueError,
+    whose message never quotes a value.
     """
     structure, count = text.translate(None, _NON_STRUCTURAL_BYTES), prod(shape)
     if not text.startswith(b"["):
@@ -69,13 +70,15 @@ def from_json(text: bytes, datatype: Datatype, shape: Sequence[int], null_as_nan
 
 
 def json_values(text: bytes, shape: Sequence[int]) -> list[Any]:
-    """The values of such an array as objects, in row-major order. The caller bounds `shape`. ValueError as of `from_json`."""
+    """Return the values of a flat or nested JSON array as Python objects, in row-major order.
+
+    The caller must limit the size of `shape`. Errors are raised as in `from_json`.
+    """
     count = prod(shape)
     if not text.startswith(b"["):
         raise ValueError("`data` must be an array")
-    if (
-        len(_STRING.sub(b"", text).translate(None, _NON_STRUCTURAL_BYTES)) > (2 * len(shape) + 1) * count + 1000
-    ):  # before objects are made of them
+    # Count the brackets and commas first, so that an oversized array is rejected before it becomes Python objects.
+    if len(_STRING.sub(b"", text).translate(None, _NON_STRUCTURAL_BYTES)) > (2 * len(shape) + 1) * count + 1000:
         raise ValueError(f"`data` has more values than the {count} that the shape {list(shape)} needs")
     try:
         values: list[Any] = msgspec.json.decode(text)
@@ -91,7 +94,10 @@ def json_values(text: bytes, shape: Sequence[int]) -> list[Any]:
 
 
 def binary_values(data: bytes, datatype: Datatype, count: int) -> Sequence[object]:
-    """data: of `count` values, if these are numbers. ValueError."""
+    """Unpack `count` values from binary data. For numbers, the caller must have checked the size of `data`.
+
+    Raise ValueError if strings are malformed.
+    """
     return unpack_texts(data, count) if datatype == "BYTES" else struct.unpack(f"<{count}{struct_code(datatype)}", data)
 
 
@@ -100,7 +106,7 @@ def struct_code(datatype: Datatype) -> str:
 
 
 def to_json(tensor: InferTensor) -> msgspec.Raw:
-    """A flat array, with null for NaN and infinity."""
+    """Encode a tensor as a flat JSON array, with null for NaN and infinity."""
     if tensor.datatype == "BYTES":
         return msgspec.Raw(msgspec.json.encode(unpack_texts(tensor.data, prod(tensor.shape))))
     code, chunks = _FORMATS[tensor.datatype][0], []
@@ -111,7 +117,7 @@ def to_json(tensor: InferTensor) -> msgspec.Raw:
 
 
 def argmax_rows(scores: InferTensor) -> list[int]:
-    """The first column with the largest value in each row of a matrix."""
+    """Return the index of the largest value in each row of a matrix. The first one wins a tie."""
     return [
         row.index(max(row))
         for row in struct.iter_unpack(f"<{scores.shape[1]}{struct_code(scores.datatype)}", scores.data)
@@ -119,7 +125,7 @@ def argmax_rows(scores: InferTensor) -> list[int]:
 
 
 def _is_nested_as(structure: bytes, shape: Sequence[int]) -> bool:
-    """structure: the brackets and commas of an array."""
+    """Whether `structure`, the brackets and commas of a JSON array, is nested as `shape` says."""
     expected = b""
     for length in reversed(shape):
         if (len(expected) + 1) * length > len(structure):

@@ -1,4 +1,7 @@
-"""The page on which a person labels captured rows, and the rows as it shows them. It hides the model's answer, which would sway that person."""
+"""Serves the web page on which a person labels captured rows, and renders the rows for it.
+
+The page does not show the model's prediction, which would bias that person.
+"""
 
 from __future__ import annotations
 
@@ -27,11 +30,12 @@ if TYPE_CHECKING:
     from fog_agent.shared.capture_store import CaptureStore
 
 MAX_SHOWN_VALUES: Final = 1000
-"""That are listed of one input."""
+"""How many values of one input the page lists."""
 MAX_SHOWN_CURVES: Final = 16
 
 
 def label_page() -> Response:
+    """Return the page, with a content security policy that allows only its own inline script and style."""
     text = Path(__file__).with_name("label_page.html").read_text(encoding="utf-8")
     csp_rules = [
         "default-src 'none'",
@@ -51,7 +55,10 @@ def label_page() -> Response:
 
 
 def next_example(store: CaptureStore, body: bytes) -> bytes:
-    """Return the newest row without a label, as JSON. body: a JSON list of the keys to skip. HttpError."""
+    """Return the newest unlabelled row as JSON.
+
+    `body` is a JSON list of the keys of rows to skip. Raise HttpError if it is malformed or the store cannot be read.
+    """
     try:
         skipped = msgspec.json.decode(body or b"[]", type=set[str])
         keys = [row.key for row in store.rows("unlabelled", len(skipped) + 1) if row.key not in skipped]
@@ -75,7 +82,7 @@ def next_example(store: CaptureStore, body: bytes) -> bytes:
 
 
 def _render_declared_media(row: np.ndarray[Any, Any], declared: DeclaredImage | SoundInput) -> dict[str, Any]:
-    """An image in its own colours, or a recording as a WAV file."""
+    """Render an image in its original colours, or a recording as a WAV file."""
     if isinstance(declared, DeclaredImage):
         return _render_input(unscaled_pixels(row, declared).round().clip(0, 255).astype(np.uint8), ())
     with wave.open(file := BytesIO(), "wb") as writer:
@@ -87,7 +94,7 @@ def _render_declared_media(row: np.ndarray[Any, Any], declared: DeclaredImage | 
 
 
 def _render_input(row: np.ndarray[Any, Any], columns: Sequence[ServedColumn]) -> dict[str, Any]:
-    """An image as RGB bytes, a window as curves, and anything else as named values."""
+    """Render an image as RGB bytes, a window of a time series as curves, and anything else as named values."""
     if row.dtype != object and row.ndim == 3 and {1, 3} & {row.shape[0], row.shape[2]}:
         pixels = np.nan_to_num(
             (np.moveaxis(row, 0, 2) if row.shape[0] in (1, 3) else row).astype(float), posinf=0, neginf=0

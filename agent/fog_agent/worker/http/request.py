@@ -1,4 +1,7 @@
-"""The body of an inference request in the Open Inference Protocol, with binary tensor data. Pure.
+"""Parses the body of an inference request in the Open Inference Protocol, including its binary data extension.
+
+A request to a tabular model may also give its columns *by name*, as one input per column, which is how MLServer's
+pandas codec sends a table. Such columns are joined into the model's inputs here.
 
 Sources: kserve/open-inference-protocol, specification/protocol/inference_rest.md; triton-inference-server/server,
 docs/protocol/extension_binary_data.md.
@@ -40,21 +43,25 @@ from fog_learning.serving.inference.messages import (
 )
 
 MAX_COLUMN_VALUES: Final = 200_000
-"""Values of a request by name. Each becomes an object, on the thread of the server."""
+"""The limit on values in columns given by name. Each becomes a Python object on the server's thread."""
 
 
 class RequestColumn(NamedTuple):
-    """The inputs of a model from a request that has one input for each column, as MLServer's codec for pandas sends a table."""
+    """One column of a request that gives its columns by name."""
 
     shape: tuple[int, ...]
     values: Sequence[object]
-    """In row-major order."""
+    """The column's values, in row-major order."""
 
 
 def join_columns(
     spec: TensorSpec, columns: Sequence[ServedColumn], request_columns: Mapping[str, RequestColumn]
 ) -> InferTensor:
-    """One input of the model. posted: has all its columns. ValueError, without a value in it."""
+    """Join named columns into one input tensor of the model.
+
+    `request_columns` must contain all of `columns`. Raise ValueError if a shape or a value does not fit. Its message
+    never quotes a value.
+    """
     first_name = columns[0].name
     rows, *cell_shape = shape = _checked_column_shape(spec, first_name, request_columns[first_name].shape)
     for column in columns:
@@ -84,7 +91,7 @@ def join_columns(
 
 
 def _checked_column_shape(spec: TensorSpec, name: str, request_shape: tuple[int, ...]) -> tuple[int, ...]:
-    """That of the input without its axis of columns."""
+    """Return a column's shape, which must match the shape of the model's input without its column axis."""
     expected_shape = (*spec.shape[:1], *spec.shape[2:])
     shape = (
         request_shape[:1] + request_shape[2:]
@@ -111,7 +118,11 @@ def _pack_values(spec: TensorSpec, values: list[float | str]) -> bytes:
 
 JSON_LENGTH_HEADER: Final = "Inference-Header-Content-Length"
 MAX_STRINGS: Final = 20_000
-"""Keys and strings of a request. With MAX_SHAPE_BYTES they bound the objects that decoding makes: the decoder checks a length only afterwards."""
+"""The limit on keys and strings in a request.
+
+Together with MAX_SHAPE_BYTES, it bounds the objects that decoding creates. The decoder itself checks lengths only after
+it has created them.
+"""
 MAX_SHAPE_BYTES: Final = 2000
 HttpParameters = Annotated[
     dict[ShortStr, bool | int | float | Annotated[str, Meta(max_length=4096)] | None], Meta(max_length=100)
@@ -149,22 +160,30 @@ class _Request(Struct, gc=False):
 
 
 class ParsedRequest(Struct, frozen=True, gc=False):
+    """A valid request, with the options that say how to encode its response."""
+
     inputs: tuple[InferTensor, ...]
     id: str
     parameters: HttpParameters
     outputs: dict[str, bool]
-    """Name of each requested output -> whether it is wanted as binary data; {}: all, as `binary` says."""
+    """For each requested output, whether it is wanted as binary data.
+
+    If this is empty, all outputs are returned, and `binary` decides their encoding.
+    """
     binary: bool
     deadline_s: float
-    """0: the job's."""
+    """The request's deadline in seconds, or 0 to use the job's."""
     has_named_columns: bool = field(default=False, name="by_name")
-    """It had an input for each column, of which `inputs` were made."""
+    """Whether the request gave its columns by name, and `inputs` were joined from them."""
 
 
 _REQUEST_DECODER: Final = msgspec.json.Decoder(_Request)
 _JSON_OBJECT_START: Final = re.compile(rb"(\xef\xbb\xbf)?\s*\{")
 _JSON_LIST: Final = re.compile(rb'(\xef\xbb\xbf)?\s*\[\s*["{].*["}]\s*\]\s*', re.DOTALL)
-"""Several texts, which must not be answered as one. A line of a log may begin with a bracket, too."""
+"""Matches a JSON list of several texts, which must not be answered as if it were one text.
+
+A leading bracket is not enough to tell, because a single text, such as a log line, may begin with one too.
+"""
 _NO_DATA: Final = (Raw(), Raw(b"null"))
 _SHAPE_DECODER: Final = msgspec.json.Decoder(Dims)
 _DATATYPES: Final[dict[str, Datatype]] = {name: name for name in ITEM_BYTES}
@@ -176,10 +195,17 @@ def parse_request(
     limit_bytes: int = MAX_TENSOR_BYTES,
     signature: Signature | None = None,
 ) -> ParsedRequest:
-    """json_length: the header JSON_LENGTH_HEADER, if there is one. limit_bytes: of all tensors. signature: of the model, whose columns may be named.
+    """Parse and validate a request body.
 
-    A body that is no JSON object is one image, recording or text, if the model takes such.
-    HttpError (400, 413) without a value of a tensor in it.
+    If the model takes images, recordings or text, a body that is not a JSON object is treated as one such input.
+
+    Args:
+        json_length: The value of the header JSON_LENGTH_HEADER, if the request has it. Binary data follows the JSON.
+        limit_bytes: The limit on the total size of the tensors.
+        signature: The model's inputs and outputs. It is needed for media, and for columns given by name.
+
+    Raises:
+        HttpError: The request is invalid (400) or too large (413). The message never quotes a tensor's value.
     """
     if (
         json_length is None
@@ -270,7 +296,7 @@ def parse_request(
 
 
 def media_tensor(content: bytes, signature: Signature) -> InferTensor:
-    """The input of a request that is nothing but one file or one text. HttpError if the model takes no such thing."""
+    """Return the input tensor for a body that is just one file or text. Raise HttpError if the model cannot take it."""
     is_file = content.startswith(IMAGE_MAGIC_BYTES) or (
         content.startswith(FILE_MAGIC_BYTES) and content[8:12] == b"WAVE"
     )
@@ -285,7 +311,7 @@ def media_tensor(content: bytes, signature: Signature) -> InferTensor:
 
 
 def _from_base64(data: bytes, count: int) -> bytes:
-    """Line breaks and the prefix of a data URL are allowed. ValueError."""
+    """Decode packed base64 strings, which may have line breaks and a data URL prefix. Raise ValueError if invalid."""
     try:
         return pack_bytes(
             b64decode(text.rpartition(b"base64,")[2].translate(None, b"\r\n"), validate=True)
@@ -296,7 +322,10 @@ def _from_base64(data: bytes, count: int) -> bytes:
 
 
 def _named_columns(request: _Request, signature: Signature | None) -> frozenset[str]:
-    """The model's columns, if the request gives them by name. Its further inputs, such as a label, are then left out."""
+    """Return the names of the model's columns if the request gives them by name, and otherwise an empty set.
+
+    Inputs that the model does not take, such as a label column, are ignored in such a request.
+    """
     if (
         signature is None
         or not signature.features
@@ -311,7 +340,7 @@ def _named_columns(request: _Request, signature: Signature | None) -> frozenset[
 
 
 def _json_data(request_input: _Input, datatype: Datatype, shape: tuple[int, ...], allows_missing: bool) -> bytes:
-    """missing: null stands for a missing value. ValueError."""
+    """Convert an input's JSON `data` to bytes, or raise ValueError. With `allows_missing`, null is a missing value."""
     if datatype == "FP16":
         raise ValueError("FP16 must be sent as binary data")
     if datatype != "BYTES":
@@ -351,7 +380,7 @@ def _decode_request(text: bytes) -> _Request:
 
 
 def _datatype_and_shape(request_input: _Input) -> tuple[Datatype, tuple[int, ...]]:
-    """(datatype, shape). ValueError."""
+    """Return an input's datatype and shape. Raise ValueError if either is invalid."""
     if request_input.datatype not in _DATATYPES:
         raise ValueError(f"datatype {request_input.datatype!r} is not supported, only {', '.join(_DATATYPES)}")
     try:
@@ -364,7 +393,11 @@ def _datatype_and_shape(request_input: _Input) -> tuple[Datatype, tuple[int, ...
 
 
 def _binary_data_size(request_input: _Input, size_bytes: int, remaining_bytes: int) -> int | None:
-    """None if the input has `data`. size_bytes: by its shape. left_bytes: of the body's binary data. ValueError."""
+    """Return the size of an input's binary data, or None if the input has JSON `data` instead.
+
+    `size_bytes` is the size that its shape implies, and `remaining_bytes` is what is left of the body. Raise ValueError
+    if the declared size does not fit them.
+    """
     declared_bytes = request_input.parameters.binary_data_size if request_input.parameters else None
     if (declared_bytes is None) == (request_input.data in _NO_DATA):
         raise ValueError("expected either `data` or the parameter binary_data_size")

@@ -1,6 +1,7 @@
-"""The bodies of responses in the Open Inference Protocol: a model's metadata, and its answers. Sources: see `request`.
+"""Builds response bodies in the Open Inference Protocol: a model's metadata, and its answers.
 
-The name of each row's class is a further output, which every client can read: the protocol's parameters hold no lists.
+A classifier gets an extra output, "class", with the class name of each row. It is an output because every client can
+read those, and because the protocol's parameters cannot hold lists. `request.py` lists the specifications.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from fog_learning.serving.inference.messages import InferAnswer, InferTensor, pa
 
 CLASS_OUTPUT: Final = "class"
 COLUMN_ORDER_PARAMETER: Final = "column_order"
-"""Parameter of an answer to values without names."""
+"""The response parameter that tells a client that sent unnamed values which column order was assumed."""
 
 
 def model_metadata(served_versions: ServedVersions, signature: Signature) -> dict[str, Any]:
@@ -50,7 +51,10 @@ def model_metadata(served_versions: ServedVersions, signature: Signature) -> dic
 
 
 def needed_outputs(request: ParsedRequest, signature: Signature) -> tuple[str, ...]:
-    """The model's own outputs of which the response is made; (): all. HttpError if FP16 is wanted as JSON."""
+    """Return the names of the model's outputs that the response needs. An empty tuple means all of them.
+
+    Raise HttpError if an FP16 output is requested as JSON.
+    """
     for spec in signature.outputs:
         if spec.datatype == "FP16" and not (
             request.outputs.get(spec.name, True) if request.outputs else request.binary
@@ -72,7 +76,10 @@ def encode_answer(
     answer: InferAnswer,
     argmax: Callable[[InferTensor], list[int]] = argmax_rows,
 ) -> tuple[bytes, list[bytes]]:
-    """(the JSON, the binary data that follows it). signature: of the version that has answered. best: as best_columns; a shell has a faster one."""
+    """Return the JSON of a response, and the binary data that follows it.
+
+    `signature` belongs to the model version that answered. A caller that has numpy can pass a faster `argmax`.
+    """
     tensors = {tensor.name: tensor for tensor in answer.outputs}
     requested_outputs = request.outputs or dict.fromkeys(
         [*tensors, CLASS_OUTPUT] if _has_class_output(signature) else tensors, request.binary

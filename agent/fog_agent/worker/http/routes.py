@@ -55,7 +55,7 @@ ENDPOINTS: Final = {
 }
 PUBLIC_ENDPOINTS: Final = ("live", "ready", "label_page")
 LABEL_PAGE_ENDPOINTS: Final = ("label_page", "label_next", "label_feedback")
-"""These have a token of their own."""
+"""The endpoints of the labelling page, which have a separate token."""
 POST_ENDPOINTS: Final = ("infer", "feedback", "label_next", "label_feedback")
 MEDIA_TYPES: Final = (
     b"",
@@ -64,7 +64,7 @@ MEDIA_TYPES: Final = (
     b"application/x-www-form-urlencoded",
     b"text/plain",
 )
-"""Of a request. curl and fetch() say one of the last two unless they are told otherwise."""
+"""The accepted content types of a request. curl and fetch() send one of the last two by default."""
 JSON_MEDIA_TYPE: Final = "application/json"
 
 _ROUTES: Final = [(compile_path(path)[0], endpoint) for path, endpoint in ENDPOINTS.items()]
@@ -73,12 +73,15 @@ _JSON_LENGTH_KEY: Final = JSON_LENGTH_HEADER.lower().encode()
 
 
 class InferenceApp:
-    """For the thread of one server. Only `counters` may be copied by another."""
+    """The ASGI application: it checks access, parses requests and hands them to the worker.
+
+    It runs on the thread of one server. Other threads may only copy `counters`.
+    """
 
     def __init__(self, worker: InferenceWorker, config: HttpConfig) -> None:
-        """ConfigError for the token's file."""
+        """Read the tokens. Raise ConfigError if a token file is unusable."""
         self.counters: dict[str, float] = {}
-        """Requests that were refused before the task saw them, and the stage `network` of answered ones."""
+        """Counts the requests that were rejected before the task saw them, and the `network` latency of the rest."""
         self._worker = worker
         self._token = bearer_token(config)
         self._label_token = bearer_token(config, "label_token_file")
@@ -112,9 +115,10 @@ class InferenceApp:
                 response = self._metadata_response(endpoint, path_params)
         except Exception as error:
             http_error = error if isinstance(error, HttpError) else self._log_internal_error(error)
+            # "Not ready" is a normal answer to a readiness probe, so it is not counted as an error there.
             if endpoint == "infer" or (
                 http_error.reason != "not_ready" and endpoint not in (*POST_ENDPOINTS, *LABEL_PAGE_ENDPOINTS)
-            ):  # a probe that hears "not yet" has its answer
+            ):
                 self.count_error(http_error.reason)
             response = _error_response(http_error)
             del http_error  # its traceback holds the body
@@ -188,7 +192,11 @@ class InferenceApp:
         receive: Receive,
         is_complete: bool,
     ) -> tuple[Response, float | None]:
-        """(the response, seconds of queue and compute; None if the task has refused the request, and counted it)."""
+        """Answer an inference request.
+
+        Return the response and the seconds that the task spent queueing and computing. The seconds are None if the task
+        refused the request, in which case it has also counted it.
+        """
         takes_images = _resolve_version(self._worker.served_versions, path_params)[1].image
         content_type = headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
         if content_type not in MEDIA_TYPES and not (takes_images and content_type.startswith(b"image/")):
@@ -239,6 +247,7 @@ class InferenceApp:
         return Response(reply, status, {"cache-control": "no-store"}, JSON_MEDIA_TYPE)
 
     def _submit(self, request: InferRequest) -> asyncio.Future[InferReply]:
+        """Hand a request to the worker, and return a future for its reply, which may come from any thread."""
         loop, thread = asyncio.get_running_loop(), threading.get_ident()
         future: asyncio.Future[InferReply] = loop.create_future()
 
@@ -262,7 +271,7 @@ class InferenceApp:
                 future.set_result(reply)
 
     def _log_internal_error(self, error: Exception) -> HttpError:
-        """Log where an error of this program arose, without its text, which may quote an input."""
+        """Log the traceback of an unexpected exception, but not its text, which may quote an input."""
         count, should_log = self._error_log_throttle.add(error_type := type(error).__name__)
         if should_log:
             log.error(
@@ -275,7 +284,7 @@ class InferenceApp:
 
 
 def _match_route(path: str) -> tuple[str, dict[str, str]]:
-    """(endpoint, the names in its path); '' for an unknown path."""
+    """Return the endpoint for a path and the path's parameters. The endpoint is "" if the path is unknown."""
     for pattern, endpoint in _ROUTES:
         if match := pattern.fullmatch(path.removesuffix("/")):
             return endpoint, match.groupdict()
@@ -283,7 +292,11 @@ def _match_route(path: str) -> tuple[str, dict[str, str]]:
 
 
 def _resolve_version(served_versions: ServedVersions, path_params: Mapping[str, str]) -> tuple[int, Signature]:
-    """(the version that the path names, or 0; the signature). Names are only compared, never opened. HttpError (404, 503)."""
+    """Return the version that the path names, or 0 for the default version, and that version's signature.
+
+    Names from the path are only compared, and never used to open a file. Raise HttpError if the model or version is
+    unknown (404), or if no model is loaded (503).
+    """
     if served_versions.model and path_params.get("model", served_versions.model) != served_versions.model:
         raise HttpError(
             "not_found", f"unknown model {path_params['model'][:80]!r}; this port serves {served_versions.model!r}"

@@ -1,7 +1,8 @@
-"""An ASGI application on a port, in a thread of its own.
+"""Runs an ASGI application on a port, in a separate thread.
 
-uvicorn speaks HTTP, and fog_agent.worker.http.acceptor accepts and bounds the connections. If uvicorn lacks the internals for that, its public server
-runs instead: it drops no client that is slow to send a head or to read an answer, and its own errors are plain text and are not counted.
+uvicorn implements HTTP, and fog_agent.worker.http.acceptor accepts and limits the connections. If the installed uvicorn
+lacks the internals that this needs, its public server runs instead. That server does not drop clients that are slow to
+send headers or to read a response, and its own errors are plain text and are not counted.
 """
 
 from __future__ import annotations
@@ -25,12 +26,17 @@ from fog_common.system.credentials import credential_path
 log = logging.getLogger(__name__)
 
 SHUTDOWN_GRACE_S: Final = 1.0
-"""Time that open requests get when the server closes."""
+"""The seconds that open requests get to finish when the server closes."""
 
 
 class HttpServer:
+    """An HTTP server that listens as soon as it is created, and answers once `start` is called."""
+
     def __init__(self, app: ASGIApp, config: HttpConfig, on_error: Callable[[str], None] = lambda reason: None) -> None:
-        """Listens at once, and answers after `start`. on_error: see HttpConnection. ConfigError for port, address, certificate or key."""
+        """Open the listening socket. Raise ConfigError if the port, address, certificate or key is unusable.
+
+        `on_error` is called with the reason of each request that is rejected before the application sees it.
+        """
         tls = server_tls_context(config)
         self._socket = listen(config)
         self._socket.setblocking(False)
@@ -56,8 +62,8 @@ class HttpServer:
                 error,
             )
             uvicorn_config = make_config(
-                http="h11",  # unlike httptools, it bounds the head of a request
-                limit_concurrency=config.max_connections + 1,  # it counts the connection that asks
+                http="h11",  # unlike httptools, it limits the size of a request's headers
+                limit_concurrency=config.max_connections + 1,  # uvicorn counts the new connection too
                 server_header=False,
                 ssl_certfile=credential_path(config.tls_cert) if tls else None,
                 ssl_keyfile=credential_path(config.tls_key) if tls else None,
@@ -76,7 +82,7 @@ class HttpServer:
         self._thread.start()
 
     def close(self) -> None:
-        """Free the port, let open requests end within SHUTDOWN_GRACE_S, and end the thread. Once, after `start`."""
+        """Free the port, give open requests SHUTDOWN_GRACE_S to finish, and end the thread. Call once, after `start`."""
         self._loop.call_soon_threadsafe(self._closing.set)
         self._thread.join()
 
@@ -88,7 +94,7 @@ class HttpServer:
 async def _serve_with_stock_uvicorn(
     uvicorn_config: Config, listener: socket.socket, closing: asyncio.Event, grace_s: float
 ) -> None:
-    """As `Acceptor.serve`, by uvicorn's own server."""
+    """Serve like `Acceptor.serve`, but with uvicorn's public server."""
     uvicorn_config.timeout_graceful_shutdown = math.ceil(grace_s)
     server = Server(uvicorn_config)
     with listener:

@@ -1,4 +1,4 @@
-"""The HTTP server of a serving worker, or the reason for which it has none. Without one the worker still answers over the broker."""
+"""Starts the HTTP server of a serving worker. A worker without one still answers requests through the broker."""
 
 from __future__ import annotations
 
@@ -22,6 +22,8 @@ log = logging.getLogger(__name__)
 
 
 class HttpFrontend:
+    """Holds a worker's HTTP server, or the reason why it has none, and adds either to the worker's reports."""
+
     def __init__(self, worker: InferenceWorker, config: HttpConfig) -> None:
         self._worker, self._config = worker, config
         self._server: HttpServer | None = None
@@ -30,7 +32,10 @@ class HttpFrontend:
         self._should_start = not self._no_server_reason
 
     def open(self) -> None:
-        """Start the server, unless it runs or is off. May be called again: a port becomes free, a file is put right."""
+        """Start the server, unless it is already running or is disabled.
+
+        After a failure this can be called again, since the port may have become free or a file may have been fixed.
+        """
         if not self._should_start:
             return
         try:
@@ -49,7 +54,7 @@ class HttpFrontend:
         log.info("listening url=%s", self._server.url)
 
     def add_to_report(self, state: WorkerState, metrics: bool) -> WorkerState:
-        """The worker's report with the URL and the server's counters added; without `metrics` only its counts of requests."""
+        """Return the report with the server's URL and counters. Without `metrics`, only request counts are added."""
         url = self._server.url if self._server is not None else ""
         tasks = tuple(
             replace(task, serving=replace(task.serving, url=url, no_url_reason=self._no_server_reason or ""))

@@ -1,4 +1,4 @@
-"""The worker, as its HTTP server may use it."""
+"""The interface through which the HTTP server uses the worker."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ if TYPE_CHECKING:
 
 
 class InferenceWorker(Protocol):
-    """For any thread."""
+    """What the HTTP server needs from a worker. Any thread may use it."""
 
     @property
     def served_versions(self) -> ServedVersions:
-        """The versions that take requests now. Takes no lock."""
+        """The model versions that accept requests now. Reading this takes no lock."""
         ...
 
     @property
     def monitor(self) -> Monitor | None:
-        """Takes labels."""
+        """The monitor, which stores the labels that clients send."""
         ...
 
     def submit_request(
@@ -31,10 +31,13 @@ class InferenceWorker(Protocol):
         on_reply: Callable[[InferReply], None],
         call_soon: Callable[[Callable[[], None]], object] | None = None,
     ) -> None:
-        """Hand a request to the task, which checks and counts it.
+        """Hand a request to the serving task, which validates and counts it.
 
-        on_reply: is called exactly once, by the deadline or when the worker stops; from any thread, perhaps before this returns, and under the
-        worker's lock, so that it must neither block nor ask.
-        soon: `call_soon` of the asking thread's event loop, which then computes short batches itself.
+        Args:
+            on_reply: Called exactly once, at the latest at the deadline or when the worker stops. It may be called on
+                any thread, even before this method returns. It runs under the worker's lock, so it must neither block
+                nor submit another request.
+            call_soon: The `call_soon` of the calling thread's event loop. If it is given, that thread computes short
+                batches itself.
         """
         ...

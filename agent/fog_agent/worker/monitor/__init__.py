@@ -1,1 +1,4 @@
-"""Drift, captured rows and their labels on a node that serves (ADR 70). Read `monitor.py` first."""
+"""Monitors a served model on its node: measures drift, captures rows and stores their labels (ADR 70).
+
+Read `monitor.py` first.
+"""

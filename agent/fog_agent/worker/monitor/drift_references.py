@@ -1,4 +1,8 @@
-"""The drift of one node's requests: thins them in time, and keeps each version's reference over restarts."""
+"""Measures the drift of the requests that one node answers.
+
+Drift is measured against a *reference*, which is learned from the first rows that a model version answered. The
+references are kept in a file, so that they survive restarts.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +30,9 @@ log = logging.getLogger(__name__)
 
 DRIFT_FORMAT: Final = 1
 MAX_KEPT_VERSIONS: Final = 2
-"""Whose references are kept, so that a rollback finds its own."""
+"""For how many versions the reference is kept, so that it is still there after a rollback."""
 MAX_CPU_SHARE: Final = 0.01
-"""Fewer rows are counted if they would take more of a core, as large photos do."""
+"""The share of a core that drift may use. Fewer rows are sampled if they are expensive, as large photos are."""
 
 
 class _DriftFile(Struct):
@@ -37,11 +41,13 @@ class _DriftFile(Struct):
 
 
 class DriftMonitor:
+    """Feeds a rate-limited sample of the answered rows to one drift detector per model version."""
+
     def __init__(self, settings: Drift, file: Path) -> None:
-        """FormatError for the file of a later release."""
+        """Load the stored references. Raise FormatError if the file was written by a later release."""
         self._settings, self._file, self._rng = settings, file, Random()
         self.requests_per_tick = math.ceil(1 / max(settings.every_s, 1 / MAX_SAMPLED_REQUESTS))
-        """Requests in a second."""
+        """How many requests to sample in each one-second tick of the monitor."""
         self._token_bucket: TokenBucket | None = None
         self._detectors: dict[int, DriftDetector] = {}
         try:
@@ -81,7 +87,11 @@ class DriftMonitor:
                 write_durably(self._file, msgspec.json.encode(_DriftFile(DRIFT_FORMAT, records)))
 
     def _take_row_quota(self, now: float, rows: AnsweredRows) -> int:
-        """A pause makes up for the rows of one request, such as an hour's readings, but not for a burst of requests after a night."""
+        """Return how many of these rows may be sampled now.
+
+        The allowance that builds up during a pause may be spent on a request with many rows, such as an hour's
+        readings. It may not be spent on a burst of requests, such as the first ones after a night.
+        """
         if not (every_s := self._settings.every_s):
             return len(rows)
         self._token_bucket = self._token_bucket or TokenBucket(1 / every_s, self._settings.window_rows)

@@ -1,4 +1,4 @@
-"""The body of a message with labels, over HTTP or MQTT, and its refusal. Pure."""
+"""Parses feedback messages, in which clients send true labels over HTTP or MQTT, and encodes their errors."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from fog_agent.worker.request_errors import HttpError
 
 MAX_LABELS: Final = 1000
 MAX_MESSAGE_BYTES: Final = 256_000
-"""Of one message."""
+"""The limits on the number of labels in one message, and on its size."""
 
 
 def parse_feedback(body: bytes) -> Feedback | list[Feedback]:
-    """HttpError (400, 413)."""
+    """Parse one label or a list of labels. Raise HttpError if the body is invalid (400) or too large (413)."""
     too_large = HttpError(
         "too_large", f"one message takes {MAX_LABELS} labels in {MAX_MESSAGE_BYTES} bytes; send fewer at a time"
     )

@@ -1,4 +1,7 @@
-"""A node's part of the gate on labels: both versions of a rollout answer its held-out rows."""
+"""Compares the old and the new version of a rollout on the labelled rows that this node holds out from training.
+
+The coordinator uses the counts to decide whether the rollout may continue.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class LabelComparison:
-    """Of one attempt. budget: the share of the time that it may compute."""
+    """The comparison for one rollout attempt. `time_share` is the share of one core that it may use."""
 
     def __init__(self, attempt: int, store: CaptureStore, time_share: float) -> None:
         self.attempt, self._store, self._time_share = attempt, store, time_share
@@ -26,7 +29,10 @@ class LabelComparison:
         self._paused_until = 0.0
 
     def advance(self, old_session: ModelSession, new_session: ModelSession) -> None:
-        """Answer as many rows as fit the budget of one second, and count all by their present labels. Errors of the store."""
+        """Predict as many more rows as fit into `time_share` of one second, and update `counts`.
+
+        All predictions are scored against the rows' current labels. Errors of the store are passed on.
+        """
         if (started_at := time.monotonic()) < self._paused_until:
             return
         labels = {row.key: row.label for row in self._store.rows("held_out", MAX_COMPARED_ROWS)}
@@ -51,7 +57,7 @@ class LabelComparison:
 
 
 def _predict_class(session: ModelSession, stored: InferTensors) -> str | None:
-    """A failure counts as a wrong answer."""
+    """Return the predicted class of a stored row, or None if the model fails, which counts as a wrong answer."""
     with contextlib.suppress(Exception):
         return predicted_classes(
             session.signature, session.run(session.make_feed(to_model_inputs(stored, session.signature)))

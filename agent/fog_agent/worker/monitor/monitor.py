@@ -1,6 +1,8 @@
-"""The thread of a serving worker that measures drift, captures rows and takes labels.
+"""The background thread of a serving worker that measures drift, captures rows and stores labels.
 
-Once a second it fetches a sample of the requests that the task has answered. No request waits for it, and none of its errors reaches one.
+To *capture* a row is to store its inputs on the node, so that it can be labelled and used for retraining. Once a
+second, the thread fetches a sample of the requests that the serving task has answered. No request waits for this
+thread, and its errors never affect a request.
 """
 
 from __future__ import annotations
@@ -46,13 +48,17 @@ log = logging.getLogger(__name__)
 
 TICK_S: Final = 1.0
 MAX_PENDING_FEEDBACK: Final = 32
-"""Messages with labels."""
+"""How many messages with labels may wait for the thread."""
 FetchSample = Callable[[int], tuple[RequestSample | None, ServedVersions, Deployment | None]]
-"""Returns the result of Machine.take_request_sample, and what the worker serves now."""
+"""A function that returns the result of `Machine.take_request_sample`, and what the worker serves now."""
 
 
 class Monitor:
-    """`submit_feedback`, `add_to_report` and `close` are for any thread. budget: as of LabelComparison."""
+    """Monitors one served model on this node.
+
+    Any thread may call `submit_feedback`, `add_to_report` and `close`. `time_share` is the share of one core that the
+    comparison of two versions on labelled rows may use. `sessions` holds the loaded models by version.
+    """
 
     def __init__(
         self,
@@ -72,7 +78,7 @@ class Monitor:
         )
         self.store: CaptureStore | None = None
         if model in setup.capture.models:
-            from fog_agent.shared import capture_store as store  # only such a worker pays for SQLite
+            from fog_agent.shared import capture_store as store  # only a worker that captures imports SQLite
 
             self.store = store.CaptureStore(Path(setup.state_dir), model)
         self._sampler = CaptureSampler(setup.capture.rows_per_minute)
@@ -99,7 +105,7 @@ class Monitor:
         self._work_queue.put(None)
 
     def require_store(self) -> CaptureStore:
-        """HttpError (403) without one."""
+        """Return the store of captured rows. Raise HttpError (403) if the node does not capture for this model."""
         if self.store is None:
             raise HttpError(
                 "unauthorized",
@@ -109,7 +115,10 @@ class Monitor:
         return self.store
 
     def submit_feedback(self, body: bytes, sender: str = "") -> Future[tuple[int, bytes]]:
-        """Return the status and the JSON of the reply, once the labels are on the disk. HttpError if the message is refused at once."""
+        """Queue a message with labels, and return a future for the status and the JSON of its reply.
+
+        The future completes once the labels are on disk. Raise HttpError if the message is rejected at once.
+        """
         store = self.require_store()
         if self._work_queue.qsize() >= MAX_PENDING_FEEDBACK:
             raise HttpError("queue_full", "too many labels wait; send them again, several in one list")
@@ -119,7 +128,7 @@ class Monitor:
         return future
 
     def add_to_report(self, state: WorkerState) -> WorkerState:
-        """Return the worker's report with what the node tells of all this."""
+        """Return the worker's report with the monitor's state added to each serving task."""
         tasks = (
             replace(task, serving=replace(task.serving, monitor=self.state(task.serving))) if task.serving else task
             for task in state.tasks
@@ -127,6 +136,10 @@ class Monitor:
         return replace(state, tasks=tuple(tasks))
 
     def state(self, serving: ServingState) -> MonitorState:
+        """Return what the node reports about drift, captured rows and labels.
+
+        Accuracy and label counts are left out if the node's policy withholds "rating", which means evaluation results.
+        """
         drift, comparison = self._drift.state(serving.active_version) if self._drift else None, self._comparison
         if self.store is None:
             return MonitorState(drift, None, LabelCounts())
@@ -142,6 +155,7 @@ class Monitor:
         )
 
     def tick(self) -> None:
+        """Process a new sample of requests, refresh the state of the capture, and advance the label comparison."""
         served_versions, deployment = self._process_sample()
         if self.store is None:
             return
@@ -215,7 +229,7 @@ class Monitor:
             self._capture_problem = str(error)
 
     def _store_labels(self, store: CaptureStore, feedback: Feedback | list[Feedback], sender: str) -> tuple[int, bytes]:
-        self._run_logging_errors(self._process_sample)  # a label may follow its answer at once
+        self._run_logging_errors(self._process_sample)  # the row for this label may not be captured yet
         try:
             outcomes = store.add_labels(feedback if isinstance(feedback, list) else [feedback], sender)
         except FogError as error:

@@ -1,4 +1,8 @@
-"""Which of the answered rows are counted for drift and captured, and their inputs as they are stored."""
+"""Samples the rows that a served model has answered, for drift detection and for capture.
+
+To capture a row is to store it on the node so that it can be labelled. This module also converts its inputs to and from
+their compact stored form.
+"""
 
 from __future__ import annotations
 
@@ -28,11 +32,11 @@ Array = np.ndarray[Any, Any]
 
 
 EXTRA_CANDIDATE_REQUESTS: Final = 16
-"""Requests that are looked at beyond twice the rows that may be kept."""
+"""The sampler looks at this many requests, plus two for each row that it may capture."""
 
 
 class TokenBucket:
-    """A token bucket of rows, which begins full."""
+    """A token bucket with one token per row. It starts full."""
 
     def __init__(self, rate_per_s: float, capacity: float) -> None:
         self.rate_per_s, self._capacity, self._tokens, self._updated_at = rate_per_s, capacity, capacity, -math.inf
@@ -48,7 +52,7 @@ class TokenBucket:
 
 
 class AnsweredRows:
-    """The rows of some requests to one version, numbered from 0."""
+    """The rows of several requests that one model version has answered, numbered consecutively from 0."""
 
     def __init__(self, requests: Sequence[AnsweredRequest], signature: Signature) -> None:
         self.requests, self.signature = requests, signature
@@ -58,7 +62,7 @@ class AnsweredRows:
         return self._row_offsets[-1]
 
     def by_request(self, chosen_rows: Iterable[int]) -> Iterator[tuple[AnsweredRequest, list[int]]]:
-        """Yield the requests of these rows in order, each with their places in it."""
+        """Yield each request that contains some of these rows, in order, with the rows' indices within it."""
         for request_index, row_numbers in itertools.groupby(
             sorted(chosen_rows), lambda row_number: bisect_right(self._row_offsets, row_number) - 1
         ):
@@ -68,7 +72,7 @@ class AnsweredRows:
             )
 
     def confidences(self) -> Array:
-        """Return the top probability of each row of a classifier."""
+        """Return the highest class probability of each row. The model must be a classifier."""
         first = self.requests[0].outputs[0]
         scores = replace(
             first, shape=(len(self), *first.shape[1:]), data=b"".join([each.outputs[0].data for each in self.requests])
@@ -76,7 +80,7 @@ class AnsweredRows:
         return np.asarray(np.nan_to_num(class_probabilities(tensor_array(scores), self.signature.probabilities).max(1)))
 
     def inputs(self, request: AnsweredRequest, row_indices: list[int]) -> dict[str, Array]:
-        """Return some rows of a request by the names of the model's inputs. Files become what the model takes, and texts stay texts."""
+        """Return some rows of a request, by input name. Media files are decoded for the model, and texts are not."""
         signature, first = self.signature, request.inputs[0]
         if not is_media(request.inputs, signature):
             return {tensor.name: tensor_array(tensor)[row_indices] for tensor in request.inputs}
@@ -92,14 +96,18 @@ class AnsweredRows:
 
 
 class CaptureSampler:
-    """Chooses the rows to capture. While all are kept, all count as random, because none was preferred."""
+    """Chooses the rows to capture, within a rate limit.
+
+    Half of them are drawn at random, and half are those on which the model is least confident. If the limit allows all
+    rows to be captured, they all count as random, because none was preferred.
+    """
 
     def __init__(self, rows_per_minute: float) -> None:
         self._token_bucket, self._rng = TokenBucket(rows_per_minute / 60, max(1.0, rows_per_minute)), Random()
         self._chosen_count = 0
 
     def requests_needed(self, when: float) -> int:
-        """Return how many requests it needs for a choice at that time."""
+        """Return how many requests the sampler needs in order to choose at the time `when`."""
         return EXTRA_CANDIDATE_REQUESTS + 2 * int(self._token_bucket.available(when))
 
     def choose(self, now: float, rows: AnsweredRows) -> list[tuple[CapturedRow, InferTensors]]:
@@ -154,7 +162,7 @@ def predicted_classes(signature: Signature, outputs: Sequence[Array]) -> list[st
 
 
 def _compact_tensor(spec: TensorSpec, array: Array) -> InferTensor:
-    """Pixels take one byte each, whatever the model's type."""
+    """Convert a row for storage. Values that fit into one byte, such as pixels, are stored as UINT8."""
     if array.dtype == object:
         return array_tensor(replace(spec, datatype="BYTES"), array)
     with np.errstate(invalid="ignore"):
@@ -167,7 +175,7 @@ def _compact_tensor(spec: TensorSpec, array: Array) -> InferTensor:
 
 
 def to_model_inputs(stored: InferTensors, signature: Signature) -> InferTensors:
-    """Return a stored row in the model's types."""
+    """Convert a stored row back to the datatypes that the model takes."""
     pairs = zip(signature.inputs, stored, strict=True)
     return tuple(
         array_tensor(spec, tensor_array(each).astype(DTYPES[spec.datatype])) if each.datatype == "UINT8" else each

@@ -1,4 +1,7 @@
-"""The copy of the labelled rows on which a job trains. A restarted worker finds the same rows, whatever was labelled since."""
+"""Writes the snapshot of the labelled rows on which a retraining job trains.
+
+Thanks to the snapshot, a restarted worker trains on the same rows, whatever has been labelled since.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +19,18 @@ from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.training.captured import write_captured
 
 MIN_REMAINING_DAYS: Final = 2.0
-"""A row that expires sooner is left out, because the copy is erased with its oldest row. At most a tenth of `max_days` counts."""
+"""A row that expires within this many days is left out, because the snapshot is erased with its oldest row.
+
+The margin is never more than a tenth of the policy's `max_days`.
+"""
 
 
 def training_snapshot_path(setup: WorkerSetup, model: str) -> Path:
-    """Return the job's copy, which the first call writes. It is empty unless the policy allows the capture. StoreError."""
+    """Return the path of the job's snapshot, and write it on the first call.
+
+    The snapshot is empty unless the node's policy allows capture for this model. Raise StoreError if the rows cannot be
+    read or written.
+    """
     store = CaptureStore(Path(setup.state_dir), model)
     file, allowed = store.training_snapshot_path(setup.job), model in setup.capture.models
     if allowed and file.exists():
@@ -33,7 +43,7 @@ def training_snapshot_path(setup: WorkerSetup, model: str) -> Path:
         else []
     )
     inputs_by_key = store.inputs(row.key for row in rows) if rows else {}
-    if signature and signature.text:  # token ids that a client has made itself
+    if signature and signature.text:  # leave out rows that a client sent as token ids instead of text
         inputs_by_key = {key: inputs for key, inputs in inputs_by_key.items() if inputs[0].datatype == "BYTES"}
     rows = [row for row in rows if row.key in inputs_by_key]
     specs = signature.inputs if signature and rows else ()

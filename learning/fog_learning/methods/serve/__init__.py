@@ -1,1 +1,1 @@
-"""Serving a model of the registry. Read `method.py` first, then `entry.py`."""
+"""The method that serves a model from the registry. Read `method.py` first, then `entry.py`."""

@@ -1,4 +1,4 @@
-"""Requests that wait, and the batches that are made of them."""
+"""The queue of inference requests that wait on a node, and how batches are formed from it."""
 
 from __future__ import annotations
 
@@ -11,28 +11,28 @@ from fog_learning.serving.inference.messages import InferRequest
 
 
 class Caller(Struct, frozen=True, gc=False):
-    """The address of a reply."""
+    """Who sent a request, and where its reply goes. `id` is the client's request id, and `digest` the request's hash."""
 
     reply_to: int | str = field(name="to")
-    """A local ticket, or an ingress peer."""
+    """The id of a local request, or the name of the remote peer that sent the request through the broker."""
     id: str
     digest: str
     device: str = ""
-    """As RequestReceived.user."""
+    """The device that sent the request, if any. See RequestReceived.user."""
 
     @property
     def user(self) -> str:
-        """The same in all sessions (USER~SESSION); '' for all clients of HTTP."""
+        """The sender's name, which is the same in all its sessions (USER~SESSION). It is "" for all HTTP clients."""
         return self.reply_to.partition("~")[0] if isinstance(self.reply_to, str) else self.device
 
     @property
     def cache_key(self) -> str:
-        """Equal for a user's repeats."""
+        """A key that is the same whenever a user repeats a request."""
         return self.digest + self.id
 
 
 class AdmittedRequest(Struct, gc=False):
-    """A request that fits its version's signature. came, due: job time."""
+    """A request that has passed validation against its version's signature. Its times are on the job's clock."""
 
     caller: Caller
     request: InferRequest
@@ -42,9 +42,9 @@ class AdmittedRequest(Struct, gc=False):
     arrived_at: float = field(name="came")
     deadline: float = field(name="due")
     refused: bool = False
-    """Its deadline has passed while its batch was computed."""
+    """Whether it has already been refused, for example because its deadline passed while its batch was running."""
     has_undecoded_media: bool = field(default=False, name="media")
-    """It has image files or texts that are not decoded yet."""
+    """Whether its inputs are still files or texts that have to be decoded."""
 
     def can_batch_with(self, other: AdmittedRequest) -> bool:
         return (
@@ -58,8 +58,10 @@ class AdmittedRequest(Struct, gc=False):
 
 
 class RequestQueue(Struct):
+    """The waiting requests and the total size of their inputs."""
+
     waiting: list[AdmittedRequest] = []
-    """In the order of their arrival."""
+    """The requests in order of arrival."""
     size_bytes: int = 0
 
     def add(self, admitted: AdmittedRequest) -> None:
@@ -67,7 +69,7 @@ class RequestQueue(Struct):
         self.size_bytes += admitted.size_bytes
 
     def requeue(self, requests: list[AdmittedRequest]) -> None:
-        """Requests that were taken wait again, at their old places."""
+        """Put requests back into the queue, in their original order of arrival."""
         if requests:
             self.waiting = sorted([*requests, *self.waiting], key=lambda each: each.arrived_at)
             self.size_bytes += sum(each.size_bytes for each in requests)
@@ -76,13 +78,16 @@ class RequestQueue(Struct):
         return self.take([index for index, each in enumerate(self.waiting) if condition(each)])
 
     def take(self, indices: list[int]) -> list[AdmittedRequest]:
-        """indices: rising."""
+        """Remove and return the requests at these indices, which must be in ascending order."""
         taken = [self.waiting.pop(index - removed_count) for removed_count, index in enumerate(indices)]
         self.size_bytes -= sum(each.size_bytes for each in taken)
         return taken
 
     def next_batch(self, max_batch: int, start: int = 0) -> tuple[list[int], bool]:
-        """Indices of the request at `start` and of later ones that can join it, and whether a wait could not make the batch fuller."""
+        """Choose a batch of the request at `start` and later compatible ones, up to `max_batch` rows.
+
+        Return their indices, and whether the batch is full, meaning that waiting could not make it larger.
+        """
         first = self.waiting[start]
         indices, rows = [start], first.rows
         if not first.running_version.supports_batching:

@@ -1,4 +1,9 @@
-"""The blocks of one node: which to load or to time next, and which to drop. One op at a time, aside."""
+"""Decides which blocks of a split model a node loads, times and drops.
+
+A split model is a sequence of *blocks*. A *span* of consecutive blocks is loaded as one inference session. Each block
+is also timed on its own, so that the coordinator can choose where to cut the model. A *release* describes one model
+version and its files. Loading and timing run one op at a time, concurrently with inference.
+"""
 
 from __future__ import annotations
 
@@ -16,15 +21,19 @@ from fog_learning.methods.serve.versions import is_same_session
 from fog_learning.serving.inference.split_settings import block_flops
 
 TIMING_SAMPLES: Final = 3
-"""Ops of which the shortest gives a block's time. As many ops without a run give the op's own cost, which a segment pays only once."""
+"""How many ops time a block. The shortest one counts.
+
+The same number of empty ops measures the overhead of an op. It is subtracted, because a span pays it only once.
+"""
 TARGET_TIMING_FLOPS: Final = 4e6
 MAX_TIMING_RUNS: Final = 32
-"""A small block runs several times in one op, so that its time stands out from the op's own cost."""
+"""A small block is run several times in one op, so that its time stands out from the op's overhead."""
 BLOCK_OP_TAG: Final = "parts"
+"""The first element of the tag of each op that loads or times blocks."""
 
 
 class BlockSpan(Struct, frozen=True, array_like=True, gc=False):
-    """The blocks from `first` to before `end` of a version: one session."""
+    """The blocks of a version from `first` up to, but not including, `end`."""
 
     version: int
     first: int
@@ -32,6 +41,7 @@ class BlockSpan(Struct, frozen=True, array_like=True, gc=False):
 
     @classmethod
     def of(cls, chain: SegmentChain, task: str, release: Release) -> BlockSpan:
+        """Return the span that `task` computes in this chain of tasks."""
         blocks = chain.blocks_of(task, len(release.export.borders))
         return cls(chain.version, blocks.start, blocks.stop)
 
@@ -39,18 +49,23 @@ class BlockSpan(Struct, frozen=True, array_like=True, gc=False):
 class LoadedSpan(Struct, frozen=True, gc=False):
     session: Ref
     flops: float
-    """Of one row."""
+    """The FLOPs needed for one row."""
 
 
 class BlockTimes(Struct):
-    """Of one version. Each block is timed once; later only one of them, by which all are scaled."""
+    """The measured times of one version's blocks.
+
+    Each block is timed once. After that only one reference block is timed again, and all times are scaled by how much
+    it has slowed down.
+    """
 
     seconds: dict[int, float] = {}
     op_seconds: dict[int, float] = field(default={}, name="ops_s")
-    """Of the ops that have timed them."""
+    """For each block, the duration of the op that timed it, including overhead."""
     recent_slowdowns: list[float] = field(default=[], name="paces")
-    """The last two times of that block's op over its first one."""
+    """The reference block's last two op durations, each divided by its first one."""
     stale: bool = False
+    """Whether the reference block is due to be timed again."""
 
     @property
     def slowdown(self) -> float:
@@ -58,23 +73,28 @@ class BlockTimes(Struct):
 
 
 class BlockLoader(Struct):
+    """Tracks the spans that one task needs and has loaded, and issues the ops that load and time them."""
+
     releases: dict[int, Release] = {}
     desired_spans: list[BlockSpan] = field(default=[], name="wanted")
-    """The most urgent first."""
+    """The spans to load, with the most urgent first."""
     loaded: dict[BlockSpan, LoadedSpan] = {}
     failed: dict[BlockSpan, str] = {}
     times: dict[int, BlockTimes] = {}
     timing_samples: list[float] = field(default=[], name="samples")
-    """Of the block that is being timed: seconds of its ops, first of those with runs."""
+    """The op durations so far for `span_being_timed`: first of the ops that run it, then of the empty ones."""
     span_being_timed: BlockSpan | None = field(default=None, name="timed")
     timed_at: float = 0.0
     busy_span: BlockSpan | None = field(default=None, name="busy")
     op_is_outdated: bool = field(default=False, name="outdated")
-    """The op under way began for a release that has been replaced."""
+    """Whether the op in progress was started for a release that has since been replaced."""
     attempt: int = 0
 
     def set_desired(self, releases: Mapping[int, Release], desired_spans: Iterable[BlockSpan], attempt: int) -> None:
-        """A part that has failed gets another try with a new attempt, or when its files are fetched anew."""
+        """Set the releases and spans that the task needs, and drop the rest.
+
+        A span that has failed is tried again in a new rollout attempt, or when its files are downloaded again.
+        """
         unchanged_versions = {
             version
             for version, release in releases.items()
@@ -94,7 +114,7 @@ class BlockLoader(Struct):
         self._drop_unneeded(unchanged_versions)
 
     def retime_if_due(self, plan: Plan, every_s: float, now: float) -> list[RunOpOnMessage]:
-        """Time a block of each version again, unless that was done within `every_s`; 0: never."""
+        """Time each version's reference block again if `every_s` seconds have passed. An `every_s` of 0 means never."""
         if not 0 < every_s <= now - self.timed_at:
             return []
         self.timed_at = now
@@ -103,7 +123,7 @@ class BlockLoader(Struct):
         return self.next_op(plan)
 
     def next_op(self, plan: Plan) -> list[RunOpOnMessage]:
-        """The next op, if one is due."""
+        """Return the next op, if one is due and none is running. Desired spans are loaded before any block is timed."""
         if self.busy_span is not None:
             return []
         spans = (
@@ -135,7 +155,7 @@ class BlockLoader(Struct):
         return [RunOpOnMessage("load_blocks", {}, (BLOCK_OP_TAG, "load"), params, argument=release, concurrent=True)]
 
     def on_op_ended(self, event: OpCompleted | OpFailed) -> bool:
-        """Take the end of the op; returns whether a report is due at once, with which dropped sessions are freed, too."""
+        """Record the op's result, and return whether to report at once. A report also frees the dropped sessions."""
         assert self.busy_span is not None
         span, outdated, self.busy_span, self.op_is_outdated = self.busy_span, self.op_is_outdated, None, False
         if outdated:
@@ -159,20 +179,20 @@ class BlockLoader(Struct):
 
     @property
     def is_idle(self) -> bool:
-        """No file is on its way and no op runs, either of which would make a link seem slower."""
+        """Whether no file is being downloaded and no op is running. Either would make a link seem slower."""
         splits = (release.split for release in self.releases.values() if release.split is not None)
         return self.busy_span is None and all(len(split.stored_blocks) >= len(split.blocks) for split in splits)
 
     @property
     def loading_version(self) -> int:
-        """As in ServingState."""
+        """The version whose blocks are being loaded, or 0 if there is none."""
         return self.busy_span.version if self.busy_span is not None and self.busy_span not in self.loaded else 0
 
     def failures(self) -> dict[int, str]:
         return {span.version: reason for span, reason in self.failed.items()}
 
     def block_seconds(self) -> dict[int, dict[int, float]]:
-        """As in SplitState."""
+        """Return the current estimate of each block's time for one row, by version and block."""
         return {
             version: {block: each * times.slowdown for block, each in times.seconds.items()}
             for version, times in self.times.items()
@@ -205,7 +225,10 @@ class BlockLoader(Struct):
             yield from (span for span in spans if span not in self.failed)
 
     def _reference_spans(self, version: int) -> list[BlockSpan]:
-        """The block that is timed again: the one that computes longest for its memory. [] if none has a time."""
+        """Return the reference block as a list of one span, or an empty list if no block has been timed.
+
+        It is the block with the longest time relative to its size, since it has to stay in memory.
+        """
         seconds, files = self.times[version].seconds, list(self.releases[version].export.blocks.values())
         blocks = sorted(
             (block for block in self._present_blocks(version) if block in seconds),
@@ -214,6 +237,7 @@ class BlockLoader(Struct):
         return [BlockSpan(version, block, block + 1) for block in blocks[:1]]
 
     def _record_timing(self, span: BlockSpan, seconds: float) -> bool:
+        """Record the duration of one timing op, and return whether to report at once."""
         self.timing_samples, self.span_being_timed = (
             [*(self.timing_samples if span == self.span_being_timed else ()), max(seconds, 1e-9)],
             span,

@@ -1,6 +1,9 @@
-"""The chains of an entry: which are ready, and which one the requests of a version take.
+"""Tracks which chains of a split model are usable, and chooses one for each model version.
 
-A chain is ready while the entry has loaded its own blocks, and each of its segments is live and has said that it is ready.
+A *chain* is the sequence of tasks that computes a split model. The entry task, which receives the requests, computes
+the first blocks, and each hop is a helper task on another node that computes later ones. A chain without hops runs
+entirely on the entry. A chain is ready while the entry has loaded its blocks, and each helper is live and has reported
+that it is ready.
 """
 
 from __future__ import annotations
@@ -19,57 +22,62 @@ from fog_learning.serving.inference.split_settings import row_bytes, tensor_befo
 MIN_TIMEOUT_S: Final = 1.0
 INITIAL_LATENCY_S: Final = 0.5
 TIMEOUT_FACTOR: Final = 4
-"""A chain is silent after so many times the usual time of its flights."""
+"""A batch times out after this multiple of its chain's recent worst latency."""
 URGENT_TIMEOUT_FACTOR: Final = 1.5
 MIN_URGENT_TIMEOUT_S: Final = 0.1
-"""The least patience of a request whose deadline is near: as a multiple of the usual time, and in seconds."""
+"""The lower limits of the timeout when a deadline is near: as a multiple of that latency, and in seconds."""
 ROW_EXTRA_BYTES: Final = 9
-"""Beside its values a row may travel with its end, and with the range of int8."""
+"""The bytes that may accompany a row's values: its status, and its range if it is quantised to int8."""
 LOW_LATENCY_S: Final = 0.01
-"""A chain is near while its flights can be so short: their messages then cost more than their way."""
+"""A chain counts as low-latency if a batch can return this fast. Per-message overhead then outweighs transit."""
 INITIAL_BACKOFF_S: Final = 0.25
 MAX_BACKOFF_S: Final = 30.0
 
 
 class ChainRoute(Struct, frozen=True, gc=False):
-    """A chain whose first blocks are loaded here."""
+    """A chain whose first blocks are loaded on this node, as `session`."""
 
     chain: SegmentChain
     session: Ref
     flops: float
     score_bytes: int
-    """Both of one row."""
+    """The size of the model's output for one row. `flops` is also per row."""
     max_rows: int = field(name="most_rows")
-    """That each message on the way holds, the reply included."""
+    """How many rows fit into every message along the chain, including the result."""
 
 
 class ChainHealth(Struct):
+    """The recent latency of one chain, and its backoff after failures."""
+
     slow_latency_s: float = field(default=INITIAL_LATENCY_S, name="usual_s")
-    """The longest of its recent flights."""
+    """A decaying maximum of the round-trip times of recent batches."""
     fast_latency_s: float = field(default=INITIAL_LATENCY_S, name="quick_s")
-    """The shortest."""
+    """The corresponding minimum, which at most doubles with each batch."""
     backoff_s: float = field(default=0.0, name="rest_s")
-    """Its last pause; 0 since a flight has landed."""
+    """The length of the last backoff, or 0 if a batch has succeeded since."""
     backoff_until: float = field(default=0.0, name="rests_until")
     backoff_reason: str = field(default="", name="why")
 
 
 class RouteTable(Struct):
+    """What an entry task knows about its helpers and chains, and the routes that it has chosen from that."""
+
     live_helpers: set[str] = field(default=set(), name="live")
-    """Segments."""
+    """The helper tasks that are running."""
     latest_pongs: dict[str, LinkPong] = field(default={}, name="said")
-    """The newest word of each."""
+    """The newest LinkPong from each helper, which lists the chains that it is ready for."""
     health: dict[int, ChainHealth] = field(default={}, name="records")
     best: dict[int, ChainRoute] = {}
+    """For each version, the route that its requests take."""
     local_only: dict[int, ChainRoute] = field(default={}, name="alone")
-    """By version: the way that requests take, and the one without a segment."""
+    """For each version, the route that needs no helper, if there is one."""
     problems: dict[int, str] = field(default={}, name="troubles")
-    """Version -> why its first chain is not taken."""
+    """For each version that does not use its preferred chain, the reason."""
     awaited_helpers: list[str] = field(default=[], name="awaited")
-    """Live segments that have not said that they are ready for a chain which is better than the one taken."""
+    """The live helpers that have not yet reported ready for a better chain than the one in use."""
 
     def record_pong(self, task: str, pong: LinkPong) -> bool:
-        """Returns whether the segment's chains have changed."""
+        """Record a helper's LinkPong unless it is outdated, and return whether its ready chains have changed."""
         previous = self.latest_pongs.get(task)
         if task not in self.live_helpers or (previous is not None and pong.serial <= previous.serial):
             return False
@@ -77,7 +85,7 @@ class RouteTable(Struct):
         return previous is None or previous.ready_chains != pong.ready_chains
 
     def reset_readiness(self, chain: SegmentChain) -> None:
-        """Its segments have to say again that they are ready."""
+        """Treat the chain's helpers as not ready until they report again."""
         for hop in chain.hops:
             if hop.task in self.latest_pongs:
                 self.latest_pongs[hop.task] = LinkPong(0, self.latest_pongs[hop.task].serial)
@@ -86,7 +94,11 @@ class RouteTable(Struct):
         return not self._not_ready_reason(chain)
 
     def timeout_s(self, chain: SegmentChain, remaining_s: float, rows: int, blocks: BlockLoader) -> float:
-        """left_s: until the flight's first deadline. Half of that is kept for the entry alone, if it could compute the rows in it."""
+        """Return how long to wait for the result of a batch of `rows` rows on this chain.
+
+        `remaining_s` is the time until the batch's earliest deadline. If the entry could compute the rows alone in half
+        of that time, the timeout is shortened to leave that half for the fallback.
+        """
         latency_s = health.slow_latency_s if (health := self.health.get(chain.key)) is not None else INITIAL_LATENCY_S
         timeout_s = max(MIN_TIMEOUT_S, TIMEOUT_FACTOR * latency_s)
         if (
@@ -106,7 +118,10 @@ class RouteTable(Struct):
         return chain.key in self.health and self.health[chain.key].fast_latency_s <= LOW_LATENCY_S
 
     def back_off(self, chain: SegmentChain, reason: str, now: float, elapsed_s: float = 0.0) -> None:
-        """Take no further flight on the chain for a time, which doubles until one lands. took_s: of a flight that is given up."""
+        """Stop using the chain for a time, which doubles with each failure until a batch succeeds.
+
+        `elapsed_s` is how long the entry has waited, if it is giving up on a batch.
+        """
         if (health := self.health.get(chain.key)) is not None and now >= health.backoff_until:
             health.backoff_s = min(MAX_BACKOFF_S, max(INITIAL_BACKOFF_S, 2 * health.backoff_s))
             health.backoff_until, health.backoff_reason, health.slow_latency_s = (
@@ -116,6 +131,7 @@ class RouteTable(Struct):
             )
 
     def choose_routes(self, blocks: BlockLoader, now: float) -> None:
+        """Choose for each version the first of its chains that is ready and not backing off."""
         previous_health, self.health, self.best, self.local_only, self.problems, self.awaited_helpers = (
             self.health,
             {},
@@ -167,7 +183,7 @@ class RouteTable(Struct):
                 self.problems[version] = problems[0] if problems else "the coordinator has not chosen its cut yet"
 
     def next_backoff_end(self, now: float) -> float | None:
-        """The next end of a pause."""
+        """Return the time at which the next backoff ends, or None if no chain is backing off."""
         return min(
             (health.backoff_until for health in self.health.values() if health.backoff_until > now), default=None
         )

@@ -1,6 +1,7 @@
-"""The task that answers on one node. Each request gets exactly one reply, at its deadline at the latest.
+"""The entry task, which answers inference requests on one node.
 
-One batch is computed at a time; requests that come meanwhile make the next one. Loading and shadowing run aside, so that no batch waits for them.
+During a rollout, a node has an *active* model version and a *standby* one. To *shadow* a request is to run a copy of it
+through both in the background, and to compare their outputs and latencies.
 """
 
 from __future__ import annotations
@@ -46,21 +47,27 @@ from fog_learning.serving.inference.request_sample import RequestSample
 
 MAX_SHADOW_REQUESTS: Final = 256
 MAX_SHADOW_BYTES: Final = 4 << 20
-"""Of requests that wait for the budget, so that a burst counts, too. A single one may be larger."""
+"""The limits of the queue of requests that wait to be shadowed. A single request may exceed the size limit.
+
+The queue lets a burst of requests be compared too, although the time budget delays them.
+"""
 LATENCY_WINDOW: Final = 1000
-"""The p95s are of so many newest requests."""
+"""The 95th percentiles of latency are computed over this many of the newest shadowed requests."""
 
 
 class ShadowComparison(Struct):
-    """Of one attempt."""
+    """The requests that wait to be shadowed in one rollout attempt, and the results so far."""
 
     attempt: int = 0
     version_pair: tuple[RunningVersion, RunningVersion] | None = field(default=None, name="pair")
-    """(active, standby); None: nothing is shadowed now."""
+    """The active and the standby version, or None while nothing is shadowed."""
     queue: RequestQueue = field(default_factory=RequestQueue, name="copies")
     requests: int = 0
     agreed: float = 0.0
-    """A request counts by the share of its rows, or long requests would hardly ever agree."""
+    """The sum over all requests of the share of rows on which both versions agreed.
+
+    Shares are used because a request with many rows would hardly ever agree in full.
+    """
     active_errors: int = 0
     standby_errors: int = 0
     skipped: int = 0
@@ -83,7 +90,7 @@ class ShadowComparison(Struct):
             queue.add(admitted)
 
     def next_op(self, plan: Plan) -> RunOpOnMessage:
-        """The op for the oldest copy."""
+        """Take the oldest request from the queue, and return the op that shadows it."""
         assert self.version_pair is not None
         (active, standby), (request,) = self.version_pair, self.queue.take([0])
         assert active.session is not None and standby.session is not None
@@ -128,25 +135,29 @@ class CachedAnswer(Struct, frozen=True, array_like=True, gc=False):
     outputs: InferTensors
     version: int
     signature_digest: bytes
-    """As in RunningVersion."""
+    """The digest of the signature of the version that answered."""
     expires_at: float
-    """Job time."""
+    """When the answer expires, on the job's clock."""
 
 
 class AnswerCache(Struct):
-    """The newest answers to requests with an id, for repeats.
+    """The newest answers to requests that have an id, so that a repeated request is not computed again.
 
-    The user who holds the most gives way. Otherwise the clients of HTTP would push out the answers of those who wait for the broker to return,
-    which are the ones that will be asked for again.
+    Eviction takes from the user who holds the most. Otherwise HTTP clients would push out the answers of clients that
+    are waiting for the broker to come back, and those are the answers that will be requested again.
     """
 
     answers: dict[str, dict[str, CachedAnswer]] = {}
-    """By Caller.user and Caller.cache_key, oldest first."""
+    """The answers by Caller.user and then by Caller.cache_key, oldest first."""
     size_bytes: dict[str, int] = {}
-    """By Caller.user."""
+    """The total size of each user's answers."""
 
     def lookup(self, caller: Caller, signature_digest: bytes, now: float) -> CachedAnswer | None:
-        """signature: of the version that would answer now. The client reads the outputs by it, so an answer of another one does not count."""
+        """Return the cached answer to this request, if it is still valid.
+
+        `signature_digest` belongs to the version that would answer now. The client interprets the outputs by that
+        signature, so an answer with a different one is not used.
+        """
         cached = self.answers.get(caller.user, {}).get(caller.cache_key)
         return (
             cached
@@ -167,7 +178,7 @@ class AnswerCache(Struct):
             self._evict(max(self.answers, key=lambda each: len(self.answers[each])))
 
     def _evict(self, user: str, key: str = "") -> None:
-        """key: '' for the user's oldest."""
+        """Remove the user's answer with this key, or the oldest one if no key is given."""
         answers = self.answers[user]
         self.size_bytes[user] -= tensor_bytes(answers.pop(key or next(iter(answers))).outputs)
         if not answers:
@@ -175,23 +186,47 @@ class AnswerCache(Struct):
 
 
 class EntryTask(Machine, kw_only=True):
+    """Queues, batches and answers the inference requests of one node, running the full model there.
+
+    The task holds the loaded model versions, the request queue, the running batch and a cache of recent answers. A
+    request passes through these phases:
+
+    1. Admission. The request is answered from the cache if it is a repeat. It is refused if it is invalid or too large,
+       if its version is not loaded, or if the queue is full. Otherwise it is bound to a version.
+    2. Queued. It waits until no batch is running. If the node was busy when it arrived, it may wait up to
+       `batch_wait_s` for a fuller batch.
+    3. Running. Its batch is computed by one op, and the reply is sent when that ends.
+    4. Shadowed. During a rollout, a copy may afterwards be queued to compare the two versions.
+
+    These invariants hold:
+
+    - Each request gets exactly one reply, at the latest at its deadline. A request that expires in a running batch is
+      marked `refused`, and its result is discarded. A batch whose requests have all expired is interrupted.
+    - One batch runs at a time, and the requests that arrive meanwhile form the next.
+    - Loading and shadowing run concurrently with batches, so no batch waits for them.
+    - A request keeps the version that admitted it, even if the node switches versions meanwhile.
+
+    The task writes no checkpoints. After a crash, its queue and cache are lost, and it loads the model again.
+    """
+
     plan: Plan
     versions: NodeVersions = field(default_factory=NodeVersions)
     queue: RequestQueue = field(default_factory=RequestQueue)
     batch: list[AdmittedRequest] = field(default_factory=list)
     """The requests that are being computed."""
     session: Ref | None = None
-    """That computes them."""
+    """The inference session that computes the running batch."""
     batch_count: int = field(default=0, name="batches")
+    """The number of batches started so far, which also identifies the newest one."""
     interrupted_batch: int = field(default=0, name="interrupted")
-    """Numbers of the newest batch, and of the newest that was interrupted."""
+    """The number of the last batch that was interrupted."""
     batch_started_at: float = field(default=0.0, name="began")
     answer_cache: AnswerCache = field(default_factory=AnswerCache, name="remembered")
     shadow: ShadowComparison = field(default_factory=ShadowComparison, name="shadowing")
     next_shadow_at: float | None = field(default=0.0, name="shadow_at")
-    """Job time from which the budget allows the next shadowed request; None while one is computed."""
+    """The time from which `shadow_budget` allows the next shadow op, or None while one is running."""
     is_draining_version: bool = field(default=False, name="retiring")
-    """Requests or an op may still hold a version that was dropped."""
+    """Whether requests or an op may still be using a version that has been dropped."""
     timer_at: float | None = field(default=None, name="alarm")
     counters: dict[str, float] = field(default_factory=dict)
     request_sample: RequestSample = field(default_factory=RequestSample, name="answered")
@@ -320,7 +355,7 @@ class EntryTask(Machine, kw_only=True):
         return self._set_timer(deadline)
 
     def _unavailable_reason(self, version: int) -> tuple[RefusalReason, str]:
-        """Why a version that is not loaded does not answer; 0: why none does."""
+        """Return the refusal for a version that is not loaded. Version 0 stands for the default version."""
         desired_versions = [release.version for release in self.versions.desired_releases]
         if not desired_versions:
             return "not_ready", "the node has no model yet; try again later"
@@ -350,11 +385,11 @@ class EntryTask(Machine, kw_only=True):
         return self._run_batch(now)
 
     def _first_runnable_index(self, now: float) -> int | None:
-        """Index of the oldest request in the queue that can be computed now."""
+        """Return the index of the oldest queued request that can be computed now, or None."""
         return 0
 
     def _max_rows(self, first_index: int) -> int:
-        """Of a batch that begins with the request at this index."""
+        """Return the row limit of a batch that begins with the request at this index."""
         return self._max_batch
 
     @property
@@ -367,15 +402,14 @@ class EntryTask(Machine, kw_only=True):
         return [self._infer_op()]
 
     def _infer_op(self) -> RunOpOnMessage:
-        """The op that takes the batch through a whole model."""
+        """Return the op that runs the batch through the full model."""
         assert self.session is not None
         flops, inputs = (
             self.batch[0].running_version.flops * sum(each.rows for each in self.batch),
             [each.request.inputs for each in self.batch],
         )
-        flops = (
-            0.0 if self.batch[0].has_undecoded_media else flops
-        )  # unknown, so that the thread of the server never decodes
+        # 0 declares the cost as unknown, so that media are never decoded inline on the server's thread.
+        flops = 0.0 if self.batch[0].has_undecoded_media else flops
         return RunOpOnMessage(
             "infer",
             {"session": self.session},
@@ -385,7 +419,7 @@ class EntryTask(Machine, kw_only=True):
         )
 
     def _interrupt_abandoned_batch(self) -> list[Command]:
-        """End a batch for which no request waits any more."""
+        """Interrupt the running batch if all its requests have been refused."""
         if (
             self.session is None
             or self.interrupted_batch == self.batch_count
@@ -407,7 +441,7 @@ class EntryTask(Machine, kw_only=True):
     def _end_batch(
         self, results: list[InferTensors | InferRefusal], now: float, exit_kind: str = "last"
     ) -> list[Command]:
-        """end: as which the rows count."""
+        """Reply to the requests of the running batch. Its rows are counted under `exit_kind`, a key of ROW_COUNTERS."""
         commands = self._expire_if_due(now)
         batch, self.batch, self.session = self.batch, [], None
         pairs = list(zip(batch, results, strict=True))
@@ -423,7 +457,7 @@ class EntryTask(Machine, kw_only=True):
     def _reply_to_computed(
         self, results: Sequence[tuple[AdmittedRequest, InferTensors | InferRefusal]], started_at: float, now: float
     ) -> list[Command]:
-        """Reply to requests that were computed. began: time at which their batch began."""
+        """Reply to requests whose results are known. `started_at` is when their batch began."""
         commands = []
         for admitted, result in results:
             if admitted.refused:
@@ -439,7 +473,7 @@ class EntryTask(Machine, kw_only=True):
         return commands
 
     def _answer_queued_duplicates(self, ids: set[str], now: float) -> list[Command]:
-        """Answer the requests in the queue that repeat one of these, which were just computed."""
+        """Answer from the cache the queued requests that repeat one of these ids, which were just computed."""
         cached = {
             index: answer
             for index, each in enumerate(self.queue.waiting)
@@ -478,13 +512,14 @@ class EntryTask(Machine, kw_only=True):
         return self._reply(caller, InferAnswer(outputs, version, caller.id, caller.digest, queue_s, compute_s))
 
     def _unanswered_requests(self) -> Iterator[AdmittedRequest]:
-        """The requests that have had no reply yet."""
+        """Iterate over the admitted requests that have not had a reply yet."""
         return (each for each in (*self.batch, *self.queue.waiting) if not each.refused)
 
     def _expire_if_due(self, now: float) -> list[Command]:
         return self._expire(now) if self.timer_at is not None and now >= self.timer_at else []
 
     def _expire(self, now: float) -> list[Command]:
+        """Refuse the requests whose deadline has passed, and set the timer for the next deadline."""
         expired = [each for each in self._unanswered_requests() if each.deadline <= now]
         commands = [
             self._abandon(each, "deadline", f"no answer within the deadline of {each.deadline - each.arrived_at:.3g} s")
@@ -495,7 +530,10 @@ class EntryTask(Machine, kw_only=True):
         return commands + (self._set_timer(min(deadlines)) if deadlines else [])
 
     def _set_timer(self, wake_at: float) -> list[Command]:
-        """The alarm only moves forward in time when it rings: setting it for each request would wake a further thread."""
+        """Make sure that the timer fires no later than `wake_at`.
+
+        A timer that is already set is never postponed, because resetting it for each request would wake another thread.
+        """
         if self.timer_at is not None and self.timer_at <= wake_at:
             return []
         self.timer_at = wake_at
@@ -515,6 +553,7 @@ class EntryTask(Machine, kw_only=True):
     # -- versions --------------------------------------------------------------------------
 
     def _on_versions_changed(self, now: float) -> list[Command]:
+        """Update the shadow comparison, announce the versions that are served now, and start the next load."""
         if self.shadow.attempt != self.versions.attempt:
             self.shadow = ShadowComparison(self.versions.attempt)
         self.shadow.set_versions(self.versions.shadow_pair)

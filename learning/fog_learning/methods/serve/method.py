@@ -1,7 +1,10 @@
-"""Serving: each chosen node answers requests with a model of the registry, until the job is stopped (ADR 29, ADR 32, ADR 33).
+"""Defines the method `serve`, in which nodes answer requests with a registered model until the job is stopped.
 
-Tasks save nothing. An entry talks to no other task, unless the model is cut: then segments compute its later blocks. Messages and ops are
-those of fog_learning.serving.inference.
+Each chosen node runs an *entry* task, which receives the requests. If the model is cut into blocks, *helper* tasks on
+other nodes compute the later blocks. Their role is named "segment". Otherwise an entry talks to no other task. No task
+writes checkpoints.
+
+The messages and ops are defined in fog_learning.serving.inference. See ADR 29, ADR 32 and ADR 33.
 """
 
 from __future__ import annotations
@@ -25,10 +28,11 @@ from fog_learning.serving.inference.split_messages import SPLIT_MESSAGES
 from fog_learning.serving.inference.split_settings import AUTO
 
 MIN_REQUESTS_PER_PROBE: Final = 5
-"""Requests of an entry between two measurements of a link, at least."""
+"""How many requests an entry must have served before it measures a link again."""
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
+    """Create the state machine for one task. Entries have a slot, and helpers have none."""
     if not plan.runs_by_blocks:
         return EntryTask(plan=plan)
     probe_interval_s = plan.probe_s if plan.cut == AUTO and _optimises_for_time(job) else 0.0
@@ -42,10 +46,8 @@ def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
 
 
 def _optimises_for_time(job: JobFile) -> bool:
-    return job.placement is None or job.placement.objective not in (
-        "bytes",
-        "energy",
-    )  # measuring again would only add to these two
+    """Whether placement aims at time. If it aims at bytes or energy, measuring links again would only cost both."""
+    return job.placement is None or job.placement.objective not in ("bytes", "energy")
 
 
 def check(job: JobFile, plan: Plan) -> None:
@@ -57,6 +59,7 @@ def check(job: JobFile, plan: Plan) -> None:
 
 
 def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
+    """Yield the keys that have no effect in this job, each group with the reason."""
     if not plan.is_cut:
         yield IneffectiveKeys(
             "method",

@@ -1,4 +1,4 @@
-"""The `method` section of a job that serves."""
+"""The keys of the `method` section of a serving job."""
 
 from __future__ import annotations
 

@@ -1,8 +1,12 @@
-"""Measurement of the ways from one task to segments, one at a time: an empty LinkPing, and after its LinkPong a long one.
+"""Measures the links from one task of a split model to its helper tasks, one link at a time.
 
-The first gives the round trip, the second the rate towards the segment; sent together, the long one would delay the other. The best of the last
-SAMPLES counts, because waiting for a processor only makes a way seem worse. A sample that differs much from that is followed by further ones at
-once. While the round trip stays the same, most long ones are left out.
+A sample consists of two pings. An empty LinkPing measures the round-trip time. After its LinkPong, a long LinkPing with
+padding measures the bandwidth towards the helper. They are not sent together, because the long one would delay the
+other. While the round-trip time stays the same, most long pings are skipped.
+
+The estimate is the best of the last SAMPLE_WINDOW samples, because waiting for a processor can only make a link seem
+worse. A sample that differs much from the estimate starts a *series*: more samples follow at once, until the window
+holds only new ones.
 """
 
 from __future__ import annotations
@@ -18,18 +22,19 @@ from fog_learning.serving.inference.split_messages import MAX_PING_BYTES, LinkPi
 
 SAMPLE_WINDOW: Final = 3
 CHANGE_RATIO: Final = 1.5
+"""Two measurements differ significantly if their round-trip times or bandwidths differ by this factor."""
 INITIAL_PING_BYTES: Final = 16 << 10
 MIN_PING_BYTES: Final = 2 << 10
 TARGET_PING_S: Final = 0.01
-"""The long LinkPing takes this time on the link, or half a round trip if that is more."""
+"""A long ping is sized to take this time on the link, or half a round trip if that is more."""
 LONG_PING_EVERY: Final = 3
-"""Periods of measurement after which a long LinkPing is due although the round trip has not changed."""
+"""After this many probe intervals, a long ping is sent even if the round-trip time has not changed."""
 TIME_RESOLUTION_S: Final = 0.0001
 PING_TIMEOUT_S: Final = 5.0
 IDLE_S: Final = 60.0
-"""After this time a single use is reason enough for a measurement."""
+"""Once a link has not been measured for this long, a single use of the task is enough to measure it again."""
 MAX_QUEUED_PINGS: Final = 4
-"""Most Pings, and Pongs, that wait for one silent task."""
+"""How many pings or pongs may be queued for a task that does not respond."""
 
 
 class PingSample(Struct, frozen=True, array_like=True, gc=False):
@@ -39,20 +44,22 @@ class PingSample(Struct, frozen=True, array_like=True, gc=False):
 
 
 class LinkEstimator(Struct):
+    """The recent samples of the link to one helper."""
+
     samples: list[PingSample] = []
     samples_due: int = field(default=SAMPLE_WINDOW, name="owed")
-    """Samples that are due at once."""
+    """How many samples are still to be taken in the current series."""
     measured_at: float = field(default=0.0, name="at")
     uses_when_measured: int = field(default=0, name="uses")
-    """Time of the last measurement, and the task's uses then."""
+    """The value of `LinkProber.uses` at `measured_at`, the time of the last measurement."""
     long_ping_at: float = field(default=0.0, name="long_at")
     pending_rtt_s: float | None = field(default=None, name="trip_s")
-    """Of the sample whose long LinkPing is due."""
+    """The round-trip time of a sample that still needs its long ping, or None."""
     reported: LinkMeasurement | None = field(default=None, name="told")
-    """The figures when the last series of samples ended."""
+    """The estimate at the end of the last series, which is what the coordinator receives."""
 
     def add(self, sample: PingSample) -> bool:
-        """Returns whether a series ends with it, and has found the way much changed."""
+        """Add a sample. Return whether it ends a series that gives a first or a significantly changed estimate."""
         if self.samples_due:
             self.samples_due -= 1
         elif _differ_significantly(estimate_link([sample]), estimate_link(self.samples)):
@@ -64,7 +71,7 @@ class LinkEstimator(Struct):
         return previous is None or _differ_significantly(previous, self.reported)
 
     def long_ping_bytes(self) -> int:
-        """Size of the next long LinkPing."""
+        """Return the size of the next long ping."""
         if not self.samples:
             return INITIAL_PING_BYTES
         slowest = min(
@@ -75,13 +82,14 @@ class LinkEstimator(Struct):
         )
 
     def is_expected_rtt(self, rtt_s: float) -> bool:
-        """Whether the round trip is as in the samples, and no series is under way."""
+        """Whether this round-trip time agrees with the samples, and no series is in progress."""
         return not self.samples_due and not _differ_significantly(
             estimate := estimate_link(self.samples), LinkMeasurement(rtt_s, estimate.bytes_per_s)
         )
 
 
 def estimate_link(samples: Sequence[PingSample]) -> LinkMeasurement:
+    """Return the shortest round-trip time and the highest bandwidth of these samples."""
     rtt_s = min(sample.rtt_s for sample in samples)
     return LinkMeasurement(
         rtt_s, max(1.0, *(sample.size_bytes / max(sample.long_ping_s - rtt_s, TIME_RESOLUTION_S) for sample in samples))
@@ -100,14 +108,17 @@ class PendingPing(Struct):
 
 
 class LinkProber(Struct):
+    """Decides when to ping which helper. At most one ping is outstanding at a time."""
+
     interval_s: float = field(default=0.0, name="every_s")
-    """Least time between two measurements of a way; 0: each is measured once."""
+    """The minimum time between two measurements of a link. With 0, each link is measured only once."""
     min_uses: int = field(default=1, name="least_uses")
-    """Uses of the task since the last measurement, which a further one needs."""
+    """By how much `uses` must have grown before a link is measured again."""
     uses: int = 0
+    """A count of the task's activity, which the task increments. An unused task does not measure again."""
     estimators: dict[str, LinkEstimator] = field(default={}, name="gauges")
     last_ping_number: int = field(default=0, name="number")
-    """Of the last LinkPing."""
+    """The sequence number of the last LinkPing."""
     pending: PendingPing | None = field(default=None, name="open")
 
     def set_targets(self, tasks: Iterable[str]) -> None:
@@ -116,7 +127,7 @@ class LinkProber(Struct):
             self.pending = None
 
     def due_target(self, now: float) -> str:
-        """The task whose way is to be measured now, or ''."""
+        """Return the task whose link should be measured now, or "" if there is none."""
         if self.pending is not None:
             if now < self.pending.sent_at + PING_TIMEOUT_S:
                 return ""
@@ -140,7 +151,7 @@ class LinkProber(Struct):
         return [Send(task, LinkPing(self.last_ping_number, bytes(size)), newest=MAX_QUEUED_PINGS)]
 
     def on_pong(self, sender: str, ping_number: int, now: float) -> bool:
-        """A LinkPong has come; returns whether the coordinator should hear of its way at once."""
+        """Handle a LinkPong, and return whether the link's estimate should be reported to the coordinator at once."""
         return (
             self.pending is not None
             and (self.pending.task, self.last_ping_number) == (sender, ping_number)
@@ -157,7 +168,10 @@ class LinkProber(Struct):
         }
 
     def _finish_ping(self, now: float) -> bool:
-        """A LinkPong that has not come counts as if it came now."""
+        """Complete the pending ping, and return whether to report at once.
+
+        A ping that has timed out counts as if its LinkPong arrived now.
+        """
         assert self.pending is not None
         ping, self.pending = self.pending, None
         estimator, elapsed_s = self.estimators[ping.task], now - ping.sent_at

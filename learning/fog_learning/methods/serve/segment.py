@@ -1,7 +1,7 @@
-"""The task that computes blocks for the entries of other nodes (ADR 33).
+"""The helper task, which computes later blocks of a split model for entry tasks on other nodes (ADR 33).
 
-It takes rows only from the task before it in a chain that the coordinator has told, and sends them only to the next one, or their scores to the
-chain's entry. It keeps nothing that an entry could not send again.
+An *entry* task receives requests and computes the model's first blocks. A *chain* is the sequence of tasks that its
+rows then pass through, as chosen by the coordinator. The helper's role is named "segment".
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from fog_learning.serving.inference.split_settings import row_bytes, tensor_befo
 
 
 class ChainPosition(Struct, frozen=True, gc=False):
-    """This task's place in a chain. after: '' at its end."""
+    """This task's place in one chain, and the blocks that it computes there. `next_task` is "" at the chain's end."""
 
     entry: str
     previous_task: str = field(name="before")
@@ -53,6 +53,8 @@ class ChainPosition(Struct, frozen=True, gc=False):
 
 
 class QueuedRows(Struct, frozen=True, gc=False):
+    """A message of rows that has been accepted, with the loaded blocks that will compute it."""
+
     position: ChainPosition = field(name="leg")
     loaded: LoadedSpan
     forwarded: ForwardedRows = field(name="onward")
@@ -60,6 +62,15 @@ class QueuedRows(Struct, frozen=True, gc=False):
 
 
 class HelperTask(Machine, kw_only=True):
+    """Runs forwarded rows through its blocks, one batch at a time, and passes them on.
+
+    It accepts rows only from the task before it in a chain. It sends them only to the next task, or sends their scores
+    to the chain's entry once all are finished. Rows that it cannot compute are declined, so that the entry can use
+    another chain. It tells each entry in a LinkPong which of its chains are ready here.
+
+    It holds nothing that an entry could not send again, so it needs no checkpoint.
+    """
+
     plan: Plan
     name: str
     prober: LinkProber
@@ -67,10 +78,10 @@ class HelperTask(Machine, kw_only=True):
     probe_targets: tuple[str, ...] = field(default=(), name="links")
     blocks: BlockLoader = field(default_factory=BlockLoader, name="parts")
     positions: dict[int, ChainPosition] = field(default_factory=dict, name="legs")
-    """By the key of their chain."""
+    """This task's position in each chain, by the chain's key."""
     live_tasks: set[str] = field(default_factory=set, name="live")
     ready_chains: dict[str, tuple[int, ...]] = field(default_factory=dict, name="ready")
-    """Entry -> its chains that can be computed here."""
+    """For each entry, the keys of its chains that can be computed here now."""
     pong_serial: int = field(default=0, name="serial")
     queue: list[QueuedRows] = field(default_factory=list)
     batch: list[QueuedRows] = field(default_factory=list)
@@ -163,17 +174,18 @@ class HelperTask(Machine, kw_only=True):
         ]
         entry_sizes = [size for entry, size in sizes if entry == position.entry]
         capacity_bytes = self.plan.queue_bytes
+        # The limit for all entries is higher than the limit for each, so that no entry alone can fill the queue.
         if (
             len(entry_sizes) >= 2 * MAX_BATCHES_IN_FLIGHT
             or sum(entry_sizes) >= capacity_bytes
             or sum(size for _, size in sizes) >= capacity_bytes + MAX_TENSOR_BYTES
-        ):  # no entry alone fills it
+        ):
             return [_decline(position.entry, forwarded, "has a full queue")]
         self.queue.append(QueuedRows(position, loaded, forwarded, score_bytes))
         return []
 
     def _begin_batch(self) -> RunOpOnMessage:
-        """The oldest flight, and those for the same blocks that fit into its batch."""
+        """Start a batch of the oldest queued rows, and of later ones for the same blocks that fit in."""
         (first, *others), self.queue = self.queue, []
         self.batch, rows = [first], first.forwarded.rows.count
         for each in others:
@@ -223,7 +235,7 @@ class HelperTask(Machine, kw_only=True):
         return self._on_chains_changed()
 
     def _on_chains_changed(self) -> list[Command]:
-        """Tell the entries whose chains have become ready here, or have ceased to be."""
+        """Recompute which chains are ready here, and notify the entries for which that has changed."""
         previously_ready, self.ready_chains = self.ready_chains, {}
         for key, position in self.positions.items():
             if position.span in self.blocks.loaded and (
@@ -247,7 +259,7 @@ class HelperTask(Machine, kw_only=True):
         )
 
     def _on_probed(self, sender: str, now: float) -> list[RunOpOnMessage]:
-        """A task measures its way here, so requests come: this task renews its own figures, too."""
+        """Refresh this task's measurements too. Another task is probing its link to this one, so requests are coming."""
         self.prober.uses += sender not in self.probe_targets
         return self.blocks.retime_if_due(self.plan, self.prober.interval_s, now)
 

@@ -1,6 +1,8 @@
-"""The entry of a model that is run by blocks: it computes the first ones, and sends the rows that have not ended along a chain (ADR 33).
+"""The entry task for a model that is split into blocks across nodes (ADR 33).
 
-A request stays here until it has its reply. If its chain breaks, it goes back into the queue, and takes the next chain that is ready.
+The entry computes the first blocks. A row may finish there through an early exit. The other rows are sent along a
+*chain* of helper tasks, which compute the later blocks and return the scores. A *route* is a chain whose first blocks
+are loaded on this node.
 """
 
 from __future__ import annotations
@@ -59,22 +61,22 @@ from fog_learning.serving.inference.split_messages import (
 )
 
 RETRY_INTERVAL_S: Final = 2.0
-"""Time between two questions to a segment that is not ready."""
+"""The time between two polls of a helper that is not ready, and between two checks of an overdue batch."""
 MAX_PROBE_WAIT_S: Final = 1.0
-"""Longest wait of a measurement for a moment without flights; then new batches wait for it."""
+"""How long a link probe waits for a moment with no batch in flight. After that, new batches wait for the probe."""
 MAX_REPORTED_VERSIONS: Final = 8
-"""That a report may name."""
+"""How many loaded versions a report may list."""
 BYTE_INPUT_CHECK_EVERY: Final = 64
-"""Batches of which one is looked at for SplitState.byte_inputs."""
+"""One in this many batches is inspected to determine SplitState.byte_inputs."""
 
 
 class InFlightBatch(Struct, gc=False):
-    """A batch on its way through a chain."""
+    """A batch that has been sent along a chain, and whose result has not come back."""
 
     route: ChainRoute = field(name="way")
     requests: list[AdmittedRequest]
     local_outcomes: list[RowOutcomes] = field(name="own")
-    """The ends that the rows of each request have found here."""
+    """For each request, which of its rows have already finished on this node, and their scores."""
     rows: int
     size_bytes: int
     started_at: float = field(name="began")
@@ -83,18 +85,43 @@ class InFlightBatch(Struct, gc=False):
 
 
 class SplitEntryTask(EntryTask, kw_only=True):
+    """An EntryTask that computes only the first blocks itself, and has helpers on other nodes compute the rest.
+
+    In addition to the state of EntryTask, it holds its loaded blocks, a table of routes, the batches in flight and a
+    prober that measures its links. After admission, a request passes through these phases:
+
+    1. Queued. It waits until its version has a route, and that route can take another batch.
+    2. Decoding. If its inputs are media, they are decoded first, and it returns to the queue.
+    3. Running locally. Its batch passes through this node's blocks. If all its rows finish here, it is answered.
+    4. In flight. Its remaining rows are on the chain. It is answered when their scores come back.
+
+    These invariants hold:
+
+    - A request stays on this node until it has its one reply, so helpers need to keep nothing. If a helper declines its
+      batch or stops being ready, the request returns to the queue and takes the next chain that is ready.
+    - A batch that times out is given up only if this node can run the model alone, or if none of its requests is
+      waiting any more.
+    - One batch runs locally at a time, and at most MAX_BATCHES_IN_FLIGHT are in flight.
+    - A loaded version that loses all its routes keeps admitting requests for `deadline_s`, in case one comes back.
+
+    Nothing survives a crash. The new instance uses different batch ids, so it ignores results for the old one.
+    """
+
     prober: LinkProber
     last_batch_id: int = field(name="flight")
-    """Number of the last one. Each instance of the task begins elsewhere, because Scores for an earlier one may still come."""
+    """The id of the last batch that was sent.
+
+    Each instance of the task starts at a different id, because a ChainResult for an earlier instance may still arrive.
+    """
     blocks: BlockLoader = field(default_factory=BlockLoader, name="parts")
     routes: RouteTable = field(default_factory=RouteTable, name="ways")
     route: ChainRoute | None = field(default=None, name="way")
-    """Of the batch that is being computed."""
+    """The route of the batch that is running locally."""
     in_flight: dict[int, InFlightBatch] = field(default_factory=dict, name="flights")
     unroutable_since: dict[int, float] = field(default_factory=dict, name="stranded")
-    """Version -> time since which it has no way."""
+    """For each version that has no route, the time since when."""
     probe_due_since: float | None = field(default=None, name="probe_since")
-    """Time since which a measurement is due."""
+    """The time since when a link probe has been waiting for the batches in flight, or None."""
     readiness_polled_at: float = field(default=-RETRY_INTERVAL_S, name="asked_at")
     byte_inputs: bool | None = None
 
@@ -123,10 +150,8 @@ class SplitEntryTask(EntryTask, kw_only=True):
             rows["exit"],
             self._route_problem(version) or "",
         )
-        loaded = {
-            *self.versions.loaded,
-            *(each.running_version.version for each in self._unanswered_requests()),
-        }  # a rollout ends only after their requests
+        # A version with open requests still counts as loaded, so that a rollout does not end before they are answered.
+        loaded = {*self.versions.loaded, *(each.running_version.version for each in self._unanswered_requests())}
         return replace(
             super().serving(),
             loaded_versions=tuple(sorted(loaded))[-MAX_REPORTED_VERSIONS:],
@@ -149,10 +174,8 @@ class SplitEntryTask(EntryTask, kw_only=True):
             case Delivered(sender, LinkPong() as pong):
                 measured, changed = self.prober.on_pong(sender, pong.number, now), self.routes.record_pong(sender, pong)
                 return self._on_versions_changed(now) if measured or changed else []
-            case Delivered(sender, InferRequest()) if (
-                sender in self.routes.live_helpers
-            ):  # a segment has no right to ask
-                return []
+            case Delivered(sender, InferRequest()) if sender in self.routes.live_helpers:
+                return []  # helpers are not allowed to send requests
             case OpCompleted(("infer",)):
                 return self._end_batch_locally(event.result, now)
             case OpFailed(("advance" | "infer",), reason):
@@ -178,7 +201,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
                 return [*super()._handle_event(event, now), *self._check_timeouts(now)]
         return super()._handle_event(event, now)
 
-    # -- batches and flights -----------------------------------------------------------------
+    # -- batches -----------------------------------------------------------------------------
 
     def _unanswered_requests(self) -> Iterator[AdmittedRequest]:
         yield from super()._unanswered_requests()
@@ -217,7 +240,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
         )
 
     def _begin_batch(self, now: float, immediately: bool) -> list[Command]:
-        """A batch that is refused at once is followed by the next."""
+        """Start a batch. If it is refused at once, go on to the next one."""
         commands, previous_batch_count = [], -1
         if self.unroutable_since:
             self._reassign_unroutable_requests()
@@ -227,7 +250,10 @@ class SplitEntryTask(EntryTask, kw_only=True):
         return commands
 
     def _reassign_unroutable_requests(self) -> None:
-        """Requests that name no version, and whose version has lost its chains, take the one that answers new requests."""
+        """Move queued requests from a version that has no route to the default version.
+
+        This applies only to requests that named no version, and only if both versions have the same signature.
+        """
         if self.versions.default_version not in self.routes.best:
             return
         _, running_version = self.versions.loaded[self.versions.default_version]
@@ -240,7 +266,11 @@ class SplitEntryTask(EntryTask, kw_only=True):
                 each.running_version = running_version
 
     def _should_wait_for_more_rows(self, route: ChainRoute) -> bool:
-        """Whether fewer rows wait than are on a near chain, and than fill a batch: there two large flights are faster than many small ones."""
+        """Whether to hold back a small batch from a low-latency chain that is already busy.
+
+        On such a chain, two large batches are faster than many small ones. So the entry waits until as many rows are
+        queued as are in flight, or until they fill a batch.
+        """
         if not self.in_flight or not self.routes.is_low_latency(route.chain):
             return False
         max_rows, rows_in_flight = (
@@ -264,9 +294,8 @@ class SplitEntryTask(EntryTask, kw_only=True):
             int(self.batch_count % BYTE_INPUT_CHECK_EVERY == 1),
             self.blocks.retime_if_due(self.plan, self.prober.interval_s, now),
         )
-        if not (
-            checks_byte_inputs or route.chain.hops or self.blocks.releases[version].exits
-        ):  # alone it costs no more than an entry without a cut
+        # Without helpers and early exits, use the plain op, so that this costs no more than a model that is not split.
+        if not (checks_byte_inputs or route.chain.hops or self.blocks.releases[version].exits):
             return [self._infer_op(), *timing_ops]
         inputs = [PackedRows(each.rows, "plain", each.request.inputs[0].data) for each in self.batch]
         params: OpParams = {
@@ -281,7 +310,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
         ]
 
     def _on_decoded(self, results: list[InferTensors | InferRefusal], now: float) -> list[Command]:
-        """Requests with images go back to their places in the queue with pixels, since their chain may have changed meanwhile."""
+        """Put the decoded requests back into the queue, because their route may have changed during decoding."""
         commands, batch, self.batch = [], self.batch, []
         for each, result in zip(batch, results, strict=True):
             if not isinstance(result, InferRefusal):
@@ -297,7 +326,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
         return self._end_batch(results, now, self._exit_kind_of(route)) + self._report_if_drained(route, now)
 
     def _exit_kind_of(self, route: ChainRoute) -> str:
-        """As which the rows count that pass the last block on this way."""
+        """Return the key of ROW_COUNTERS under which rows count that reach the last block on this route."""
         split = release.split if (release := self.blocks.releases.get(route.chain.version)) is not None else None
         return (
             "fallback"
@@ -306,7 +335,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
         )
 
     def _on_local_blocks_done(self, result: AdvanceResult, now: float) -> list[Command]:
-        """The batch has passed this node's blocks."""
+        """Answer the requests that have finished in this node's blocks, and send the remaining rows along the chain."""
         assert self.route is not None
         commands = self._expire_if_due(now)
         route, batch, self.route, self.session, self.batch = self.route, self.batch, None, None, []
@@ -370,7 +399,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
     def _reply_to_finished(
         self, pairs: Iterable[tuple[AdmittedRequest, RowOutcomes]], route: ChainRoute, started_at: float, now: float
     ) -> list[Command]:
-        """Reply to requests whose rows have all ended."""
+        """Reply to requests whose rows have all finished."""
         results = [(each, self._result(each, outcomes, route)) for each, outcomes in pairs if not each.refused]
         return self._reply_to_computed(results, started_at, now)
 
@@ -396,7 +425,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
         return (InferTensor(spec.name, spec.datatype, (admitted.rows, *spec.shape[1:]), outcomes.scores),)
 
     def _report_if_drained(self, route: ChainRoute, now: float) -> list[Command]:
-        """The coordinator hears at once when a chain that has been replaced is empty."""
+        """Report to the coordinator at once if this chain has been replaced and its last batch has finished."""
         best = self.routes.best.get(route.chain.version)
         if (best is not None and best.chain == route.chain) or any(
             other.chain == route.chain for other in self._routes_in_use()
@@ -433,7 +462,10 @@ class SplitEntryTask(EntryTask, kw_only=True):
     # -- time --------------------------------------------------------------------------------
 
     def _check_timeouts(self, now: float) -> list[Command]:
-        """Give up silent flights, if their requests have another way or none waits any more. Then set all alarms anew."""
+        """Give up on overdue batches where that is possible, and set the timer again.
+
+        A batch is given up if this node can run the model alone, or if none of its requests is waiting any more.
+        """
         any_timed_out = False
         for sent_batch in [sent_batch for sent_batch in self.in_flight.values() if now >= sent_batch.timeout_at]:
             chain, sent_batch.timeout_at = sent_batch.route.chain, now + RETRY_INTERVAL_S
@@ -455,7 +487,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
         return commands
 
     def _probe_links(self, now: float) -> list[Command]:
-        """Measure a way while no flight is on it: behind one, a LinkPing would measure the queue."""
+        """Send a due ping once no batch is in flight. Behind a batch, it would measure the queue and not the link."""
         if not (self.blocks.is_idle and (task := self.prober.due_target(now))):
             was_waiting, self.probe_due_since = self.probe_due_since is not None, None
             return self._set_timer(now) if was_waiting else []
@@ -471,7 +503,10 @@ class SplitEntryTask(EntryTask, kw_only=True):
         return self._reconcile(now, urgent=True)
 
     def _reconcile(self, now: float, urgent: bool) -> list[Command]:
-        """Bring blocks, ways and versions in line with the deployment and with the segments. urgent: report even if no way changes."""
+        """Bring the blocks, routes and versions in line with the deployment and with the state of the helpers.
+
+        With `urgent`, report to the coordinator even if no route has changed.
+        """
         versions, blocks, routes = self.versions, self.blocks, self.routes
         if versions.deployment is None:
             return []
@@ -505,7 +540,11 @@ class SplitEntryTask(EntryTask, kw_only=True):
         return commands
 
     def _update_desired_blocks(self) -> bool:
-        """Name the versions that are told, and those that still answer or have requests; returns whether they have changed."""
+        """Tell the block loader which spans are needed, and return whether the set of versions has changed.
+
+        These are the spans of the deployed versions, and of older ones that are still the default or have open
+        requests.
+        """
         versions, blocks = self.versions, self.blocks
         versions_in_use = {
             versions.default_version,
@@ -528,7 +567,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
         return changed
 
     def _poll_helpers(self, now: float) -> list[Command]:
-        """Ask segments that are not ready, and wake when a chain or a version may change by time alone."""
+        """Ping the helpers that are not ready, and set the timer for the next poll, backoff end or grace period end."""
         commands: list[Command] = []
         if self.routes.awaited_helpers and now >= self.readiness_polled_at + RETRY_INTERVAL_S:
             self.readiness_polled_at = now

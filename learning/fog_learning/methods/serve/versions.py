@@ -1,4 +1,8 @@
-"""The versions of one node: which to load next, which answers, which to drop."""
+"""Tracks the model versions on one serving node: which to load next, which answers by default, and which to drop.
+
+The coordinator sends a *deployment*, which names the active version and, during a rollout, a standby version. A
+*release* describes one version and its files. An *attempt* is the number of one try at a rollout.
+"""
 
 from __future__ import annotations
 
@@ -14,25 +18,31 @@ from fog_learning.serving.inference.checks import has_varying_cost
 
 
 class RunningVersion(Struct, frozen=True, gc=False):
-    """A version that has passed its self-test. A request holds the one that admitted it, so that a switch does not concern it."""
+    """A loaded version that has passed its self-test.
+
+    A request keeps the version that admitted it, so a switch of versions does not affect it.
+    """
 
     version: int
     session: Ref | None
-    """None: the node has only some of its blocks."""
+    """The inference session of the full model, or None if the node has only some of its blocks."""
     supports_batching: bool = field(name="batches")
     flops: float
-    """Of one row; 0: unknown."""
+    """The FLOPs needed for one row, or 0 if they are unknown."""
     signature_digest: bytes = field(name="signature")
-    """A digest of it."""
+    """A hash of the version's signature, which describes its inputs and outputs."""
 
 
 class NodeVersions(Struct):
+    """The versions that a node should have, and those that it has loaded or failed to load."""
+
     deployment: Deployment | None = None
     default_version: int = field(default=0, name="answering")
+    """The version that answers requests that name none, or 0 if there is none yet."""
     loaded: dict[int, tuple[Release, RunningVersion]] = {}
     failed: dict[int, tuple[Release, str]] = {}
     loading: tuple[Release, int] | None = None
-    """With the attempt for which it began."""
+    """The release that is being loaded, and the attempt for which the load began."""
 
     @property
     def attempt(self) -> int:
@@ -40,7 +50,7 @@ class NodeVersions(Struct):
 
     @property
     def desired_releases(self) -> list[Release]:
-        """The active one first."""
+        """The releases of the deployment, with the active one first."""
         if self.deployment is None:
             return []
         active, standby = self.deployment.active, self.deployment.standby
@@ -52,7 +62,7 @@ class NodeVersions(Struct):
 
     @property
     def shadow_pair(self) -> tuple[RunningVersion, RunningVersion] | None:
-        """(active, standby) while requests are to be shadowed."""
+        """The active and the standby version while copies of requests are to be run through both, or None."""
         running_versions = [
             self.loaded[release.version][1] for release in self.desired_releases if release.version in self.loaded
         ]
@@ -69,12 +79,12 @@ class NodeVersions(Struct):
         if deployment.attempt != self.attempt:
             self.failed = {}
         self.deployment = deployment
-        # A file that is fetched anew gets another try.
+        # A version whose file is being downloaded again gets another try.
         self.failed = {version: failure for version, failure in self.failed.items() if self._is_desired(failure[0])}
         self._choose_default_version()
 
     def begin_load(self) -> Release | None:
-        """The release to load now; one at a time."""
+        """Return the release to load now, if any, and mark it as loading. Only one is loaded at a time."""
         release = (
             None
             if self.loading
@@ -87,7 +97,7 @@ class NodeVersions(Struct):
         return release
 
     def end_load(self, reason: str, session: Ref | None) -> None:
-        """why: there is no session."""
+        """Record the result of the load. If `session` is None, it has failed, and `reason` says why."""
         assert self.loading is not None
         (release, attempt), self.loading = self.loading, None
         if not self._is_desired(release):
@@ -101,7 +111,11 @@ class NodeVersions(Struct):
     def set_from_blocks(
         self, releases: Mapping[int, Release], sessions: Mapping[int, Ref | None], failed: Mapping[int, str]
     ) -> None:
-        """In place of loads, for a model that is run by blocks. sessions: of the versions that can answer, as in RunningVersion."""
+        """Set the loaded and failed versions directly, for a split model whose blocks BlockLoader loads.
+
+        `sessions` has a key for each version that can answer. Its value is None if the node has only some of the
+        blocks.
+        """
         self.loaded = {
             version: (releases[version], _running_version(releases[version], session))
             for version, session in sessions.items()
@@ -143,14 +157,17 @@ def _running_version(release: Release, session: Ref | None) -> RunningVersion:
 
 
 def _row_flops(export: Export) -> float:
-    """Of a foreign file two for each weight, as a guess; 0 if the work depends on more than the number of rows."""
+    """Return the FLOPs for one row, or 0 if the work depends on more than the number of rows.
+
+    For an imported model whose FLOPs are not recorded, the estimate is two for each four-byte weight.
+    """
     if has_varying_cost(export.signature):
         return 0.0
     return export.flops or export.whole.size_bytes / 2
 
 
 def is_same_session(one: Release, other: Release) -> bool:
-    """Whether both make the same sessions."""
+    """Whether loading either release would give the same inference sessions."""
     first, second = (
         (each.version, each.export.whole, each.export.signature, each.scale, each.exits) for each in (one, other)
     )
