@@ -87,7 +87,8 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
             options["paths"] = setup.datasets | {
                 CAPTURED_DATASET_NAME: str(training_snapshot_path(setup, job.retrain.name))
             }
-        options |= {} if job.learner else {"inherited": desired.inputs}
+        if not job.learner:
+            options["inherited"] = desired.inputs
     if desired.torch_free:
         # Huge pages in the heap would make unused memory resident.
         os.environ.setdefault("NUMPY_MADVISE_HUGEPAGE", "0")
@@ -103,7 +104,8 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         options |= _learner_options(setup, job, desired)
         return open_backend("exports", job, *slots, **options | {"weights": options["weights"] | base_weight_paths})
     if job.learner is not UNSET and setup.backend == "torch":
-        roles, options["on_unfit"] = roles_on(desired, setup.node), _exit_as_unfit
+        roles = roles_on(desired, setup.node)
+        options["on_unfit"] = _exit_as_unfit
         if not roles.isdisjoint(method_of(job).learner_roles(job)):
             options |= _learner_options(setup, job, desired)
         elif job.learner.shipped is not None or job.learner.weight_files:
@@ -130,7 +132,8 @@ def _learner_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> d
 
     Only an archive that the node trusts becomes the project folder. A path that the job names is never used.
     """
-    files, learner_files = FolderFileStore.in_state_dir(Path(setup.state_dir)), job_learner_files(desired.spec)
+    files = FolderFileStore.in_state_dir(Path(setup.state_dir))
+    learner_files = job_learner_files(desired.spec)
     base_weight_paths = {
         local_name(reference): str(files.path(file.digest).absolute())
         for reference, file in learner_files.weight_files.items()
@@ -193,11 +196,8 @@ def with_providers(state: WorkerState, backend: Backend) -> WorkerState:
         return state
 
     opened_versions = getattr(backend, "opened_versions", [])
-    memory = (
-        MeasuredMemory(opened_versions[0], peak_bytes, getattr(backend, "peak_rows", 0))
-        if len(opened_versions) == 1 and (peak_bytes := _peak_rss_bytes())
-        else UNSET
-    )
+    peak_bytes = _peak_rss_bytes() if len(opened_versions) == 1 else 0
+    memory = MeasuredMemory(opened_versions[0], peak_bytes, getattr(backend, "peak_rows", 0)) if peak_bytes else UNSET
 
     def with_provider_state(task: TaskState) -> TaskState:
         if task.serving is None or not task.serving.loaded_versions:

@@ -51,7 +51,9 @@ class CheckpointQueue:
                 self._writing, self._replica_goes_next = persist, False
                 return persist
             if self._refused_was_replica:  # it may be the one that was refused
-                self.disk_error, self._failing_since, self._refused_was_replica = None, None, False
+                self.disk_error = None
+                self._failing_since = None
+                self._refused_was_replica = False
         return None
 
     def take_local(self) -> list[Persist]:
@@ -61,20 +63,13 @@ class CheckpointQueue:
 
     def _pick_queue(self) -> list[Persist]:
         disk_accepts_writes = self.retry_at is None
-        if (
-            disk_accepts_writes
-            and self._replica_goes_next
-            and self._replicas
-            and all(local.record.task != self._replicas[0].record.task for local in self._local)
-        ):
-            return self._replicas
-        return (
-            self._local
-            if self._local and (disk_accepts_writes or self._refused_was_replica)
-            else self._replicas
-            if disk_accepts_writes
-            else []
-        )
+        if disk_accepts_writes and self._replica_goes_next and self._replicas:
+            replica_task = self._replicas[0].record.task
+            if all(local.record.task != replica_task for local in self._local):
+                return self._replicas
+        if self._local and (disk_accepts_writes or self._refused_was_replica):
+            return self._local
+        return self._replicas if disk_accepts_writes else []
 
     def on_write_ended(self) -> None:
         """Record that the current write has ended, either on disk or with an error that no retry can fix."""
@@ -89,8 +84,11 @@ class CheckpointQueue:
         assert self._writing is not None
         self._refused_was_replica = self._writing.replica
         (self._replicas if self._refused_was_replica else self._local).insert(0, self._writing)
-        self._writing, self.disk_error, self.retry_at = None, reason, now + RETRY_S
-        self._failing_since = now if self._failing_since is None else self._failing_since
+        self._writing = None
+        self.disk_error = reason
+        self.retry_at = now + RETRY_S
+        if self._failing_since is None:
+            self._failing_since = now
 
     def on_timer(self, now: float) -> None:
         if self.retry_at is not None and now >= self.retry_at:

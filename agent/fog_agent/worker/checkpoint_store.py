@@ -80,7 +80,9 @@ class CheckpointThread:
         read_blob: BlobReader,
         on_end: Callable[[CheckpointWritten | CheckpointWriteFailed | CheckpointInvalid], None],
     ) -> None:
-        self._store, self._read_blob, self._on_end = store, read_blob, on_end
+        self._store = store
+        self._read_blob = read_blob
+        self._on_end = on_end
         self._queue: queue.SimpleQueue[Persist | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="disk", daemon=True)
 
@@ -219,10 +221,8 @@ class CheckpointStore:
             raise WireError(f"checkpoint {record.label} of {record.task[:100]!r} cannot name a file")
         if record.task not in self._record_files:
             self._record_files[record.task] = DurableFolder(self._checkpoints_dir / record.task)
-        record_folder, record_name = (
-            self._record_files[record.task],
-            f"{record.label}{'.replica' if replica else '.save'}",
-        )
+        record_folder = self._record_files[record.task]
+        record_name = f"{record.label}{'.replica' if replica else '.save'}"
         missing_blobs = {
             blob.digest: _blob_bytes(record, blob, read_blob)
             for blob in record.blobs

@@ -142,7 +142,8 @@ class WorkerCore:
         `joules` returns the modelled energy that this process has used so far. `read_keys` is None on a node without an
         identity.
         """
-        self.setup, self._verifier = setup, DesiredJobVerifier(setup, read_keys)
+        self.setup = setup
+        self._verifier = DesiredJobVerifier(setup, read_keys)
         self._usage_counter = UsageCounter(joules)
         self.phase = "starting"
         self.host: Host | None = None
@@ -195,7 +196,8 @@ class WorkerCore:
 
     def next_timer(self) -> float:
         """Return the time at which `on_timer` is due."""
-        next_at, host_due_at = self._next_report_at(), self.host.next_timer() if self.host is not None else None
+        next_at = self._next_report_at()
+        host_due_at = self.host.next_timer() if self.host is not None else None
         if host_due_at is not None and host_due_at < next_at:
             next_at = host_due_at
         return next_at if self._checkpoint_queue.retry_at is None else min(next_at, self._checkpoint_queue.retry_at)
@@ -203,30 +205,21 @@ class WorkerCore:
     @property
     def problems(self) -> tuple[str, ...]:
         """The job's current problems on this node, each as a sentence for the user."""
-        disk_problems = (
-            (
-                f"cannot write a checkpoint: {self._checkpoint_queue.disk_error}; free some space, and the job will continue",
+        problems = [*self._verifier.problems, *self._preflight_problems]
+        if disk_error := self._checkpoint_queue.disk_error:
+            problems.append(f"cannot write a checkpoint: {disk_error}; free some space, and the job will continue")
+        if self._broker_error and self.phase == "connecting":
+            problems.append(f"no connection to the broker: {self._broker_error}")
+        if self._denied_filters:
+            problems.append(
+                f"the broker refuses {self.setup.broker.login_text} the subscription "
+                f"{', '.join(self._denied_filters)}; correct its access list"
             )
-            if self._checkpoint_queue.disk_error
-            else ()
-        )
-        denied_problem = f"the broker refuses {self.setup.broker.login_text} the subscription {', '.join(self._denied_filters)}; correct its access list"
-        broker_problems = (
-            (f"no connection to the broker: {self._broker_error}",)
-            if self._broker_error and self.phase == "connecting"
-            else ()
-        )
-        host_problems = self.host.problems if self.host is not None else ()
+        if self.host is not None:
+            problems.extend(self.host.problems)
         if self._throttle_reason and self.phase == "ready" and self._has_training_task:
-            host_problems = (*host_problems, self._throttle_reason)
-        return (
-            *self._verifier.problems,
-            *self._preflight_problems,
-            *disk_problems,
-            *broker_problems,
-            *((denied_problem,) if self._denied_filters else ()),
-            *host_problems,
-        )
+            problems.append(self._throttle_reason)
+        return tuple(problems)
 
     @property
     def _has_training_task(self) -> bool:
@@ -239,11 +232,8 @@ class WorkerCore:
 
     def is_training(self, compute: Compute) -> bool:
         """Whether this op runs training steps. Any thread may call this."""
-        return (
-            (op := self._ops_by_name.get(compute.op)) is not None
-            and op.steps is not no_step
-            and self._has_training_task
-        )
+        op = self._ops_by_name.get(compute.op)
+        return op is not None and op.steps is not no_step and self._has_training_task
 
     def node_secrets(self, random: Callable[[int], bytes], has_aes: bool) -> NodeSecrets:
         """Return the keys, randomness and limits that this node gives to the ops of a private job.
@@ -263,7 +253,8 @@ class WorkerCore:
     def on_assign(self, now: float, desired: DesiredJob) -> None:
         """Handle a new desired job from the coordinator."""
         if not self._verifier.accept(now, desired):
-            self.phase, self._report_is_urgent = PHASE_TRANSITIONS.get((self.phase, "doubted"), self.phase), True
+            self.phase = PHASE_TRANSITIONS.get((self.phase, "doubted"), self.phase)
+            self._report_is_urgent = True
             return
         self.desired = desired = self._verifier.unseal_inputs(desired)
         self.metrics.roles |= {peer.task: peer.role for peer in desired.placement.tasks if peer.node == self.setup.node}
@@ -289,11 +280,9 @@ class WorkerCore:
 
         Only a job with `checkpoint_every_s` has any, because there a single checkpoint may cover many rounds.
         """
-        return (
-            self._checkpoint_queue.take_local()
-            if self._prepared is not None and self._prepared.job.checkpoint_every_s
-            else []
-        )
+        if self._prepared is not None and self._prepared.job.checkpoint_every_s:
+            return self._checkpoint_queue.take_local()
+        return []
 
     # -- in: the shell ---------------------------------------------------------------------
 
@@ -307,7 +296,9 @@ class WorkerCore:
             self.on_prepare_failed(now, (problem_of(error, reads_rows=False),))
             return
         self._transition("prepared")
-        self.host, self._prepared, self._preflight_problems = host, prepared, ()
+        self.host = host
+        self._prepared = prepared
+        self._preflight_problems = ()
         self._ops_by_name = {op.name: op for op in method_of(prepared.job).ops}
         self._take_warnings()
         self._effects.append(Connect(tuple(topics.inbox_filters(setup.fleet, setup.site, setup.node, host.me.kind))))
@@ -336,7 +327,8 @@ class WorkerCore:
     def on_prepare_failed(self, now: float, problems: tuple[str, ...]) -> None:
         """Refuse the job. `problems` are the reasons, each as a sentence for the user."""
         self._transition("refused")
-        self._preflight_problems, self._report_is_urgent = tuple(map(self._redact_error, problems)), True
+        self._preflight_problems = tuple(map(self._redact_error, problems))
+        self._report_is_urgent = True
 
     def on_op_completed(
         self, now: float, compute: Compute, outputs: dict[str, Any], metrics: Metrics, seconds: float
@@ -351,7 +343,8 @@ class WorkerCore:
             if self._first_op_rounds.setdefault(compute.task, round_number) != round_number:
                 self._has_progressed = self._report_is_urgent = True
         if EPSILON_SPENT in metrics and compute.op == "train":
-            self._epsilon_spent, self._report_is_urgent = metrics[EPSILON_SPENT], True
+            self._epsilon_spent = metrics[EPSILON_SPENT]
+            self._report_is_urgent = True
         self._take_warnings()
         op = self._ops_by_name.get(compute.op)
         self.metrics.record_op(compute, op, seconds, metrics)
@@ -416,19 +409,18 @@ class WorkerCore:
             case Received(topic, payload, retained):
                 self._on_received(now, topic, payload, retained)
             case Connected(max_payload, denied_filters):
-                self._denied_filters, self._report_is_urgent = (
-                    denied_filters,
-                    self._report_is_urgent or bool(denied_filters),
-                )
+                self._denied_filters = denied_filters
+                if denied_filters:
+                    self._report_is_urgent = True
                 self._on_connected(now, max_payload)
             case SubscriptionDenied(filters):
-                self._denied_filters, self._report_is_urgent = (*self._denied_filters, *filters), True
+                self._denied_filters = (*self._denied_filters, *filters)
+                self._report_is_urgent = True
             case Disconnected(reason):
                 self._effects.append(LogMessage(f"broker connection lost why={reason}", warning=True))
-                self._broker_error, self._report_is_urgent = (
-                    reason,
-                    self._report_is_urgent or self.phase == "connecting",
-                )
+                self._broker_error = reason
+                if self.phase == "connecting":
+                    self._report_is_urgent = True
                 self._opened_host.on_disconnected(now)
 
     def _on_connected(self, now: float, max_payload: int) -> None:
@@ -498,10 +490,8 @@ class WorkerCore:
     def _apply_payload_limits(self, host: Host) -> None:
         """Limit the size of frames to what all brokers on their path are known to accept."""
         assert self.desired is not None
-        limits, max_payload_bytes = (
-            host.endpoint.limits,
-            min_known_limit(self._max_payload, self.desired.max_payload_bytes),
-        )
+        limits = host.endpoint.limits
+        max_payload_bytes = min_known_limit(self._max_payload, self.desired.max_payload_bytes)
         if self._gateway is not None:
             self._gateway.update_devices(self.desired.devices, max_payload_bytes)
         new_limits = limits.for_max_payload(min_known_limit(self.setup.chunk_bytes, max_payload_bytes))
@@ -517,12 +507,10 @@ class WorkerCore:
             self._effects.append(Subscribe(self._gateway.filters))
         self._apply_payload_limits(host)
         self._effects.append(AssignSlots(self.desired))
-        host.on_placement(
-            now,
-            self.desired
-            if self._was_ever_placed
-            else standalone_desired_job(self.desired, self.setup.node, self.setup.incarnation),
-        )
+        desired = self.desired
+        if not self._was_ever_placed:
+            desired = standalone_desired_job(desired, self.setup.node, self.setup.incarnation)
+        host.on_placement(now, desired)
         self._report_is_urgent = True
 
     def _collect_host_effects(self) -> None:
@@ -561,7 +549,7 @@ class WorkerCore:
         """Count an unexpected exception that affected only `where`, and log the 1st, 2nd, 4th, 8th and so on."""
         self._internal_error_count += 1
         self.metrics.add("rejected_fault_total", 1)
-        if self._internal_error_count & (self._internal_error_count - 1) == 0:
+        if self._internal_error_count.bit_count() == 1:
             self._effects.append(LogException(f"error {self._internal_error_count} of this worker, in {where}", error))
 
     def _subscribe_broadcasts(self, host: Host, broadcasts: tuple[tuple[str, str], ...]) -> None:
@@ -584,11 +572,14 @@ class WorkerCore:
         return min(self._report_at, self._urgent_report_at) if self._report_is_urgent else self._report_at
 
     def _send_report(self, now: float) -> None:
-        self._report_at, self._urgent_report_at = now + REPORT_INTERVAL_S, now + MIN_REPORT_INTERVAL_S
+        self._report_at = now + REPORT_INTERVAL_S
+        self._urgent_report_at = now + MIN_REPORT_INTERVAL_S
         urgent, self._report_is_urgent = self._report_is_urgent, False
-        host, prepared, backend = self.host, self._prepared, self._prepared.backend if self._prepared else None
+        host, prepared = self.host, self._prepared
+        backend = prepared.backend if prepared else None
         classes = backend.classes if backend else None
-        classes = replace(classes, notes=()) if classes is not None and self._is_placed else classes
+        if classes is not None and self._is_placed:
+            classes = replace(classes, notes=())
         counters, gauges = self.metrics.report(host, self._gateway.counters if self._gateway else {})
         waited_s, retry_s = self._checkpoint_queue.retry_status(now)
         state = WorkerState(

@@ -63,7 +63,8 @@ class UsageCounter:
         joules = self._joules()
         if not self._round:
             return Usage(preparing_j=joules.compute)
-        snapshots, first_index = (*self._snapshots, self._snapshot(joules)), self._reported_count
+        snapshots = (*self._snapshots, self._snapshot(joules))
+        first_index = self._reported_count
         self._snapshots, self._reported_count = [], first_index + len(self._snapshots)
         return Usage(snapshots, first_index, self._preparing_j, joules.work - self._preparing_j).keep_newest(MAX_ITEMS)
 

@@ -96,8 +96,8 @@ class DesiredJobVerifier:
         is_new_key = (grant.wrapped, grant.cipher) != self._installed_key
         # Read the keys again for a new job key, because the node may have a new certificate by now.
         keys = self._read_keys() if is_new_key or self.keys is None else self.keys
-        if (terms := signed_fields(desired)) != self._terms_and_digest[0]:
-            self._terms_and_digest = (terms, fields_digest(terms))
+        if (fields := signed_fields(desired)) != self._terms_and_digest[0]:
+            self._terms_and_digest = (fields, fields_digest(fields))
         check_grant(keys, self._terms_and_digest[1], desired, grant)
         key = job_key(keys.primitives, keys.unwrap(grant.wrapped, JOB_KEY_CONTEXT)) if is_new_key else None
         if self.sealer is None:
@@ -107,26 +107,18 @@ class DesiredJobVerifier:
         if key is not None and (self.sealer.has_key or grant.challenge == self.challenge):
             self.sealer.set_key(key, grant.cipher, now + OLD_KEY_GRACE_S)
             self._installed_key = (grant.wrapped, grant.cipher)
-        if (
-            desired.inputs is not None
-            and desired.inputs.vocabulary is not UNSET
-            and desired.inputs != self._unsealed_inputs_cache[0]
-        ):
-            self._unsealed_inputs_cache = (
-                desired.inputs,
-                open_input_vocabulary(
-                    keys.primitives, keys.unwrap(grant.vocabulary_key or b"", VOCABULARY_KEY_CONTEXT), desired.inputs
-                ),
-            )
+        inputs = desired.inputs
+        if inputs is not None and inputs.vocabulary is not UNSET and inputs != self._unsealed_inputs_cache[0]:
+            vocabulary_key = keys.unwrap(grant.vocabulary_key or b"", VOCABULARY_KEY_CONTEXT)
+            self._unsealed_inputs_cache = (inputs, open_input_vocabulary(keys.primitives, vocabulary_key, inputs))
         self.keys = keys
 
     def unseal_inputs(self, desired: DesiredJob) -> DesiredJob:
         """Return an accepted desired job with the vocabulary of its inputs decrypted."""
-        return (
-            replace(desired, inputs=self._unsealed_inputs_cache[1])
-            if desired.inputs is not None and desired.inputs == self._unsealed_inputs_cache[0]
-            else desired
-        )
+        sealed_inputs, unsealed_inputs = self._unsealed_inputs_cache
+        if desired.inputs is not None and desired.inputs == sealed_inputs:
+            return replace(desired, inputs=unsealed_inputs)
+        return desired
 
     def seal_examples(self, examples: ExampleSummary | None) -> ExampleSummary | None:
         """Return the summary of the node's examples in the form that a heartbeat may carry.
@@ -134,22 +126,13 @@ class DesiredJobVerifier:
         In a sealed job, the words of its text columns are encrypted so that only the coordinator can read them.
         """
         desired, keys = self._accepted, self.keys
-        if (
-            examples is None
-            or desired is None
-            or desired.grant is None
-            or keys is None
-            or all(each.kind != "word" for each in examples.columns or ())
-        ):
+        if examples is None or desired is None or desired.grant is None or keys is None:
             return examples
-        if (cache_key := (examples, desired.grant.certificate)) != self._sealed_examples_cache[0]:
-            self._sealed_examples_cache = (
-                cache_key,
-                seal_example_vocabulary(
-                    keys,
-                    keys.verify_certificate(desired.grant.certificate),
-                    (desired.job, desired.submitted_at),
-                    examples,
-                ),
-            )
+        if all(column.kind != "word" for column in examples.columns or ()):
+            return examples
+        cache_key = (examples, desired.grant.certificate)
+        if cache_key != self._sealed_examples_cache[0]:
+            coordinator = keys.verify_certificate(desired.grant.certificate)
+            sealed = seal_example_vocabulary(keys, coordinator, (desired.job, desired.submitted_at), examples)
+            self._sealed_examples_cache = (cache_key, sealed)
         return self._sealed_examples_cache[1]

@@ -92,10 +92,10 @@ class DurableFolder:
         for name in list(self._spares):
             self.remove(name)
 
-    def _take_spare(self, size_bytes: int) -> str:
+    def _take_spare(self, size_bytes: int) -> str | None:
         """Claim a spare of about this size and return its name, if there is one."""
         for name, size in self._spares.items():
             if name not in self._unsynced_spares and size // 2 <= size_bytes <= 2 * size:
                 del self._spares[name]
                 return name
-        return ""
+        return None

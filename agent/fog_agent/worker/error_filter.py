@@ -28,7 +28,8 @@ class ErrorFilter:
     """
 
     def __init__(self, setup: WorkerSetup) -> None:
-        self._privacy_budgets, self._simulated = setup.privacy_budgets, setup.backend == "simulated"
+        self._privacy_budgets = setup.privacy_budgets
+        self._simulated = setup.backend == "simulated"
         self._full_text_by_summary: dict[str, str] = {}
         self.sealed_envelope: SealedEnvelope | UnsetType = UNSET
         """The full texts of recent errors, encrypted for the coordinator. See WorkerState.error_details."""
@@ -45,11 +46,11 @@ class ErrorFilter:
         if keys is None or job.grant is None:
             return f"{problem.unsealed}; {RUN_CHECK_HINT}"
         full_text = printable(full_text, MAX_LENGTH)
-        if known_summary := next(
-            (summary for summary, each in self._full_text_by_summary.items() if each == full_text), None
-        ):
-            return known_summary
-        summary = f"{' '.join(printable(problem.unsealed, MAX_SUMMARY_LENGTH).split())}; {RUN_CHECK_HINT}{new_reference(keys)}"
+        for known_summary, known_text in self._full_text_by_summary.items():
+            if known_text == full_text:
+                return known_summary
+        one_line = " ".join(printable(problem.unsealed, MAX_SUMMARY_LENGTH).split())
+        summary = f"{one_line}; {RUN_CHECK_HINT}{new_reference(keys)}"
         self._full_text_by_summary = dict([*self._full_text_by_summary.items(), (summary, full_text)][-MAX_ERRORS:])
         self.sealed_envelope = seal_error_details(
             keys,

@@ -97,7 +97,8 @@ def _cached_program(
     machines = {role.name: role.machine for role in roles}
     aggregating_roles = frozenset(role.name for role in roles if role.light and role.stateful and not lockstep)
     saves_calls = "server" in aggregating_roles and not (compressed or checkpoint_every_s)
-    messages += () if collection_policy is None else COLLECTION_MESSAGES
+    if collection_policy is not None:
+        messages += COLLECTION_MESSAGES
     return Program(
         machines,
         messages,
@@ -120,9 +121,8 @@ def program_of(job: JobFile, withhold: tuple[Statistic, ...] = ()) -> Program:
     `withhold` lists what the node's policy keeps on the node. Its value "own_model" means the personalised model.
     """
     method = method_of(job)
-    collection_policy = (
-        None if (policy := personalised_model_terms(job)) is None else replace(policy, withheld="own_model" in withhold)
-    )
+    policy = personalised_model_terms(job)
+    collection_policy = None if policy is None else replace(policy, withheld="own_model" in withhold)
     # fog_learning.migrations describes the checkpoint formats.
     needs_newer_format = job.compression is not None and (job.rounds is not None or method.name == "fog")
     return _cached_program(
@@ -166,10 +166,8 @@ def open_host(setup: WorkerSetup, desired: DesiredJob, prepared: PreparedJob, se
     peer_count = max(desired.placement.slots + 1, len(desired.placement.tasks))
     limits = TransferLimits(chunk_bytes=setup.chunk_bytes, window_chunks=max(2, min(32, 900 // peer_count)))
     if setup.memory_bytes:  # one peer's messages may take up to half of the worker's memory
-        limits, program = (
-            replace(limits, peer_bytes=setup.memory_bytes // 2),
-            replace(program, max_replica_bytes=setup.memory_bytes),
-        )
+        limits = replace(limits, peer_bytes=setup.memory_bytes // 2)
+        program = replace(program, max_replica_bytes=setup.memory_bytes)
     return Host(
         address,
         job=name,
@@ -210,11 +208,8 @@ def plane_of(route: topics.Route, host: Host, tier: str) -> str:
     """
     if route.plane in {"d2d", "cast"}:
         return route.plane
-    sender_tier = (
-        "thing"
-        if route.kind.startswith((topics.infer_kind(""), topics.feedback_kind("")))
-        else host.table.tier_of(route.sender)
-    )
+    is_from_device = route.kind.startswith((topics.infer_kind(""), topics.feedback_kind("")))
+    sender_tier = "thing" if is_from_device else host.table.tier_of(route.sender)
     return "up" if TIERS.index(tier) >= TIERS.index(sender_tier) else "down"
 
 
@@ -232,9 +227,9 @@ def dropped_frame_warnings(host: Host, node: str, reason: str | None) -> list[Lo
 def slots_of(desired: DesiredJob, node: str) -> tuple[dict[str, int], int]:
     """Return the slot of each task on this node that has one, and the total number of slots in the job."""
     slot_holders = [peer for peer in desired.placement.tasks if peer.slot >= 0]
-    return {peer.task: peer.slot for peer in slot_holders if peer.node == node}, desired.placement.slots or len(
-        {peer.slot for peer in slot_holders}
-    )
+    local_slots = {peer.task: peer.slot for peer in slot_holders if peer.node == node}
+    slot_count = desired.placement.slots or len({peer.slot for peer in slot_holders})
+    return local_slots, slot_count
 
 
 def disclosable_examples(

@@ -32,11 +32,10 @@ class ProgressLog:
         for name, task in tasks.items():
             previous, logged_at = self._last_logged.get(name, (None, now))
             if task.finished and (previous is None or not previous.finished):
-                messages.append(
-                    LogMessage(f"{name} failed: {task.reason}", warning=True)
-                    if task.reason
-                    else LogMessage(f"{name} has finished")
-                )
+                if task.reason:
+                    messages.append(LogMessage(f"{name} failed: {task.reason}", warning=True))
+                else:
+                    messages.append(LogMessage(f"{name} has finished"))
             elif previous is None:
                 messages.append(LogMessage(f"{name} starts"))
             elif task.round != previous.round and now >= logged_at + MIN_LOG_INTERVAL_S:

@@ -123,7 +123,8 @@ def _exchange_messages(
 
 
 def _open_probe_host(node: str) -> Host:
-    address, blobs = Address(node, _PROBE_NAME, "edge", f"{topics.BULK}~{_PROBE_NAME}"), BlobTable()
+    address = Address(node, _PROBE_NAME, "edge", f"{topics.BULK}~{_PROBE_NAME}")
+    blobs = BlobTable()
     host = Host(
         address,
         job=_PROBE_NAME,

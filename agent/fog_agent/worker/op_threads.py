@@ -91,9 +91,8 @@ class OpExecutor:
         if isinstance(outcome, OpSucceeded) and (flops := _flops(compute)):
             # The estimate falls at once but rises slowly. Otherwise the fixed cost of one small op would make a full
             # batch seem too long to run inline.
-            self._seconds_per_flop = min(
-                outcome.seconds / flops, 1.1 * self._seconds_per_flop if compute.refs == self._timed_refs else math.inf
-            )
+            upper_bound = 1.1 * self._seconds_per_flop if compute.refs == self._timed_refs else math.inf
+            self._seconds_per_flop = min(outcome.seconds / flops, upper_bound)
             self._timed_refs = compute.refs
         self._on_end(outcome, inline_runner)
 

@@ -64,9 +64,8 @@ def store_personalised_model(
         )
         if backend.examples is not None and backend.examples.moments is not None:
             card = replace(card, scales={node: scale_from_moments(backend.examples.moments)})
-        owner = owner_names(
-            {each.slot: node for each in host.table.peers.values() if each.node == node and each.slot >= 0}
-        )[peer.slot]
+        local_slots = {each.slot: node for each in host.table.peers.values() if each.node == node and each.slot >= 0}
+        owner = owner_names(local_slots)[peer.slot]
         name = desired.job if owner == node else f"{desired.job}.{owner}"
         write(
             name,

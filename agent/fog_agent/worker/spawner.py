@@ -118,7 +118,8 @@ class Spawner:
             return
         if pid == 0:
             self._run_child(sock_fd, log_fd)
-        self._connection_by_pid[pid], self._pid_by_connection[connection] = connection, pid
+        self._connection_by_pid[pid] = connection
+        self._pid_by_connection[connection] = pid
         with contextlib.suppress(OSError):
             connection.sendall(REPLY_FORMAT.pack(b"P", pid))
 

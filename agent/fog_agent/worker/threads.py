@@ -247,13 +247,12 @@ class Worker:
         In a serving job, this thread may run one short op after each read. It runs no follow-up ops, or it might never
         get back to reading.
         """
-        is_serving = isinstance(event, Received) and self.served_versions.model
-        self.handle(
-            event,
-            InlineRunner(self._connection.state.call_after_read, MAX_BUS_INLINE_S, runs_follow_up_ops=False)
-            if is_serving
-            else None,
-        )
+        inline_runner: InlineRunner | None = None
+        if isinstance(event, Received) and self.served_versions.model:
+            inline_runner = InlineRunner(
+                self._connection.state.call_after_read, MAX_BUS_INLINE_S, runs_follow_up_ops=False
+            )
+        self.handle(event, inline_runner)
 
     def submit_request(
         self, request: InferRequest, on_reply: Callable[[InferReply], None], call_soon: CallSoon | None = None
@@ -263,10 +262,9 @@ class Worker:
             if self._ended.is_set():
                 on_reply(NOT_SERVING_REFUSAL)
             else:
-                self._step_or_stop(
-                    RequestReceived(self._pending_requests.register(on_reply), request),
-                    None if call_soon is None else InlineRunner(call_soon),
-                )
+                request_id = self._pending_requests.register(on_reply)
+                inline_runner = None if call_soon is None else InlineRunner(call_soon)
+                self._step_or_stop(RequestReceived(request_id, request), inline_runner)
 
     @property
     def served_versions(self) -> ServedVersions:
@@ -311,7 +309,9 @@ class Worker:
             case CheckpointInvalid(persist, reason):
                 core.on_checkpoint_invalid(now, persist, reason)
         self._perform_effects(inline_runner)
-        if (due_at := core.next_timer()) <= (now := time.monotonic()):
+        due_at = core.next_timer()
+        now = time.monotonic()
+        if due_at <= now:
             core.on_timer(now)
             self._perform_effects()
             due_at = core.next_timer()
@@ -407,19 +407,16 @@ class Worker:
         METHODS.allow(self._setup.methods)
         setup, job = self._setup, job_from(desired.spec, f"job {desired.job}")
         backend = open_initial_backend(setup, job, desired)
-        if problems := hosting.preflight(
-            job, backend, {peer.role for peer in desired.placement.tasks if peer.node == setup.node}
-        ):
+        local_roles = {peer.role for peer in desired.placement.tasks if peer.node == setup.node}
+        if problems := hosting.preflight(job, backend, local_roles):
             return problems
         if job.privacy.is_enabled:
             from fog_common.crypto.aes_support import has_aes
             from fog_common.privacy.ledger import FolderLedgerStore
             from fog_learning.privacy.guard import PrivacyGuard
 
-            (local_slots, slot_count), secrets = (
-                hosting.slots_of(desired, setup.node),
-                self.core.node_secrets(os.urandom, has_aes()),
-            )
+            local_slots, slot_count = hosting.slots_of(desired, setup.node)
+            secrets = self.core.node_secrets(os.urandom, has_aes())
             self._privacy_guard = PrivacyGuard(
                 job,
                 backend,
@@ -437,10 +434,8 @@ class Worker:
             prefer_memory=setup.sd_card or job.checkpoint_every_s > 0,
             overflow_bytes=setup.memory_bytes // 2,
         )
-        checkpoints, speed = (
-            self._store.load(),
-            measure_speed_gauges(setup, backend, self._store.folder, self._connect_probe_bus),
-        )
+        checkpoints = self._store.load()
+        speed = measure_speed_gauges(setup, backend, self._store.folder, self._connect_probe_bus)
         self._prepared = PreparedJob(
             job, backend, self._store, checkpoints, speed, self._spill_folder, self._privacy_guard
         )
@@ -607,11 +602,8 @@ class Worker:
                     host, prepared.job, prepared.backend, self.core.desired, compute, partial(write_model, self._setup)
                 )
             else:
-                with (
-                    self._pacer.activate()
-                    if self.monitor is None and self.core.is_training(compute)
-                    else contextlib.nullcontext()
-                ):
+                can_throttle = self.monitor is None and self.core.is_training(compute)
+                with self._pacer.activate() if can_throttle else contextlib.nullcontext():
                     outputs, metrics = hosting.run_op(
                         host,
                         prepared.job,

@@ -84,12 +84,8 @@ class BinaryFormat(Struct, frozen=True, gc=False):
             raise HttpError(
                 "bad_input", f"a binary request begins with a header of {REQUEST_HEADER.size} bytes, got {len(payload)}"
             )
-        if (
-            len(signature.inputs) > 1
-            or spec.datatype == "BYTES"
-            or not spec.shape
-            or min(spec.shape[1:], default=1) < 1
-        ):
+        has_fixed_size_rows = spec.datatype != "BYTES" and bool(spec.shape) and min(spec.shape[1:], default=1) >= 1
+        if len(signature.inputs) > 1 or not has_fixed_size_rows:
             raise HttpError(
                 "bad_input", "the binary form is for models with one input whose samples have a fixed size; send JSON"
             )
@@ -97,11 +93,8 @@ class BinaryFormat(Struct, frozen=True, gc=False):
         if coding == CODING_FILE and (
             signature.takes_media or payload.startswith(FILE_MAGIC_BYTES, REQUEST_HEADER.size)
         ):
-            return self, InferRequest(
-                (media_tensor(payload[REQUEST_HEADER.size :], signature),),
-                str(self.id or ""),
-                deadline_s=deadline_ms / 1000,
-            )
+            media = media_tensor(payload[REQUEST_HEADER.size :], signature)
+            return self, InferRequest((media,), str(self.id or ""), deadline_s=deadline_ms / 1000)
         if coding != CODING_MODEL_DTYPE and (coding, spec.datatype) != (CODING_UINT8, "FP32"):
             raise HttpError(
                 "bad_input",

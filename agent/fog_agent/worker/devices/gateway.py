@@ -63,7 +63,10 @@ class DeviceGateway:
         )
         self.counters: dict[str, float] = {}
         """Counts the requests that never reached the task, and the answers that could not be sent."""
-        self._setup, self._model, self._host, self._emit = setup, model, host, emit
+        self._setup = setup
+        self._model = model
+        self._host = host
+        self._emit = emit
         self._devices, self._max_reply_bytes = DeviceTable(), MAX_MESSAGE_BYTES
         self._pending: dict[int, _PendingRequest] = {}
         """The open requests by request id. The task's queue limit bounds their number."""
@@ -72,7 +75,8 @@ class DeviceGateway:
 
     def update_devices(self, table: DeviceTable | None, payload_bytes: int) -> None:
         """Set the registered devices, and the largest payload that the brokers forward (0 if no limit is known)."""
-        self._devices, self._max_reply_bytes = table or DeviceTable(), min_known_limit(MAX_MESSAGE_BYTES, payload_bytes)
+        self._devices = table or DeviceTable()
+        self._max_reply_bytes = min_known_limit(MAX_MESSAGE_BYTES, payload_bytes)
 
     def _admit_message(self, user: str, payload: bytes, retained: bool) -> bool:
         """Return whether a message should be handled, and count it if not.
@@ -94,7 +98,8 @@ class DeviceGateway:
     def on_request(self, now: float, user: str, payload: bytes, retained: bool) -> None:
         if not self._admit_message(user, payload, retained):
             return
-        request_format, served_versions = detect_format(payload), self._host.served_versions
+        request_format = detect_format(payload)
+        served_versions = self._host.served_versions
         try:
             if len(payload) > MAX_MESSAGE_BYTES:
                 remedy = (
@@ -129,7 +134,8 @@ class DeviceGateway:
 
     def on_respond(self, respond: Respond) -> None:
         """Send the task's reply to the device that made the request."""
-        request, reply = self._pending.pop(respond.request_id), respond.message or NOT_SERVING_REFUSAL
+        request = self._pending.pop(respond.request_id)
+        reply = respond.message or NOT_SERVING_REFUSAL
         self._pending_per_device[request.user] -= 1
         if not self._pending_per_device[request.user]:
             del self._pending_per_device[request.user]
@@ -150,15 +156,14 @@ class DeviceGateway:
 
     def _encode_answer(self, request: _PendingRequest, answer: InferAnswer) -> bytes:
         limit = self._max_reply_bytes
-        if (
-            tensor_bytes(answer.outputs) > MAX_MESSAGE_BYTES
-            or len(payload := request.format.encode_answer(self._model, request.signature, answer)) > limit
-        ):
-            raise HttpError(
-                "too_large",
-                f"the answer is longer than the {limit} bytes of a message; send fewer samples, or name fewer outputs",
-            )
-        return payload
+        if tensor_bytes(answer.outputs) <= MAX_MESSAGE_BYTES:
+            payload = request.format.encode_answer(self._model, request.signature, answer)
+            if len(payload) <= limit:
+                return payload
+        raise HttpError(
+            "too_large",
+            f"the answer is longer than the {limit} bytes of a message; send fewer samples, or name fewer outputs",
+        )
 
     def send_reply(self, user: str, payload: bytes) -> None:
         setup = self._setup

@@ -32,7 +32,10 @@ class Acceptor:
         self, uvicorn_config: Config, config: HttpConfig, tls: ssl.SSLContext | None, on_error: Callable[[str], None]
     ) -> None:
         """`on_error` is called with the reason of each request that is rejected before the application sees it."""
-        self._uvicorn_config, self._config, self._tls, self._on_error = uvicorn_config, config, tls, on_error
+        self._uvicorn_config = uvicorn_config
+        self._config = config
+        self._tls = tls
+        self._on_error = on_error
         self._state = ServerState()
         self._connection_tasks: dict[HttpConnection, asyncio.Task[None]] = {}
 
@@ -95,14 +98,11 @@ class Acceptor:
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             async with asyncio.timeout(timeout_s):
                 await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, client, ssl=self._tls)
-            while (
-                not connection.lost.is_set()
-                and (
-                    remaining_s := timeout_s
-                    - (time.monotonic() - connection.waiting_since if connection.is_waiting_for_client else 0)
-                )
-                > 0
-            ):
+            while not connection.lost.is_set():
+                waited_s = time.monotonic() - connection.waiting_since if connection.is_waiting_for_client else 0
+                remaining_s = timeout_s - waited_s
+                if remaining_s <= 0:
+                    break
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(remaining_s):
                         await connection.lost.wait()

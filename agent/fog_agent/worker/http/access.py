@@ -92,8 +92,8 @@ def listen(config: HttpConfig) -> socket.socket:
 def server_url(config: HttpConfig, port: int) -> str:
     """Return the server's base URL. A server that listens on all addresses is named by the machine's host name."""
     host = f"[{config.host}]" if ":" in config.host else config.host
-    if ipaddress.ip_address(config.host).is_unspecified and re.fullmatch(
-        r"[A-Za-z0-9._-]{1,253}", name := socket.gethostname()
-    ):
-        host = name
+    if ipaddress.ip_address(config.host).is_unspecified:
+        name = socket.gethostname()
+        if re.fullmatch(r"[A-Za-z0-9._-]{1,253}", name):
+            host = name
     return f"{'https' if config.tls_cert else 'http'}://{host}:{port}"

@@ -57,7 +57,8 @@ class RequestBody:
         encoding = headers.get(b"content-encoding", b"identity").lower()
         if encoding != b"identity" and encoding not in WINDOW_BITS:
             raise HttpError("unsupported", "Content-Encoding: expected gzip, deflate or none")
-        self._check_size(length := int(headers.get(b"content-length", b"").lstrip(b"0") or 0))
+        length = int(headers.get(b"content-length", b"").lstrip(b"0") or 0)
+        self._check_size(length)
         inflater = zlib.decompressobj(WINDOW_BITS[encoding]) if encoding in WINDOW_BITS else None
         body, sent_bytes, more_body = bytearray(), 0, True
         max_body_bytes = length if length and inflater is None else self._limit_bytes
@@ -69,7 +70,8 @@ class RequestBody:
                     if message["type"] != "http.request":
                         raise HttpError("bad_input", "the connection ended before the body")
                     chunk, more_body = message["body"], message["more_body"]
-                    self._check_size(sent_bytes := sent_bytes + len(chunk))
+                    sent_bytes += len(chunk)
+                    self._check_size(sent_bytes)
                     if inflater is None:
                         await self._append_chunk(body, chunk, max_body_bytes)
                         continue
@@ -119,7 +121,8 @@ class RequestBody:
         budget is reserved for that request and for responses.
         """
         budget = self._budget
-        self._check_size(size_bytes := len(body) + len(chunk))
+        size_bytes = len(body) + len(chunk)
+        self._check_size(size_bytes)
         if size_bytes > SMALL_BODY_BYTES:
             budget.large_requests.setdefault(self)
             self._is_waiting_for_budget = True

@@ -126,11 +126,9 @@ class HttpConnection(HttpToolsProtocol):
         self._header_bytes += len(data)
         super().data_received(data)
         while self._head_to_reparse:
-            data, self._head_to_reparse, self.parser = (
-                self._head_to_reparse + self.parser.bytes_after_upgrade,
-                b"",
-                _Parser(self),
-            )
+            data = self._head_to_reparse + self.parser.bytes_after_upgrade
+            self._head_to_reparse = b""
+            self.parser = _Parser(self)
             super().data_received(data)
         if self._header_bytes > MAX_HEADER_BYTES or len(self.headers or ()) > MAX_HEADERS:
             self._close_with_error(_headers_too_large_error())

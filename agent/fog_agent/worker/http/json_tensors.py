@@ -44,15 +44,19 @@ def from_json(text: bytes, datatype: Datatype, shape: Sequence[int], null_as_nan
     `text` must be valid JSON. The array may be flat, or nested as `shape` says. Anything else raises a ValueError,
     whose message never quotes a value.
     """
-    structure, count = text.translate(None, _NON_STRUCTURAL_BYTES), prod(shape)
+    structure = text.translate(None, _NON_STRUCTURAL_BYTES)
+    count = prod(shape)
     if not text.startswith(b"["):
         raise ValueError("`data` must be an array")
     flat = text[1:-1] if structure.count(b"[") == 1 else text.translate(None, b"[]")
-    if (value_count := structure.count(b",") + bool(flat.strip())) != count:
+    value_count = structure.count(b",") + bool(flat.strip())
+    if value_count != count:
         raise ValueError(f"`data` has {value_count} values, the shape {list(shape)} needs {count}")
     if len(structure) != count + 1 and not _is_nested_as(structure, shape):
         raise ValueError(f"`data` must be flat, or nested as the shape {list(shape)}")
-    (code, decoder), chunks, start = _FORMATS[datatype], [], 0
+    code, decoder = _FORMATS[datatype]
+    chunks: list[bytes] = []
+    start = 0
     try:
         while start < len(flat):
             end = flat.find(b",", start + CHUNK_BYTES)

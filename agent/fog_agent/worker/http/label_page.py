@@ -62,7 +62,9 @@ def next_example(store: CaptureStore, body: bytes) -> bytes:
     try:
         skipped = msgspec.json.decode(body or b"[]", type=set[str])
         keys = [row.key for row in store.rows("unlabelled", len(skipped) + 1) if row.key not in skipped]
-        inputs_by_key, signature, state = store.inputs(keys[:1]), store.signature(), store.state(0)
+        inputs_by_key = store.inputs(keys[:1])
+        signature = store.signature()
+        state = store.state(0)
     except (msgspec.MsgspecError, ValueError):
         raise HttpError("bad_input", "expected a JSON list of the keys to skip") from None
     except FogError as error:

@@ -69,10 +69,8 @@ def join_columns(
             raise ValueError(
                 f"column {column.name!r} has shape {list(request_columns[column.name].shape)}, but {first_name!r} has {list(request_columns[first_name].shape)}"
             )
-    values_per_cell, values = (
-        prod(cell_shape),
-        [convert_cells(request_columns[column.name].values, column) for column in columns],
-    )
+    values_per_cell = prod(cell_shape)
+    values = [convert_cells(request_columns[column.name].values, column) for column in columns]
     chunks = (
         zip(*values, strict=True)
         if values_per_cell == 1
@@ -93,11 +91,8 @@ def join_columns(
 def _checked_column_shape(spec: TensorSpec, name: str, request_shape: tuple[int, ...]) -> tuple[int, ...]:
     """Return a column's shape, which must match the shape of the model's input without its column axis."""
     expected_shape = (*spec.shape[:1], *spec.shape[2:])
-    shape = (
-        request_shape[:1] + request_shape[2:]
-        if len(request_shape) == len(spec.shape) and request_shape[1:2] == (1,)
-        else request_shape
-    )
+    has_column_axis = len(request_shape) == len(spec.shape) and request_shape[1:2] == (1,)
+    shape = request_shape[:1] + request_shape[2:] if has_column_axis else request_shape
     if not shape_matches(shape, expected_shape):
         raise ValueError(
             f"column {name!r} has shape {list(request_shape)}, the model takes {list(expected_shape)}, where -1 is any length"
@@ -225,24 +220,32 @@ def parse_request(
             f"{JSON_LENGTH_HEADER} must be the length of the JSON with which the body of {len(body)} bytes begins"
         )
     offset = len(body) if json_length is None else int(json_length)
-    request, inputs, total_bytes, total_cells = _decode_request(body[:offset]), [], 0, 0
-    column_names, columns = _named_columns(request, signature), {}
+    request = _decode_request(body[:offset])
+    column_names = _named_columns(request, signature)
+    inputs: list[InferTensor] = []
+    columns: dict[str, RequestColumn] = {}
+    total_bytes = total_cells = 0
+    # Each input is either a named column, which is joined with the others below, or a tensor that the model takes as
+    # it is. The binary data of the inputs follows the JSON in the same order, and `offset` moves through it.
     for request_input in request.inputs:
         try:
             datatype, shape = _datatype_and_shape(request_input)
             size = prod(shape) * ITEM_BYTES[datatype]
-            if (total_bytes := total_bytes + size) > limit_bytes:
+            total_bytes += size
+            if total_bytes > limit_bytes:
                 raise HttpError(
                     "too_large",
                     f"the shapes of the inputs need more than {limit_bytes} bytes; send fewer samples at a time",
                 )
             data = None
             if (declared_bytes := _binary_data_size(request_input, size, len(body) - offset)) is not None:
-                data, offset = body[offset : offset + declared_bytes], offset + declared_bytes
+                data = body[offset : offset + declared_bytes]
+                offset = offset + declared_bytes
             elif datatype == "BYTES" and signature is not None and signature.takes_files:
                 data = _from_base64(_json_data(request_input, datatype, shape, False), prod(shape))
             if signature is not None and request_input.name in column_names:
-                if (total_cells := total_cells + prod(shape)) > MAX_COLUMN_VALUES:
+                total_cells += prod(shape)
+                if total_cells > MAX_COLUMN_VALUES:
                     raise HttpError(
                         "too_large",
                         f"columns by name may have {MAX_COLUMN_VALUES} values; send fewer samples at a time",
@@ -259,14 +262,9 @@ def parse_request(
                 or any(spec.name == request_input.name for spec in signature.inputs[len(column_inputs(signature)) :])
             ):
                 allows_missing = signature is not None and bool(signature.columns)
-                inputs.append(
-                    InferTensor(
-                        request_input.name,
-                        datatype,
-                        shape,
-                        _json_data(request_input, datatype, shape, allows_missing) if data is None else data,
-                    )
-                )
+                if data is None:
+                    data = _json_data(request_input, datatype, shape, allows_missing)
+                inputs.append(InferTensor(request_input.name, datatype, shape, data))
         except ValueError as error:
             raise _bad_input_error(f"input {request_input.name!r}: {error}") from None
     if signature is not None and column_names:
@@ -326,11 +324,10 @@ def _named_columns(request: _Request, signature: Signature | None) -> frozenset[
 
     Inputs that the model does not take, such as a label column, are ignored in such a request.
     """
-    if (
-        signature is None
-        or not signature.features
-        or not is_keyed_by_column(names := {request_input.name for request_input in request.inputs}, signature)
-    ):
+    if signature is None or not signature.features:
+        return frozenset()
+    names = {request_input.name for request_input in request.inputs}
+    if not is_keyed_by_column(names, signature):
         return frozenset()
     if len(names) < len(request.inputs):
         raise _bad_input_error("two inputs of the request have the same name")
@@ -403,7 +400,9 @@ def _binary_data_size(request_input: _Input, size_bytes: int, remaining_bytes: i
         raise ValueError("expected either `data` or the parameter binary_data_size")
     if declared_bytes is None:
         return None
-    if declared_bytes < size_bytes if request_input.datatype == "BYTES" else declared_bytes != size_bytes:
+    # Strings vary in length, so their shape gives only a lower bound.
+    size_fits = declared_bytes >= size_bytes if request_input.datatype == "BYTES" else declared_bytes == size_bytes
+    if not size_fits:
         raise ValueError(f"binary_data_size is {declared_bytes}, its shape and datatype need {size_bytes}")
     if declared_bytes > remaining_bytes:
         raise ValueError(f"the binary data is truncated: {remaining_bytes} of {declared_bytes} bytes")

@@ -94,12 +94,10 @@ class InferenceApp:
         count_request(self.counters, reason)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        started_at, body, (endpoint, path_params), task_s = (
-            time.perf_counter(),
-            RequestBody(self._budget),
-            _match_route(scope["path"]),
-            None,
-        )
+        started_at = time.perf_counter()
+        body = RequestBody(self._budget)
+        endpoint, path_params = _match_route(scope["path"])
+        task_s: float | None = None
         try:
             headers = dict(scope["headers"])
             self._check_access(endpoint, scope["method"], headers)
@@ -164,7 +162,8 @@ class InferenceApp:
                 "not_found",
                 "no such path; there are /v2, /v2/health/live|ready and /v2/models/NAME[/versions/N][/ready|/infer|/feedback]",
             )
-        if method not in (allowed := ("POST",) if endpoint in POST_ENDPOINTS else ("GET", "HEAD")):
+        allowed = ("POST",) if endpoint in POST_ENDPOINTS else ("GET", "HEAD")
+        if method not in allowed:
             raise HttpError(
                 "unsupported", f"this path takes {allowed[0]}, not {method}", 405, {"allow": ", ".join(allowed)}
             )
@@ -241,7 +240,8 @@ class InferenceApp:
         monitor = self._worker.monitor
         assert monitor is not None
         if endpoint == "label_next":
-            status, reply = 200, await asyncio.to_thread(next_example, monitor.require_store(), content)
+            status = 200
+            reply = await asyncio.to_thread(next_example, monitor.require_store(), content)
         else:
             status, reply = await asyncio.wrap_future(monitor.submit_feedback(content))
         return Response(reply, status, {"cache-control": "no-store"}, JSON_MEDIA_TYPE)
@@ -272,7 +272,8 @@ class InferenceApp:
 
     def _log_internal_error(self, error: Exception) -> HttpError:
         """Log the traceback of an unexpected exception, but not its text, which may quote an input."""
-        count, should_log = self._error_log_throttle.add(error_type := type(error).__name__)
+        error_type = type(error).__name__
+        count, should_log = self._error_log_throttle.add(error_type)
         if should_log:
             log.error(
                 "a request failed error=%s count=%d\n%s",

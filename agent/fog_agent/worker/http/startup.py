@@ -49,7 +49,9 @@ class HttpFrontend:
                 log.warning("no HTTP: %s", reason)
             self._no_server_reason = reason
             return
-        self._counters, self._no_server_reason, self._should_start = app.counters, None, False
+        self._counters = app.counters
+        self._no_server_reason = None
+        self._should_start = False
         self._server.start()
         log.info("listening url=%s", self._server.url)
 

@@ -45,7 +45,9 @@ class DriftMonitor:
 
     def __init__(self, settings: Drift, file: Path) -> None:
         """Load the stored references. Raise FormatError if the file was written by a later release."""
-        self._settings, self._file, self._rng = settings, file, Random()
+        self._settings = settings
+        self._file = file
+        self._rng = Random()
         self.requests_per_tick = math.ceil(1 / max(settings.every_s, 1 / MAX_SAMPLED_REQUESTS))
         """How many requests to sample in each one-second tick of the monitor."""
         self._token_bucket: TokenBucket | None = None
@@ -63,7 +65,8 @@ class DriftMonitor:
             log.warning("the reference for drift cannot be read, and is learned again: %s", error)
 
     def state(self, version: int) -> DriftState:
-        return detector.record.drift_state if (detector := self._detectors.get(version)) else DriftState()
+        detector = self._detectors.get(version)
+        return detector.record.drift_state if detector else DriftState()
 
     def add(self, now: float, version: int, rows: AnsweredRows) -> None:
         if not (count := self._take_row_quota(now, rows)):
@@ -78,9 +81,8 @@ class DriftMonitor:
                 )
             )
         if self._token_bucket is not None:
-            self._token_bucket.rate_per_s = 1 / max(
-                self._settings.every_s, (time.thread_time() - started_at) / count / MAX_CPU_SHARE
-            )
+            cpu_s_per_row = (time.thread_time() - started_at) / count
+            self._token_bucket.rate_per_s = 1 / max(self._settings.every_s, cpu_s_per_row / MAX_CPU_SHARE)
         if closed_windows:
             with contextlib.suppress(OSError):  # the next window tries again
                 records = {version_number: each.record for version_number, each in self._detectors.items()}

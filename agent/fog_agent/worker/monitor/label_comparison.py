@@ -23,7 +23,9 @@ class LabelComparison:
     """The comparison for one rollout attempt. `time_share` is the share of one core that it may use."""
 
     def __init__(self, attempt: int, store: CaptureStore, time_share: float) -> None:
-        self.attempt, self._store, self._time_share = attempt, store, time_share
+        self.attempt = attempt
+        self._store = store
+        self._time_share = time_share
         self.counts: LabelCounts | None = None
         self._predictions: dict[str, tuple[str | None, str | None]] = {}
         self._paused_until = 0.0

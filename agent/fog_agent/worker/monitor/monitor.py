@@ -69,13 +69,11 @@ class Monitor:
         fetch_sample: FetchSample,
         sessions: Mapping[int, ModelSession],
     ) -> None:
-        self._setup, self._model, self._time_share, self._fetch_sample, self._sessions = (
-            setup,
-            model,
-            time_share,
-            fetch_sample,
-            sessions,
-        )
+        self._setup = setup
+        self._model = model
+        self._time_share = time_share
+        self._fetch_sample = fetch_sample
+        self._sessions = sessions
         self.store: CaptureStore | None = None
         if model in setup.capture.models:
             from fog_agent.shared import capture_store as store  # only a worker that captures imports SQLite
@@ -140,7 +138,8 @@ class Monitor:
 
         Accuracy and label counts are left out if the node's policy withholds "rating", which means evaluation results.
         """
-        drift, comparison = self._drift.state(serving.active_version) if self._drift else None, self._comparison
+        drift = self._drift.state(serving.active_version) if self._drift else None
+        comparison = self._comparison
         if self.store is None:
             return MonitorState(drift, None, LabelCounts())
         withheld = "rating" in self._setup.withhold
@@ -159,11 +158,10 @@ class Monitor:
         served_versions, deployment = self._process_sample()
         if self.store is None:
             return
-        problem = (
-            labelling_problem(served_versions.signatures[served_versions.default_version])
-            if served_versions.default_version
-            else None
-        ) or self._capture_problem
+        problem: str | None = None
+        if served_versions.default_version:
+            problem = labelling_problem(served_versions.signatures[served_versions.default_version])
+        problem = problem or self._capture_problem
         try:
             self._capture_state = replace(
                 self.store.state(served_versions.default_version), problem=printable(problem or "", 400)
@@ -189,7 +187,9 @@ class Monitor:
         try:
             work()
         except Exception as error:  # its text may quote an input
-            if self._error_log_throttle.add(error_type := type(error).__name__)[1]:
+            error_type = type(error).__name__
+            _, should_log = self._error_log_throttle.add(error_type)
+            if should_log:
                 log.error(
                     "the monitor failed error=%s\n%s", error_type, "".join(traceback.format_tb(error.__traceback__))
                 )
@@ -201,11 +201,13 @@ class Monitor:
             self._sampler.requests_needed(now + TICK_S) if self.store else 0,
         )
         sample, served_versions, deployment = self._fetch_sample(min(MAX_SAMPLED_REQUESTS, sample_size))
-        if (
-            sample is not None
-            and (requests := sample.requests(served_versions.default_version))
-            and has_independent_rows(signature := served_versions.signatures[served_versions.default_version])
-        ):
+        if sample is None:
+            return served_versions, deployment
+        requests = sample.requests(served_versions.default_version)
+        if not requests:
+            return served_versions, deployment
+        signature = served_versions.signatures[served_versions.default_version]
+        if has_independent_rows(signature):
             rows = AnsweredRows(requests, signature)
             if self.store is not None and not labelling_problem(signature):
                 self._capture_rows(self.store, now, rows, sample.ids)

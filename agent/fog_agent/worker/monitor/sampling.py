@@ -39,7 +39,10 @@ class TokenBucket:
     """A token bucket with one token per row. It starts full."""
 
     def __init__(self, rate_per_s: float, capacity: float) -> None:
-        self.rate_per_s, self._capacity, self._tokens, self._updated_at = rate_per_s, capacity, capacity, -math.inf
+        self.rate_per_s = rate_per_s
+        self._capacity = capacity
+        self._tokens = capacity
+        self._updated_at = -math.inf
 
     def available(self, now: float) -> float:
         return min(self._capacity, self._tokens + (now - self._updated_at) * self.rate_per_s)
@@ -88,11 +91,9 @@ class AnsweredRows:
         chosen_tensor = replace(
             first, shape=(len(row_indices),), data=pack_bytes(files[index] for index in row_indices)
         )
-        return {
-            signature.inputs[0].name: media_rows(chosen_tensor, signature, None)
-            if signature.takes_files
-            else tensor_array(chosen_tensor)
-        }
+        if signature.takes_files:
+            return {signature.inputs[0].name: media_rows(chosen_tensor, signature, None)}
+        return {signature.inputs[0].name: tensor_array(chosen_tensor)}
 
 
 class CaptureSampler:
@@ -103,7 +104,8 @@ class CaptureSampler:
     """
 
     def __init__(self, rows_per_minute: float) -> None:
-        self._token_bucket, self._rng = TokenBucket(rows_per_minute / 60, max(1.0, rows_per_minute)), Random()
+        self._token_bucket = TokenBucket(rows_per_minute / 60, max(1.0, rows_per_minute))
+        self._rng = Random()
         self._chosen_count = 0
 
     def requests_needed(self, when: float) -> int:
@@ -114,19 +116,18 @@ class CaptureSampler:
         if not (count := self._token_bucket.take(now, len(rows))):
             return []
         self._chosen_count += count
-        random_rows = set(
-            self._rng.sample(range(len(rows)), count if count == len(rows) else (count + self._chosen_count % 2) // 2)
-        )
-        confidences, captured = rows.confidences(), list[tuple[CapturedRow, InferTensors]]()
+        # The parity of the running total decides which half gets the odd row.
+        random_count = count if count == len(rows) else (count + self._chosen_count % 2) // 2
+        random_rows = set(self._rng.sample(range(len(rows)), random_count))
+        confidences = rows.confidences()
+        captured: list[tuple[CapturedRow, InferTensors]] = []
         uncertain_rows = [
             row_number for row_number in np.argsort(confidences)[:count].tolist() if row_number not in random_rows
         ]
         row_numbers = sorted([*random_rows, *uncertain_rows[: count - len(random_rows)]])
         for request, row_indices in rows.by_request(row_numbers):
-            inputs, answers = (
-                rows.inputs(request, row_indices),
-                predicted_classes(rows.signature, [*map(tensor_array, request.outputs)]),
-            )
+            inputs = rows.inputs(request, row_indices)
+            answers = predicted_classes(rows.signature, [*map(tensor_array, request.outputs)])
             for index, row_index in enumerate(row_indices):
                 row_number = row_numbers[len(captured)]
                 row = CapturedRow(
@@ -140,15 +141,10 @@ class CaptureSampler:
                     confidence=float(confidences[row_number]),
                     use="random" if row_number in random_rows else "unsure",
                 )
-                captured.append(
-                    (
-                        row,
-                        tuple(
-                            _compact_tensor(spec, inputs[spec.name][index : index + 1])
-                            for spec in rows.signature.inputs
-                        ),
-                    )
+                tensors = tuple(
+                    _compact_tensor(spec, inputs[spec.name][index : index + 1]) for spec in rows.signature.inputs
                 )
+                captured.append((row, tensors))
         return captured
 
 
@@ -167,11 +163,9 @@ def _compact_tensor(spec: TensorSpec, array: Array) -> InferTensor:
         return array_tensor(replace(spec, datatype="BYTES"), array)
     with np.errstate(invalid="ignore"):
         as_uint8 = array.astype(np.uint8)
-    return (
-        array_tensor(replace(spec, datatype="UINT8"), as_uint8)
-        if (as_uint8 == array).all()
-        else array_tensor(spec, array)
-    )
+    if (as_uint8 == array).all():
+        return array_tensor(replace(spec, datatype="UINT8"), as_uint8)
+    return array_tensor(spec, array)
 
 
 def to_model_inputs(stored: InferTensors, signature: Signature) -> InferTensors:

@@ -32,7 +32,8 @@ def training_snapshot_path(setup: WorkerSetup, model: str) -> Path:
     read or written.
     """
     store = CaptureStore(Path(setup.state_dir), model)
-    file, allowed = store.training_snapshot_path(setup.job), model in setup.capture.models
+    file = store.training_snapshot_path(setup.job)
+    allowed = model in setup.capture.models
     if allowed and file.exists():
         return file
     signature = store.signature() if allowed else None

@@ -100,7 +100,8 @@ class BlockLoader(Struct):
             for version, release in releases.items()
             if version in self.releases and is_same_session(release, self.releases[version])
         }
-        self.releases, self.desired_spans = dict(releases), list(dict.fromkeys(desired_spans))
+        self.releases = dict(releases)
+        self.desired_spans = list(dict.fromkeys(desired_spans))
         self.times = {
             version: self.times[version] if version in unchanged_versions else BlockTimes() for version in releases
         }
@@ -131,15 +132,13 @@ class BlockLoader(Struct):
             for span in self.desired_spans
             if span not in self.loaded and span not in self.failed and self._has_files(span)
         )
-        if (span := next(spans, None) or next(self._spans_to_time(), None)) is None:
+        span = next(spans, None) or next(self._spans_to_time(), None)
+        if span is None:
             return []
         self.busy_span, release = span, self.releases[span.version]
         if (loaded := self.loaded.get(span)) is not None:
-            runs = (
-                self._timing_runs(span)
-                if span != self.span_being_timed or len(self.timing_samples) < TIMING_SAMPLES
-                else 0
-            )
+            measures_overhead = span == self.span_being_timed and len(self.timing_samples) >= TIMING_SAMPLES
+            runs = 0 if measures_overhead else self._timing_runs(span)
             return [
                 RunOpOnMessage(
                     "time_blocks",
@@ -157,7 +156,10 @@ class BlockLoader(Struct):
     def on_op_ended(self, event: OpCompleted | OpFailed) -> bool:
         """Record the op's result, and return whether to report at once. A report also frees the dropped sessions."""
         assert self.busy_span is not None
-        span, outdated, self.busy_span, self.op_is_outdated = self.busy_span, self.op_is_outdated, None, False
+        span = self.busy_span
+        outdated = self.op_is_outdated
+        self.busy_span = None
+        self.op_is_outdated = False
         if outdated:
             return True
         if isinstance(event, OpFailed):
@@ -206,13 +208,9 @@ class BlockLoader(Struct):
         return set(range(span.first, span.end)).issubset(self._present_blocks(span.version))
 
     def _timing_runs(self, span: BlockSpan) -> int:
-        return max(
-            1,
-            min(
-                MAX_TIMING_RUNS,
-                int(TARGET_TIMING_FLOPS / max(1.0, block_flops(self.releases[span.version].export)[span.first])),
-            ),
-        )
+        flops = block_flops(self.releases[span.version].export)[span.first]
+        runs = int(TARGET_TIMING_FLOPS / max(1.0, flops))
+        return max(1, min(MAX_TIMING_RUNS, runs))
 
     def _spans_to_time(self) -> Iterator[BlockSpan]:
         for version, times in self.times.items():
@@ -221,7 +219,8 @@ class BlockLoader(Struct):
                 for block in self._present_blocks(version)
                 if block not in times.seconds
             ]
-            spans += self._reference_spans(version) if times.stale else []
+            if times.stale:
+                spans += self._reference_spans(version)
             yield from (span for span in spans if span not in self.failed)
 
     def _reference_spans(self, version: int) -> list[BlockSpan]:
@@ -229,7 +228,8 @@ class BlockLoader(Struct):
 
         It is the block with the longest time relative to its size, since it has to stay in memory.
         """
-        seconds, files = self.times[version].seconds, list(self.releases[version].export.blocks.values())
+        seconds = self.times[version].seconds
+        files = list(self.releases[version].export.blocks.values())
         blocks = sorted(
             (block for block in self._present_blocks(version) if block in seconds),
             key=lambda block_index: -seconds[block_index] / (1 + files[block_index].size_bytes),
@@ -238,28 +238,23 @@ class BlockLoader(Struct):
 
     def _record_timing(self, span: BlockSpan, seconds: float) -> bool:
         """Record the duration of one timing op, and return whether to report at once."""
-        self.timing_samples, self.span_being_timed = (
-            [*(self.timing_samples if span == self.span_being_timed else ()), max(seconds, 1e-9)],
-            span,
-        )
+        earlier_samples = self.timing_samples if span == self.span_being_timed else []
+        self.timing_samples = [*earlier_samples, max(seconds, 1e-9)]
+        self.span_being_timed = span
         times = self.times[span.version]
-        if len(self.timing_samples) < (
-            TIMING_SAMPLES if (is_retiming := span.first in times.seconds) else 2 * TIMING_SAMPLES
-        ):
+        is_retiming = span.first in times.seconds
+        samples_needed = TIMING_SAMPLES if is_retiming else 2 * TIMING_SAMPLES
+        if len(self.timing_samples) < samples_needed:
             return False
-        shortest_s, self.span_being_timed = min(self.timing_samples[:TIMING_SAMPLES]), None
+        shortest_s = min(self.timing_samples[:TIMING_SAMPLES])
+        self.span_being_timed = None
         if is_retiming:
-            times.recent_slowdowns, times.stale = (
-                [*times.recent_slowdowns[-1:], shortest_s / times.op_seconds[span.first]],
-                False,
-            )
+            times.recent_slowdowns = [*times.recent_slowdowns[-1:], shortest_s / times.op_seconds[span.first]]
+            times.stale = False
         else:
             times.op_seconds[span.first] = shortest_s / times.slowdown
-            times.seconds[span.first] = (
-                max(0.0, shortest_s - min(self.timing_samples[TIMING_SAMPLES:]))
-                / self._timing_runs(span)
-                / times.slowdown
-            )
+            overhead_s = min(self.timing_samples[TIMING_SAMPLES:])
+            times.seconds[span.first] = max(0.0, shortest_s - overhead_s) / self._timing_runs(span) / times.slowdown
         self._drop_unneeded(self.releases)
         return not is_retiming  # the report frees the block's session
 

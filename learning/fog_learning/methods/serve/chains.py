@@ -99,7 +99,8 @@ class RouteTable(Struct):
         `remaining_s` is the time until the batch's earliest deadline. If the entry could compute the rows alone in half
         of that time, the timeout is shortened to leave that half for the fallback.
         """
-        latency_s = health.slow_latency_s if (health := self.health.get(chain.key)) is not None else INITIAL_LATENCY_S
+        health = self.health.get(chain.key)
+        latency_s = health.slow_latency_s if health is not None else INITIAL_LATENCY_S
         timeout_s = max(MIN_TIMEOUT_S, TIMEOUT_FACTOR * latency_s)
         if (
             timeout_s <= remaining_s / 2
@@ -111,7 +112,8 @@ class RouteTable(Struct):
 
     def record_success(self, chain: SegmentChain, elapsed_s: float) -> None:
         if (health := self.health.get(chain.key)) is not None:
-            health.slow_latency_s, health.backoff_s = max(elapsed_s, 0.9 * health.slow_latency_s), 0.0
+            health.slow_latency_s = max(elapsed_s, 0.9 * health.slow_latency_s)
+            health.backoff_s = 0.0
             health.fast_latency_s = min(elapsed_s, 2 * health.fast_latency_s)
 
     def is_low_latency(self, chain: SegmentChain) -> bool:
@@ -124,22 +126,18 @@ class RouteTable(Struct):
         """
         if (health := self.health.get(chain.key)) is not None and now >= health.backoff_until:
             health.backoff_s = min(MAX_BACKOFF_S, max(INITIAL_BACKOFF_S, 2 * health.backoff_s))
-            health.backoff_until, health.backoff_reason, health.slow_latency_s = (
-                now + health.backoff_s,
-                reason,
-                max(health.slow_latency_s, elapsed_s / 2),
-            )
+            health.backoff_until = now + health.backoff_s
+            health.backoff_reason = reason
+            health.slow_latency_s = max(health.slow_latency_s, elapsed_s / 2)
 
     def choose_routes(self, blocks: BlockLoader, now: float) -> None:
         """Choose for each version the first of its chains that is ready and not backing off."""
-        previous_health, self.health, self.best, self.local_only, self.problems, self.awaited_helpers = (
-            self.health,
-            {},
-            {},
-            {},
-            {},
-            [],
-        )
+        previous_health = self.health
+        self.health = {}
+        self.best = {}
+        self.local_only = {}
+        self.problems = {}
+        self.awaited_helpers = []
         for version, release in blocks.releases.items():
             assert release.split is not None
             problems = [release.split.reason] if release.split.reason else []
@@ -167,9 +165,8 @@ class RouteTable(Struct):
                     )
                     if not chain.hops:
                         self.local_only[version] = route
-                    if not (
-                        reason := health.backoff_reason if now < health.backoff_until else self._not_ready_reason(chain)
-                    ):
+                    reason = health.backoff_reason if now < health.backoff_until else self._not_ready_reason(chain)
+                    if not reason:
                         self.best.setdefault(version, route)
                 if version not in self.best:
                     assert reason is not None
@@ -194,5 +191,7 @@ class RouteTable(Struct):
     def _not_ready_reason(self, chain: SegmentChain) -> str | None:
         for hop in chain.hops:
             if not self._is_ready_at(hop.task, chain):
-                return f"{hop.task} {'has not reported that it is ready' if hop.task in self.live_helpers else 'does not run'}"
+                if hop.task in self.live_helpers:
+                    return f"{hop.task} has not reported that it is ready"
+                return f"{hop.task} does not run"
         return None

@@ -159,11 +159,9 @@ class AnswerCache(Struct):
         signature, so an answer with a different one is not used.
         """
         cached = self.answers.get(caller.user, {}).get(caller.cache_key)
-        return (
-            cached
-            if cached is not None and cached.signature_digest == signature_digest and now < cached.expires_at
-            else None
-        )
+        if cached is not None and cached.signature_digest == signature_digest and now < cached.expires_at:
+            return cached
+        return None
 
     def store(self, plan: Plan, caller: Caller, answer: CachedAnswer) -> None:
         user, key = caller.user, caller.cache_key
@@ -263,7 +261,8 @@ class EntryTask(Machine, kw_only=True):
         return self.counters
 
     def take_request_sample(self, max_requests: int) -> RequestSample:
-        sample, self.request_sample = self.request_sample, RequestSample(max_requests, self.request_sample.serial)
+        sample = self.request_sample
+        self.request_sample = RequestSample(max_requests, self.request_sample.serial)
         return sample
 
     def _handle_event(self, event: Event, now: float) -> list[Command]:
@@ -302,11 +301,10 @@ class EntryTask(Machine, kw_only=True):
             case OpFailed(("load",), reason):
                 self.versions.end_load(reason, None)
             case _:
-                result, seconds = (
-                    (event.result, event.seconds)
-                    if isinstance(event, OpCompleted)
-                    else (ShadowResult(0.0, 0.0, None), 1.0)
-                )
+                if isinstance(event, OpCompleted):
+                    result, seconds = event.result, event.seconds
+                else:  # a failed shadow op counts as an error of the standby version
+                    result, seconds = ShadowResult(0.0, 0.0, None), 1.0
                 self.next_shadow_at = now + seconds * (1 / self.plan.shadow_budget - 1)
                 if event.tag == ("shadow", self.shadow.attempt):
                     self.shadow.record_result(result)
@@ -316,7 +314,9 @@ class EntryTask(Machine, kw_only=True):
     # -- requests --------------------------------------------------------------------------
 
     def _admit(self, reply_to: int | str, request: InferRequest, now: float, device: str = "") -> list[Command]:
-        plan, queue, size = self.plan, self.queue, tensor_bytes(request.inputs)
+        plan = self.plan
+        queue = self.queue
+        size = tensor_bytes(request.inputs)
         caller = Caller(reply_to, request.id, request.digest() if request.id else "", device)
         if size > plan.request_bytes:
             return [
@@ -329,10 +329,8 @@ class EntryTask(Machine, kw_only=True):
         if (loaded := self.versions.loaded.get(request.version or self.versions.default_version)) is None:
             return [self._refuse(caller, *self._unavailable_reason(request.version))]
         release, running_version = loaded
-        if (
-            caller.id
-            and (cached := self.answer_cache.lookup(caller, running_version.signature_digest, now)) is not None
-        ):
+        cached = self.answer_cache.lookup(caller, running_version.signature_digest, now) if caller.id else None
+        if cached is not None:
             return [self._reply_from_cache(caller, cached)]
         if problem := request_problem(request, release.export.signature):
             return [self._refuse(caller, "bad_input", problem)]
@@ -364,10 +362,8 @@ class EntryTask(Machine, kw_only=True):
             return "not_ready", f"version {version} cannot run on this node: {self.versions.failed[version][1]}"
         if version in desired_versions:
             return "not_ready", f"version {version} is not loaded yet; try again later"
-        return (
-            "not_found",
-            f"this node has no version {version}, only {', '.join(map(str, sorted({*desired_versions, *self.versions.loaded})))}",
-        )
+        known_versions = sorted({*desired_versions, *self.versions.loaded})
+        return "not_found", f"this node has no version {version}, only {', '.join(map(str, known_versions))}"
 
     def _begin_batch(self, now: float, immediately: bool) -> list[Command]:
         if (first_index := self._first_runnable_index(now)) is None:
@@ -404,10 +400,8 @@ class EntryTask(Machine, kw_only=True):
     def _infer_op(self) -> RunOpOnMessage:
         """Return the op that runs the batch through the full model."""
         assert self.session is not None
-        flops, inputs = (
-            self.batch[0].running_version.flops * sum(each.rows for each in self.batch),
-            [each.request.inputs for each in self.batch],
-        )
+        flops = self.batch[0].running_version.flops * sum(each.rows for each in self.batch)
+        inputs = [each.request.inputs for each in self.batch]
         # 0 declares the cost as unknown, so that media are never decoded inline on the server's thread.
         flops = 0.0 if self.batch[0].has_undecoded_media else flops
         return RunOpOnMessage(
@@ -489,12 +483,10 @@ class EntryTask(Machine, kw_only=True):
         return self._reply(caller, InferAnswer(cached.outputs, cached.version, caller.id, caller.digest))
 
     def _answer(self, admitted: AdmittedRequest, outputs: InferTensors, started_at: float, now: float) -> Command:
-        caller, version, queue_s, compute_s = (
-            admitted.caller,
-            admitted.running_version.version,
-            started_at - admitted.arrived_at,
-            now - started_at,
-        )
+        caller = admitted.caller
+        version = admitted.running_version.version
+        queue_s = started_at - admitted.arrived_at
+        compute_s = now - started_at
         if self.request_sample.max_requests:
             self.request_sample.offer(version, caller.device, caller.id, admitted.request.inputs, outputs)
         if admitted.request.outputs:

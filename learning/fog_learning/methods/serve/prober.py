@@ -83,9 +83,10 @@ class LinkEstimator(Struct):
 
     def is_expected_rtt(self, rtt_s: float) -> bool:
         """Whether this round-trip time agrees with the samples, and no series is in progress."""
-        return not self.samples_due and not _differ_significantly(
-            estimate := estimate_link(self.samples), LinkMeasurement(rtt_s, estimate.bytes_per_s)
-        )
+        if self.samples_due:
+            return False
+        estimate = estimate_link(self.samples)
+        return not _differ_significantly(estimate, LinkMeasurement(rtt_s, estimate.bytes_per_s))
 
 
 def estimate_link(samples: Sequence[PingSample]) -> LinkMeasurement:
@@ -134,8 +135,9 @@ class LinkProber(Struct):
             self._finish_ping(now)
         for task, estimator in self.estimators.items():
             waited_s = now - estimator.measured_at
-            is_periodic_due = 0 < self.interval_s <= waited_s and self.uses - estimator.uses_when_measured >= (
-                1 if waited_s >= IDLE_S else self.min_uses
+            uses_needed = 1 if waited_s >= IDLE_S else self.min_uses
+            is_periodic_due = (
+                0 < self.interval_s <= waited_s and self.uses - estimator.uses_when_measured >= uses_needed
             )
             if is_periodic_due or estimator.samples_due or estimator.pending_rtt_s is not None:
                 return task
@@ -152,11 +154,9 @@ class LinkProber(Struct):
 
     def on_pong(self, sender: str, ping_number: int, now: float) -> bool:
         """Handle a LinkPong, and return whether the link's estimate should be reported to the coordinator at once."""
-        return (
-            self.pending is not None
-            and (self.pending.task, self.last_ping_number) == (sender, ping_number)
-            and self._finish_ping(now)
-        )
+        if self.pending is None or (self.pending.task, self.last_ping_number) != (sender, ping_number):
+            return False
+        return self._finish_ping(now)
 
     @property
     def timeout_at(self) -> float | None:
@@ -175,12 +175,10 @@ class LinkProber(Struct):
         assert self.pending is not None
         ping, self.pending = self.pending, None
         estimator, elapsed_s = self.estimators[ping.task], now - ping.sent_at
-        rtt_s, estimator.pending_rtt_s, estimator.measured_at, estimator.uses_when_measured = (
-            estimator.pending_rtt_s,
-            None,
-            now,
-            self.uses,
-        )
+        rtt_s = estimator.pending_rtt_s
+        estimator.pending_rtt_s = None
+        estimator.measured_at = now
+        estimator.uses_when_measured = self.uses
         if rtt_s is not None:
             estimator.long_ping_at = now
             return estimator.add(PingSample(rtt_s, ping.size_bytes, elapsed_s))

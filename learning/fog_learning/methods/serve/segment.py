@@ -122,9 +122,8 @@ class HelperTask(Machine, kw_only=True):
                     _decline(each.position.entry, each.forwarded, "has failed to compute its blocks") for each in batch
                 ]
             case OpCompleted() | OpFailed() if event.tag[0] == BLOCK_OP_TAG:
-                return (
-                    self._on_chains_changed() if self.blocks.on_op_ended(event) else [*self.blocks.next_op(self.plan)]
-                )
+                should_report = self.blocks.on_op_ended(event)
+                return self._on_chains_changed() if should_report else [*self.blocks.next_op(self.plan)]
             case Delivered(sender, LinkPing(ping_number)):
                 return [self._pong(sender, ping_number), *(self._on_probed(sender, now) if ping_number else ())]
             case Delivered(sender, LinkPong(ping_number)):
@@ -151,7 +150,9 @@ class HelperTask(Machine, kw_only=True):
             return [_decline(sender, forwarded, "is not assigned to this chain")]
         if (loaded := self.blocks.loaded.get(position.span)) is None:
             return [_decline(position.entry, forwarded, "has not loaded its blocks")]
-        export, rows, outcomes = self.blocks.releases[position.span.version].export, forwarded.rows, forwarded.outcomes
+        export = self.blocks.releases[position.span.version].export
+        rows = forwarded.rows
+        outcomes = forwarded.outcomes
         score_bytes = row_bytes(export.signature.outputs[0])
         row_counts_match = not outcomes.statuses if sender == position.entry else outcomes.pending_count == rows.count
         if not (
@@ -160,13 +161,9 @@ class HelperTask(Machine, kw_only=True):
             and outcomes.fits(score_bytes)
         ):
             return [_decline(position.entry, forwarded, f"has received rows from {sender} that do not fit")]
-        if (
-            max(
-                rows.count * row_bytes(tensor_before(export, position.span.end)),
-                max(rows.count, len(outcomes.statuses)) * score_bytes,
-            )
-            > MAX_TENSOR_BYTES
-        ):
+        activation_bytes = rows.count * row_bytes(tensor_before(export, position.span.end))
+        result_bytes = max(rows.count, len(outcomes.statuses)) * score_bytes
+        if max(activation_bytes, result_bytes) > MAX_TENSOR_BYTES:
             return [_decline(position.entry, forwarded, "cannot send the outputs of so many rows")]
         sizes = [
             (each.position.entry, len(each.forwarded.rows.data) + len(each.forwarded.outcomes.scores))
@@ -219,7 +216,9 @@ class HelperTask(Machine, kw_only=True):
     # -- chains ----------------------------------------------------------------------------
 
     def _deploy(self, deployment: Deployment) -> list[Command]:
-        self.model, self.probe_targets, self.positions = deployment.model, deployment.links, {}
+        self.model = deployment.model
+        self.probe_targets = deployment.links
+        self.positions = {}
         for release in deployment.releases:
             for chain in release.split.chains if release.split is not None else ():
                 tasks = (*chain.tasks, "")
@@ -260,7 +259,8 @@ class HelperTask(Machine, kw_only=True):
 
     def _on_probed(self, sender: str, now: float) -> list[RunOpOnMessage]:
         """Refresh this task's measurements too. Another task is probing its link to this one, so requests are coming."""
-        self.prober.uses += sender not in self.probe_targets
+        if sender not in self.probe_targets:
+            self.prober.uses += 1
         return self.blocks.retime_if_due(self.plan, self.prober.interval_s, now)
 
     def _served_versions(self) -> ServedVersions:

@@ -128,9 +128,9 @@ class SplitEntryTask(EntryTask, kw_only=True):
     def step(self, event: Event, now: float) -> list[Command]:
         commands = super().step(event, now)
         if self.prober.estimators and (probes := self._probe_links(now)):
-            commands += probes + (
-                self._begin_batch(now, immediately=True) if self.queue.waiting and not self.batch else []
-            )
+            commands += probes
+            if self.queue.waiting and not self.batch:
+                commands += self._begin_batch(now, immediately=True)
         return commands
 
     def serving(self) -> ServingState:
@@ -172,7 +172,8 @@ class SplitEntryTask(EntryTask, kw_only=True):
             case Delivered(sender, BatchDeclined(batch_id, reason)):
                 return self._on_declined(sender, batch_id, printable(reason, 200), now)
             case Delivered(sender, LinkPong() as pong):
-                measured, changed = self.prober.on_pong(sender, pong.number, now), self.routes.record_pong(sender, pong)
+                measured = self.prober.on_pong(sender, pong.number, now)
+                changed = self.routes.record_pong(sender, pong)
                 return self._on_versions_changed(now) if measured or changed else []
             case Delivered(sender, InferRequest()) if sender in self.routes.live_helpers:
                 return []  # helpers are not allowed to send requests
@@ -181,19 +182,15 @@ class SplitEntryTask(EntryTask, kw_only=True):
             case OpFailed(("advance" | "infer",), reason):
                 return self._end_batch_locally([InferRefusal("failed", reason)] * len(self.batch), now)
             case OpCompleted() | OpFailed() if event.tag[0] == BLOCK_OP_TAG:
-                return (
-                    self._on_versions_changed(now)
-                    if self.blocks.on_op_ended(event)
-                    else [*self.blocks.next_op(self.plan)]
-                )
+                should_report = self.blocks.on_op_ended(event)
+                return self._on_versions_changed(now) if should_report else [*self.blocks.next_op(self.plan)]
             case Started(roster):
                 self.routes.live_helpers = {peer.task for peer in roster if peer.slot < 0}
             case Joined(peer) | Left(peer):
-                self.routes.live_helpers = (
-                    self.routes.live_helpers | {peer.task}
-                    if isinstance(event, Joined)
-                    else self.routes.live_helpers - {peer.task}
-                )
+                if isinstance(event, Joined):
+                    self.routes.live_helpers = self.routes.live_helpers | {peer.task}
+                else:
+                    self.routes.live_helpers = self.routes.live_helpers - {peer.task}
                 self.routes.latest_pongs.pop(peer.task, None)
                 self.readiness_polled_at = -RETRY_INTERVAL_S
                 return self._on_versions_changed(now)
@@ -208,10 +205,10 @@ class SplitEntryTask(EntryTask, kw_only=True):
         yield from (each for sent_batch in self.in_flight.values() for each in sent_batch.requests if not each.refused)
 
     def _routes_in_use(self) -> list[ChainRoute]:
-        return [
-            *(sent_batch.route for sent_batch in self.in_flight.values()),
-            *(() if self.route is None else (self.route,)),
-        ]
+        routes = [sent_batch.route for sent_batch in self.in_flight.values()]
+        if self.route is not None:
+            routes.append(self.route)
+        return routes
 
     def _first_runnable_index(self, now: float) -> int | None:
         is_held_for_probe = self.probe_due_since is not None and now >= self.probe_due_since + MAX_PROBE_WAIT_S
@@ -225,14 +222,12 @@ class SplitEntryTask(EntryTask, kw_only=True):
             for version, route in self.routes.best.items()
             if not (route.chain.hops and (is_saturated or self._should_wait_for_more_rows(route)))
         }
-        return (
-            next(
-                (index for index, each in enumerate(self.queue.waiting) if each.running_version.version in versions),
-                None,
-            )
-            if versions
-            else None
-        )
+        if not versions:
+            return None
+        for index, each in enumerate(self.queue.waiting):
+            if each.running_version.version in versions:
+                return index
+        return None
 
     def _max_rows(self, first_index: int) -> int:
         return min(
@@ -273,27 +268,28 @@ class SplitEntryTask(EntryTask, kw_only=True):
         """
         if not self.in_flight or not self.routes.is_low_latency(route.chain):
             return False
-        max_rows, rows_in_flight = (
-            self.plan.max_batch,
-            sum(sent_batch.rows for sent_batch in self.in_flight.values() if sent_batch.route.chain == route.chain),
+        max_rows = self.plan.max_batch
+        rows_in_flight = sum(
+            sent_batch.rows for sent_batch in self.in_flight.values() if sent_batch.route.chain == route.chain
         )
         return sum(each.rows for each in self.queue.waiting[:max_rows]) < min(rows_in_flight, max_rows)
 
     def _run_batch(self, now: float) -> list[Command]:
-        version, rows = self.batch[0].running_version.version, sum(each.rows for each in self.batch)
+        version = self.batch[0].running_version.version
+        rows = sum(each.rows for each in self.batch)
         if self.batch[0].has_undecoded_media:
             argument = self.blocks.releases[version].export.signature, [each.request.inputs for each in self.batch]
             return [RunOpOnMessage("decode", {}, ("decode",), {"flops": 0}, argument=argument)]
         route = self.routes.best[version]
-        if rows > route.max_rows and rows > (route := self.routes.local_only.get(version, route)).max_rows:
+        if rows > route.max_rows:  # too large for the chain's messages, so try this node alone
+            route = self.routes.local_only.get(version, route)
+        if rows > route.max_rows:
             reason = f"the activations and outputs of {rows} rows have more than {MAX_TENSOR_BYTES >> 20} MB; send at most {route.max_rows}"
             return self._end_batch([InferRefusal("too_large", reason)] * len(self.batch), now)
         self.route, self.session = route, route.session
         self.prober.uses += len(self.batch)
-        checks_byte_inputs, timing_ops = (
-            int(self.batch_count % BYTE_INPUT_CHECK_EVERY == 1),
-            self.blocks.retime_if_due(self.plan, self.prober.interval_s, now),
-        )
+        checks_byte_inputs = int(self.batch_count % BYTE_INPUT_CHECK_EVERY == 1)
+        timing_ops = self.blocks.retime_if_due(self.plan, self.prober.interval_s, now)
         # Without helpers and early exits, use the plain op, so that this costs no more than a model that is not split.
         if not (checks_byte_inputs or route.chain.hops or self.blocks.releases[version].exits):
             return [self._infer_op(), *timing_ops]
@@ -314,7 +310,8 @@ class SplitEntryTask(EntryTask, kw_only=True):
         commands, batch, self.batch = [], self.batch, []
         for each, result in zip(batch, results, strict=True):
             if not isinstance(result, InferRefusal):
-                each.request, each.has_undecoded_media = replace(each.request, inputs=result), False
+                each.request = replace(each.request, inputs=result)
+                each.has_undecoded_media = False
             elif not each.refused:
                 commands.append(self._abandon(each, result.reason, result.detail))
         self.queue.requeue([each for each in batch if not each.refused])
@@ -327,18 +324,22 @@ class SplitEntryTask(EntryTask, kw_only=True):
 
     def _exit_kind_of(self, route: ChainRoute) -> str:
         """Return the key of ROW_COUNTERS under which rows count that reach the last block on this route."""
-        split = release.split if (release := self.blocks.releases.get(route.chain.version)) is not None else None
-        return (
-            "fallback"
-            if not route.chain.hops and split is not None and (split.reason or route.chain not in split.chains[:1])
-            else "last"
-        )
+        release = self.blocks.releases.get(route.chain.version)
+        split = release.split if release is not None else None
+        if route.chain.hops or split is None:
+            return "last"
+        is_preferred_chain = not split.reason and route.chain in split.chains[:1]
+        return "last" if is_preferred_chain else "fallback"
 
     def _on_local_blocks_done(self, result: AdvanceResult, now: float) -> list[Command]:
         """Answer the requests that have finished in this node's blocks, and send the remaining rows along the chain."""
         assert self.route is not None
         commands = self._expire_if_due(now)
-        route, batch, self.route, self.session, self.batch = self.route, self.batch, None, None, []
+        route = self.route
+        batch = self.batch
+        self.route = None
+        self.session = None
+        self.batch = []
         if result.byte_inputs is not None:
             self.byte_inputs = result.byte_inputs
         pairs = list(zip(batch, result.outcomes.split((each.rows for each in batch), route.score_bytes), strict=True))
@@ -350,7 +351,8 @@ class SplitEntryTask(EntryTask, kw_only=True):
             self.queue.requeue([each for each, _ in pairs if not each.refused])
         elif not all(each.refused for each, _ in pairs):
             self.last_batch_id += 1
-            requests, local_outcomes = [each for each, _ in pairs], [row_outcomes for _, row_outcomes in pairs]
+            requests = [each for each, _ in pairs]
+            local_outcomes = [row_outcomes for _, row_outcomes in pairs]
             remaining_s = min(each.deadline for each in requests if not each.refused) - now
             timeout_at = now + self.routes.timeout_s(route.chain, remaining_s, result.pending_rows.count, self.blocks)
             self.in_flight[self.last_batch_id] = InFlightBatch(
@@ -376,7 +378,8 @@ class SplitEntryTask(EntryTask, kw_only=True):
     def _on_chain_result(self, sender: str, batch_id: int, outcomes: RowOutcomes, now: float) -> list[Command]:
         if (sent_batch := self.in_flight.get(batch_id)) is None or sender not in sent_batch.route.chain.tasks:
             return []
-        route, counts = sent_batch.route, [local_outcomes.pending_count for local_outcomes in sent_batch.local_outcomes]
+        route = sent_batch.route
+        counts = [local_outcomes.pending_count for local_outcomes in sent_batch.local_outcomes]
         if outcomes.pending_count or len(outcomes.statuses) != sum(counts) or not outcomes.fits(route.score_bytes):
             return self._on_declined(sender, batch_id, "has sent scores that do not fit", now)
         commands = self._expire_if_due(now)
@@ -388,13 +391,9 @@ class SplitEntryTask(EntryTask, kw_only=True):
                 sent_batch.local_outcomes, outcomes.split(counts, route.score_bytes), strict=True
             )
         ]
-        return (
-            commands
-            + self._reply_to_finished(
-                zip(sent_batch.requests, row_outcomes, strict=True), route, sent_batch.started_at, now
-            )
-            + self._report_if_drained(route, now)
-        )
+        pairs = zip(sent_batch.requests, row_outcomes, strict=True)
+        replies = self._reply_to_finished(pairs, route, sent_batch.started_at, now)
+        return commands + replies + self._report_if_drained(route, now)
 
     def _reply_to_finished(
         self, pairs: Iterable[tuple[AdmittedRequest, RowOutcomes]], route: ChainRoute, started_at: float, now: float
@@ -415,10 +414,8 @@ class SplitEntryTask(EntryTask, kw_only=True):
             return InferRefusal(
                 "failed", "the model failed on this request: a block cannot take its values, or its outputs hold NaN"
             )
-        release, early_exits = (
-            self.blocks.releases[admitted.running_version.version],
-            outcomes.statuses.count(ROW_EXITED_EARLY),
-        )
+        release = self.blocks.releases[admitted.running_version.version]
+        early_exits = outcomes.statuses.count(ROW_EXITED_EARLY)
         self._count_rows("exit", early_exits)
         self._count_rows(self._exit_kind_of(route), admitted.rows - early_exits)
         spec = release.export.signature.outputs[0]
@@ -468,7 +465,8 @@ class SplitEntryTask(EntryTask, kw_only=True):
         """
         any_timed_out = False
         for sent_batch in [sent_batch for sent_batch in self.in_flight.values() if now >= sent_batch.timeout_at]:
-            chain, sent_batch.timeout_at = sent_batch.route.chain, now + RETRY_INTERVAL_S
+            chain = sent_batch.route.chain
+            sent_batch.timeout_at = now + RETRY_INTERVAL_S
             if chain.version in self.routes.local_only or all(each.refused for each in sent_batch.requests):
                 self.routes.back_off(
                     chain,
@@ -483,16 +481,19 @@ class SplitEntryTask(EntryTask, kw_only=True):
             min((sent_batch.timeout_at for sent_batch in self.in_flight.values()), default=None),
             self.prober.timeout_at,
         ):
-            commands += self._set_timer(wake_at) if wake_at is not None and wake_at > now else []
+            if wake_at is not None and wake_at > now:
+                commands += self._set_timer(wake_at)
         return commands
 
     def _probe_links(self, now: float) -> list[Command]:
         """Send a due ping once no batch is in flight. Behind a batch, it would measure the queue and not the link."""
         if not (self.blocks.is_idle and (task := self.prober.due_target(now))):
-            was_waiting, self.probe_due_since = self.probe_due_since is not None, None
+            was_waiting = self.probe_due_since is not None
+            self.probe_due_since = None
             return self._set_timer(now) if was_waiting else []
         if self.in_flight:
-            self.probe_due_since = now if self.probe_due_since is None else self.probe_due_since
+            if self.probe_due_since is None:
+                self.probe_due_since = now
             return []
         self.probe_due_since = None
         return [*self.prober.send_ping(task, now), *self._set_timer(self.prober.timeout_at or now)]
@@ -507,7 +508,9 @@ class SplitEntryTask(EntryTask, kw_only=True):
 
         With `urgent`, report to the coordinator even if no route has changed.
         """
-        versions, blocks, routes = self.versions, self.blocks, self.routes
+        versions = self.versions
+        blocks = self.blocks
+        routes = self.routes
         if versions.deployment is None:
             return []
         previous_state = routes.best, routes.problems, versions.default_version
@@ -579,12 +582,11 @@ class SplitEntryTask(EntryTask, kw_only=True):
             for version, since in self.unroutable_since.items()
             if version in self.versions.loaded
         ]
-        wake_times += [self.readiness_polled_at + RETRY_INTERVAL_S] if self.routes.awaited_helpers else []
-        if (
-            wake_at := min(
-                (each for each in (*wake_times, self.routes.next_backoff_end(now)) if each is not None and each > now),
-                default=None,
-            )
-        ) is not None:
+        if self.routes.awaited_helpers:
+            wake_times.append(self.readiness_polled_at + RETRY_INTERVAL_S)
+        if (backoff_end := self.routes.next_backoff_end(now)) is not None:
+            wake_times.append(backoff_end)
+        wake_at = min((each for each in wake_times if each > now), default=None)
+        if wake_at is not None:
             commands += self._set_timer(wake_at)
         return commands

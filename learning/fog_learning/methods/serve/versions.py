@@ -69,11 +69,9 @@ class NodeVersions(Struct):
         running_versions = [
             running_version for running_version in running_versions if running_version.session is not None
         ]
-        return (
-            (running_versions[0], running_versions[1])
-            if self.deployment and self.deployment.shadow and len(running_versions) == 2
-            else None
-        )
+        if self.deployment and self.deployment.shadow and len(running_versions) == 2:
+            return running_versions[0], running_versions[1]
+        return None
 
     def deploy(self, deployment: Deployment) -> None:
         if deployment.attempt != self.attempt:
@@ -85,16 +83,13 @@ class NodeVersions(Struct):
 
     def begin_load(self) -> Release | None:
         """Return the release to load now, if any, and mark it as loading. Only one is loaded at a time."""
-        release = (
-            None
-            if self.loading
-            else next(
-                (each for each in self.desired_releases if each.is_stored and not self._was_load_attempted(each)), None
-            )
-        )
-        if release is not None:
-            self.loading = release, self.attempt
-        return release
+        if self.loading:
+            return None
+        for release in self.desired_releases:
+            if release.is_stored and not self._was_load_attempted(release):
+                self.loading = release, self.attempt
+                return release
+        return None
 
     def end_load(self, reason: str, session: Ref | None) -> None:
         """Record the result of the load. If `session` is None, it has failed, and `reason` says why."""
@@ -121,7 +116,8 @@ class NodeVersions(Struct):
             for version, session in sessions.items()
         }
         self.failed = {version: (releases[version], reason) for version, reason in failed.items()}
-        self.default_version = self.default_version if self.default_version in self.loaded else 0
+        if self.default_version not in self.loaded:
+            self.default_version = 0
         self._choose_default_version()
 
     def _is_desired(self, release: Release) -> bool:
