@@ -462,7 +462,7 @@ class WorkerCore:
         return self.host
 
     def _redact_error(self, error: str) -> str:
-        """Return the form of an error that may leave the node. If that is not the full text, record the text locally."""
+        """Return the form of an error that may leave the node, and record the full text locally if it differs."""
         assert self.desired is not None
         if (text := self._error_filter.redact(error, self.desired, self._verifier.keys)) != error:
             self._effects.append(RecordWithheldError(str(error)))

@@ -180,7 +180,7 @@ class DeviceGateway:
             self._emit(LogMessage(text, warning=True))
 
     def _to_http_error(self, error: Exception) -> HttpError:
-        """Return the error to send to the device. An unexpected one is logged without its text, which may quote input."""
+        """Return the error for the device. An unexpected one is logged without its text, which may quote an input."""
         if isinstance(error, HttpError):
             return error
         self._internal_error_count += 1

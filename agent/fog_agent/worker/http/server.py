@@ -82,7 +82,10 @@ class HttpServer:
         self._thread.start()
 
     def close(self) -> None:
-        """Free the port, give open requests SHUTDOWN_GRACE_S to finish, and end the thread. Call once, after `start`."""
+        """Free the port, give open requests SHUTDOWN_GRACE_S to finish, and end the thread.
+
+        Call this once, after `start`.
+        """
         self._loop.call_soon_threadsafe(self._closing.set)
         self._thread.join()
 

@@ -11,7 +11,10 @@ from fog_learning.serving.inference.messages import InferRequest
 
 
 class Caller(Struct, frozen=True, gc=False):
-    """Who sent a request, and where its reply goes. `id` is the client's request id, and `digest` the request's hash."""
+    """Who sent a request, and where its reply goes.
+
+    `id` is the id that the client gave the request, and `digest` is the request's hash.
+    """
 
     reply_to: int | str = field(name="to")
     """The id of a local request, or the name of the remote peer that sent the request through the broker."""

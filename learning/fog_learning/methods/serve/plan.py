@@ -15,17 +15,23 @@ from fog_learning.serving.inference.split_settings import CutKeys
 
 class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
     max_batch: Annotated[int, Meta(ge=1, le=65_536)] = DEFAULT_MAX_BATCH
-    """The largest number of examples that are computed in one batch. A larger request is split. A node that is short of memory gets a lower limit."""
+    """The largest number of examples that are computed in one batch. A larger request is split. A node that is short of
+    memory gets a lower limit.
+    """
     batch_wait_s: Annotated[float, Meta(ge=0, le=10)] = 0.0
-    """How many seconds a request that arrived while the node was busy may wait for a fuller batch. It never waits for more than half of its deadline,
-    and an idle node never waits."""
+    """How many seconds a request that arrived while the node was busy may wait for a fuller batch. It never waits for
+    more than half of its deadline, and an idle node never waits.
+    """
     deadline_s: Annotated[float, Meta(gt=0, le=3600)] = 10.0
-    """A request that has no answer after this many seconds fails with status 504. A request can ask for a shorter deadline."""
+    """A request that has no answer after this many seconds fails with status 504. A request can ask for a shorter
+    deadline.
+    """
     queue_requests: Annotated[int, Meta(ge=1, le=10_000)] = 256
     """The largest number of waiting requests. Further requests are rejected with status 503."""
     queue_mb: Annotated[int, Meta(ge=1, le=1024)] = 16
-    """The largest total size of the waiting inputs, in MB. Further requests are rejected with status 503, and a single request that is larger than
-    this with 413."""
+    """The largest total size of the waiting inputs, in MB. Further requests are rejected with status 503, and a single
+    request that is larger than this with 413.
+    """
     remember: Annotated[int, Meta(ge=0, le=100_000)] = 1024
     """How many answers to requests with an id are cached, so that a repeated request is not computed again."""
     remember_mb: Annotated[int, Meta(ge=1, le=1024)] = 2
@@ -33,13 +39,18 @@ class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
     remember_s: Annotated[float, Meta(gt=0, le=86_400)] = 300.0
     """How many seconds an answer stays cached."""
     run_mb: Annotated[int, Meta(ge=1, le=1 << 20)] = 256
-    """The memory, in MB, for running a model whose inputs can have any size. A request that needs more fails with status 500. This memory is not
-    reserved, so include it in `resources.memory_mb`."""
+    """The memory, in MB, for running a model whose inputs can have any size. A request that needs more fails with
+    status 500. This memory is not reserved, so include it in `resources.memory_mb`.
+    """
     shadow_budget: Annotated[float, Meta(gt=0, le=1)] = 0.2
-    """During a rollout, the fraction of its time that a canary may spend on shadowed requests, or on its labelled examples."""
+    """During a rollout, the fraction of its time that a canary may spend on shadowed requests, or on its labelled
+    examples.
+    """
     agree_by: AgreeBy = "auto"
-    """How a rollout decides whether two versions agree on the first output for an example. `class` compares the argmax, and `value` compares the
-    values within `rtol` and `atol`. `auto` uses `class` if the model has named classes, and otherwise `value`."""
+    """How a rollout decides whether two versions agree on the first output for an example. `class` compares the argmax,
+    and `value` compares the values within `rtol` and `atol`. `auto` uses `class` if the model has named classes, and
+    otherwise `value`.
+    """
     rtol: Annotated[float, Meta(ge=0, le=1e6)] = 0.05
     """The relative tolerance. Two values agree if `abs(new - old) <= atol + rtol * abs(old)`."""
     atol: Annotated[float, Meta(ge=0, le=1e30)] = 1e-4

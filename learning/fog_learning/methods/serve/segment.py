@@ -258,7 +258,7 @@ class HelperTask(Machine, kw_only=True):
         )
 
     def _on_probed(self, sender: str, now: float) -> list[RunOpOnMessage]:
-        """Refresh this task's measurements too. Another task is probing its link to this one, so requests are coming."""
+        """Refresh this task's measurements too, since a probe from another task means that requests are coming."""
         if sender not in self.probe_targets:
             self.prober.uses += 1
         return self.blocks.retime_if_due(self.plan, self.prober.interval_s, now)
