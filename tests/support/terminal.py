@@ -72,7 +72,7 @@ class SimClient:
     def publish(self, topic: str, payload: bytes) -> None:
         self.connection.publish(topic, payload)
 
-    def pump(self, until: float) -> None:
+    def process_next_event(self, until: float) -> None:
         if self.connection.open and not self._received:
             self.world.kernel.run(until, lambda: bool(self._received))
         if self._received:

@@ -982,7 +982,6 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     **_renamed("fog_learning.job.ineffective_keys", "Idle:IneffectiveKeys"),
     **_renamed("fog_learning.privacy.noise", "Mechanism:DpSgdMechanism"),
     **_renamed("fog_learning.protocols.secure.channel", "Opened:SumUnmasked"),
-    **_renamed("fog_learning.protocols.secure.messages", "Metrics:SummedMetrics"),
     **_renamed("fog_learning.serving.inference.request_sample", "Answered:AnsweredRequest"),
 }
 """A name that was renamed, or is not in the module that MODULES gives -> where it is. A module that still exists needs `deprecation.keep_old_names`."""

@@ -70,7 +70,7 @@ class EnrolmentToken(Struct, frozen=True, array_like=True):
     """Unix time. Only the coordinator's clock decides; the node's clock chooses the words of a refusal."""
 
     def __repr__(self) -> str:
-        return f"Invitation({self.node})"
+        return f"EnrolmentToken({self.node})"
 
     @property
     def key(self) -> OneTimeKey:

@@ -79,7 +79,7 @@ class SendToBroker(Struct, frozen=True):
 
     def __repr__(self) -> str:
         """Leave out the payload, which may contain passwords."""
-        return f"TellBroker({self.topic})"
+        return f"SendToBroker({self.topic})"
 
 
 class TemporaryUser(Struct, frozen=True):
@@ -91,7 +91,7 @@ class TemporaryUser(Struct, frozen=True):
 
     def __repr__(self) -> str:
         """Leave out the password."""
-        return f"BrokerGuest({self.publish_topics}, {self.subscribe_topics})"
+        return f"TemporaryUser({self.publish_topics}, {self.subscribe_topics})"
 
     @property
     def marker(self) -> str:

@@ -26,7 +26,7 @@ def refusal(
     node: str, policy: Policy, hops: tuple[Hop, ...], entry: str = "entry-pi", where: str = "standby"
 ) -> str | None:
     release = Release(2, BLOCKS.export, split=NodeSplit((SegmentChain(entry, 2), SegmentChain(entry, 2, hops))))
-    further = {"standby": release} if where == "standby" else {"others": (release,)}
+    further = {"standby": release} if where == "standby" else {"other_releases": (release,)}
     return policy.refusal(
         node, desired_job(Deployment("m", Release(1, BLOCKS.export, split=NodeSplit()), **further), tasks=TASKS)
     )

@@ -24,7 +24,7 @@ class MultiTimerMachine(Machine, kw_only=True):
         return commands
 
     def handle_event(self, event: Event, now: float) -> list[Command]:
-        raise TypeError(f"{type(self).__name__} does not define react()")
+        raise TypeError(f"{type(self).__name__} does not define handle_event()")
 
     def wake_times(self) -> tuple[float | None, ...]:
         return ()

@@ -18,7 +18,6 @@ from typing import Annotated, Final, Literal, TypeAlias, get_args
 
 from msgspec import Meta, Struct, field
 
-from fog_common.compat.deprecation import keep_old_names
 from fog_common.runtime.machine import Metrics, Ref
 from fog_common.wire.types import (
     MAX_ITEMS,
@@ -178,4 +177,3 @@ class MaskingGroup(Struct):
         return share_threshold(len(self.keys))
 
 
-keep_old_names(__name__)

@@ -216,7 +216,7 @@ SECRET = Blob("../../../agent.yaml", 9)
         {"job_now": float("inf")},
         {"role": "trainer"},
         {"machine": b"\x80"},
-        {"spooled": (SECRET,)},
+        {"spool_pages": (SECRET,)},
         {"rounds": b"\x01"},
     ],
     ids=str,

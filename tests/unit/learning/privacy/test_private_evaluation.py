@@ -98,7 +98,7 @@ def test_trainings_and_evaluations_together_spend_the_epsilon_of_the_job():
     assert [each.purpose for each in node.entries] == ["training", "evaluation"] * 2 + ["training", "final_evaluation"]
     assert 2.9999 < epsilon_spent(node.entries, 1e-5) <= 3
     assert node.entries_at_op == [1, 2, 3, 4, 5, 6]
-    assert set(node.guard.noise) == {(each.sigma, each.sample_rate) for each in node.entries}
+    assert set(node.guard.noise) == {(each.sigma, each.rate) for each in node.entries}
 
 
 def test_evaluation_adds_little_noise_to_training_and_none_to_other_jobs():

@@ -136,7 +136,7 @@ def test_below_the_compressed_layers_clusters_average_as_the_job_says(compressed
     )
     plain = CompletedRun(job(None, 2, method), tree(2, 2, between=2), oracle=VectorOracle)
     assert exact.receivers(CodedClusterCall) == compressed_tasks and not exact.receivers(Call) & compressed_tasks
-    assert exact.schedule.sent["ConsensusShare"] == plain.schedule.sent["Share"] > 0
+    assert exact.schedule.sent["ConsensusShare"] == plain.schedule.sent["ConsensusShare"] > 0
     assert exact.oracle.form.flatten(exact.weights) == pytest.approx(plain.oracle.form.flatten(plain.weights), abs=1e-6)
 
 

@@ -279,7 +279,7 @@ def test_a_job_that_compresses_learns_with_a_tenth_of_the_bytes():
 
 
 def test_running_statistics_are_averaged_and_a_robust_rule_leaves_an_outlier_out():
-    backend: Any = SimpleNamespace(untrained=frozenset({"variance"}))
+    backend: Any = SimpleNamespace(untrained_tensors=frozenset({"variance"}))
 
     def model(weight: float, variance: float) -> Arrays:
         return Arrays({"w": np.full(3, weight, np.float32), "variance": np.full(3, variance, np.float32)})
