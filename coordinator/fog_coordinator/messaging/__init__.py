@@ -1,1 +1,4 @@
-"""Between the broker and the core: messages are checked and dispatched, and effects become frames. Read `exchange.py` first."""
+"""The layer between the broker and the core, which validates and dispatches messages and encodes outgoing ones.
+
+Read `exchange.py` first.
+"""

@@ -1,8 +1,10 @@
-"""Everything between the bus and the core: what arrives is checked and handed to the core, what the core says becomes frames. Pure.
+"""Validates what arrives from the broker, hands it to the core, and encodes the core's messages. It does no I/O.
 
-The live service and the simulator drive it the same way: call a handler, then perform what `take()` returns, in order, until it returns
-nothing; call `on_timer(now)` when `next_timer()` is reached. A result is told to the core after it is stored, and accepted after the
-core's record of it is durable: a crash between the steps loses nothing.
+The core holds the coordinator's state and makes its decisions. An effect describes I/O that the caller must perform. A
+frame is the payload of one MQTT message, and a Desired is the message that tells a node what it should run.
+
+The live service and the simulator drive the exchange in the same way. They call a handler, then perform in order what
+`take_effects()` returns until it returns nothing, and call `on_timer(now)` when `next_timer()` is reached.
 """
 
 from __future__ import annotations
@@ -52,29 +54,31 @@ from fog_coordinator.state.effects import EraseResult, SendReply, SendToNode
 from fog_coordinator.state.nodes.unknown_nodes import UnknownNodes
 
 CONTROL_BURST_BYTES: Final = 2 * MAX_MESSAGE_BYTES
-"""Control messages that a user may send at once. To read 15 MB of them takes the coordinator about a second."""
+"""The bytes of control messages that one user may send at once. Reading 15 MB takes the coordinator about a second."""
 CONTROL_BYTES_PER_S: Final = 1_000_000
-"""And later."""
+"""The sustained rate that a user may send after that burst."""
 
 
 class StoreResult(Struct, frozen=True):
-    """Make the result durable, then call on_stored; performed at once, not behind records that wait for the journal."""
+    """Asks the caller to make a result durable and then call `on_stored`. It does not wait for the journal's commit."""
 
     received: ReceivedResult
     files: tuple[memoryview, ...] = ()
-    """Those of its blobs that belong into the store of files."""
+    """The result's blobs that belong in the file store."""
 
 
 class AcknowledgeResult(Struct, frozen=True):
-    """Call on_accepted, after the records before this effect are durable."""
+    """Asks the caller to call `on_accepted` once the journal records before this effect are durable."""
 
     received: ReceivedResult
     refusal: str | None = None
-    """If set, the answer is a refusal for this reason. It waits too, because the state that it follows from is lost if a write fails."""
+    """The reason, if the result is refused. A refusal also waits for the commit, because the state that it follows from
+    is lost if the write fails.
+    """
 
 
 class ResultRefused(Struct, frozen=True):
-    """A result was refused; the node keeps it no longer."""
+    """Reports that a result was refused, after which its node discards it."""
 
     job: str
     node: str
@@ -82,7 +86,7 @@ class ResultRefused(Struct, frozen=True):
 
 
 class DesiredTooLarge(Struct, frozen=True):
-    """The Desired of a node is too large to send; emitted once per content."""
+    """Reports that a node's Desired is too large to send. It is emitted once for each content."""
 
     node: str
     reason: str
@@ -92,7 +96,7 @@ Effect = CoreEffect | StoreResult | AcknowledgeResult | ResultRefused | DesiredT
 
 
 def inbox_filters(fleet: str) -> tuple[str, ...]:
-    """Topic filters of the coordinator's inbox."""
+    """Return the topic filters to which the coordinator subscribes."""
     return (
         topics.CROSS_SITE.filter(fleet=fleet, site=CLOUD_SITE, node=COORDINATOR),
         topics.PRESENCE.filter(fleet=fleet),
@@ -101,7 +105,17 @@ def inbox_filters(fleet: str) -> tuple[str, ...]:
 
 
 class Exchange:
-    """Owns the letters; the core belongs to the shell."""
+    """Connects one core, which the caller owns, to the messages of nodes and operators.
+
+    It holds the codec, the rate limits, the results in transit and the effects that have not been taken yet. None of
+    this is durable. A job's result passes through three steps:
+
+    1. `on_result` validates it and emits StoreResult.
+    2. `on_stored` reports the stored result to the core and emits AcknowledgeResult.
+    3. `on_accepted`, after the core's records are committed, lets the node discard its copy.
+
+    The node keeps the result until the last step, so a crash between the steps loses nothing.
+    """
 
     def __init__(
         self,
@@ -111,21 +125,27 @@ class Exchange:
         publish: Callable[[str, bytes], None],
         space: LargeBlobSpace | None = None,
     ) -> None:
-        """boots: grows with every start of the coordinator. publish: takes every frame of letters, as (topic, payload), for QoS 0."""
+        """Create the exchange for a core.
+
+        Args:
+            incarnation: A number that grows with every start of the coordinator.
+            publish: Sends a frame of a chunked transfer, given as topic and payload, with QoS 0.
+            space: Where large incoming blobs are kept.
+        """
         self._core = core
         self._fleet = fleet
         self._publish = publish
         self._codec = ControlCodec(f"coordinator-{incarnation}")
         self._rate_limit = RateLimit(CONTROL_BURST_BYTES, CONTROL_BYTES_PER_S)
         self._max_payload = 0
-        """Largest payload that the broker announces, in bytes; 0 = unknown."""
+        """The largest payload that the broker announces, in bytes, or 0 if it is unknown."""
         self._cached_payload_limit = (0.0, 0)
-        """(time until which it holds, `_payload_limit` for frames of files)."""
+        """The expiry time and the cached value of `_payload_limit`, for file transfers."""
         self._result_intake = ResultIntake(
             fleet, incarnation, publish, self._root_site_and_tier, self._sealer_of, space
         )
         self._notified_revoked = UnknownNodes(core.rules.resend_s)
-        """Revoked nodes that were told so lately."""
+        """The revoked nodes that have recently been notified of their revocation."""
         self._effects: list[Effect] = []
         self._current_request: tuple[str, str, str] | None = None
         """(user, session, id) of the request that is being answered."""
@@ -133,13 +153,13 @@ class Exchange:
     # -- out ---------------------------------------------------------------------------------
 
     def take_effects(self) -> list[Effect]:
-        """Effects to perform now, in order."""
+        """Return the effects to perform now, in order."""
         self._collect_core_effects()
         effects, self._effects = self._effects, []
         return effects
 
     def discard_effects(self, reason: str) -> SendReply | None:
-        """Forget the effects of a handler that raised; returns the answer to the request that it had in hand, if it had one."""
+        """Drop the effects of a handler that raised. If it was handling a request, return the error reply to that."""
         self._core.take_effects()
         self._effects = []
         current_request, self._current_request = self._current_request, None
@@ -150,8 +170,11 @@ class Exchange:
         )
 
     def encode_frames(self, now: float, effect: SendToNode | SendReply) -> list[tuple[str, bytes]]:
-        """(topic, payload) pairs of a control message, for QoS 1, in this order. Of a message that is too large: the error instead of an
-        answer; for a node nothing, and the core knows why."""
+        """Encode a control message as (topic, payload) pairs, to be sent in order with QoS 1.
+
+        A reply that is too large is replaced by an error. A message to a node that is too large is dropped, and the
+        core is informed.
+        """
         if isinstance(effect, SendReply):
             self._codec.on_connected(self._payload_limit)
             topic = topics.CROSS_SITE.format(
@@ -181,18 +204,18 @@ class Exchange:
 
     @property
     def _payload_limit(self) -> int:
-        """Longest message that passes all brokers, in bytes; 0 = of any length, as far as is known."""
+        """The largest payload in bytes that passes all brokers, or 0 if no limit is known."""
         return min_known_limit(self._max_payload, *(node.profile.payload_bytes for node in self._core.node_table))
 
     def next_timer(self) -> float | None:
-        """None: only another event can change anything."""
+        """Return when `on_timer` is next due, or None if no timer is pending."""
         times = (self._core.next_timer(), self._result_intake.next_timer(), self._core.broker_users.next_timer())
         return min((time for time in times if time is not None), default=None)
 
     # -- in ----------------------------------------------------------------------------------
 
     def on_bus(self, now: float, event: BusEvent) -> None:
-        """WireError for a message that is dropped; its `reason` says why."""
+        """Handle an event of the broker connection. Raise WireError, with a `reason`, for a message that is dropped."""
         match event:
             case Connected(max_payload, denied_filters):
                 self._max_payload = max_payload
@@ -236,7 +259,7 @@ class Exchange:
                 self.on_result(now, received)
 
     def on_result(self, now: float, received: ReceivedResult) -> None:
-        """A result arrived; called again for one that the shell could not store."""
+        """Validate a result that has arrived. The caller calls this again for a result that it could not store."""
         result, node = received.result, received.message.node
         reason = (
             "revoked" if node in self._core.revocations else self._core.result_refusal(result.job, result.task, node)
@@ -256,7 +279,7 @@ class Exchange:
             self._queue_acknowledgement(received)  # stored already: the acknowledgement was lost
 
     def on_stored(self, now: float, received: ReceivedResult) -> None:
-        """The result is durable."""
+        """Report a result to the core, now that it is durable."""
         result = received.result
         kept_digests = {round_number: blob.digest for round_number, blob in received.kept_models.items()}
         self._core.on_result(
@@ -272,7 +295,7 @@ class Exchange:
         self._queue_acknowledgement(received)
 
     def on_accepted(self, effect: AcknowledgeResult) -> None:
-        """The core's records are durable: the node may forget the result."""
+        """Answer the node that sent a result, now that the core's records are durable."""
         if effect.refusal:
             effect.received.refuse(effect.refusal)
         else:
@@ -320,7 +343,9 @@ class Exchange:
         )
 
     def _root_site_and_tier(self, job: str, node: str) -> tuple[str, str] | None:
-        """(site, tier) of the node that has the job's root, which alone may hand in a result; None for any other."""
+        """Return the node's (site, tier) if it runs the job's root task, which alone may deliver a result, or else
+        None.
+        """
         entry, known_node = self._core.job_table.get(job), self._core.node_table.get(node)
         root = entry.job.assignment_of(entry.job.root) if entry is not None else None
         if (
@@ -363,7 +388,7 @@ class Exchange:
 
     def _serve_file(self, now: float, peer: FilePeer, payload: bytes) -> None:
         if now >= self._cached_payload_limit[0]:
-            self._cached_payload_limit = (now + 1.0, self._payload_limit)  # not for each frame: it looks at all nodes
+            self._cached_payload_limit = (now + 1.0, self._payload_limit)  # cached, because it looks at all nodes
         self._send_files(
             [(peer, frame) for frame in self._core.files.on_frame(now, peer, payload, self._cached_payload_limit[1])]
         )

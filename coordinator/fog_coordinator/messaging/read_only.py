@@ -1,7 +1,8 @@
-"""The exchange of a coordinator whose journal takes nothing (ADR 56). Pure.
+"""The exchange of a coordinator whose journal cannot be written (ADR 56). It does no I/O.
 
-Its core is fresh from the journal and decides nothing, so it shows nothing that a restart would lose. To the nodes the coordinator is as good
-as down: they keep their rounds and results, and repeat them later. It only listens to them, so that people see which are online.
+Its core is freshly built from the journal and decides nothing, so it shows nothing that a restart would lose. To the
+nodes the coordinator looks down: they keep their round records and results, and send them again later. The coordinator
+listens to them only so that operators can see which are online.
 """
 
 from __future__ import annotations
@@ -43,7 +44,8 @@ class ReadOnlyExchange(Exchange):
         super().__init__(fleet, core, incarnation, publish, space)
         self._unknown_nodes = UnknownNodes(core.rules.resend_s)
         self._next_sweep_at: float | None = None
-        """None while the bus is down, when silence does not count."""
+        """When to look for silent nodes next. It is None while the broker is unreachable, when silence means nothing.
+        """
 
     def take_effects(self) -> list[Effect]:
         return [effect for effect in super().take_effects() if _is_read_only_effect(effect)]
@@ -68,7 +70,7 @@ class ReadOnlyExchange(Exchange):
             self._next_sweep_at = None
 
     def _on_result_frame(self, now: float, route: topics.Route, payload: bytes) -> None:
-        """A result stays with its node."""
+        """Ignore the frame, so that the node keeps its result."""
 
     def _dispatch_node_message(self, now: float, route: topics.Route, message: ControlMessage) -> None:
         node_table = self._core.node_table

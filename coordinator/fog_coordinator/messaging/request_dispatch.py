@@ -1,4 +1,7 @@
-"""Checks that an operator may make a request, passes it to its handler, and writes the audit log. Pure. A wrong argument is one line, exit code 2."""
+"""Authorises an operator's request, passes it to its handler, and writes the audit log. It does no I/O.
+
+An invalid argument is answered with a one-line error and exit code 2.
+"""
 
 from __future__ import annotations
 
@@ -81,14 +84,16 @@ from fog_coordinator.state.effects import ShareResult
 from fog_coordinator.state.wall_clock import WallClock
 
 RELATIVE_TIME_FIELDS: Final = frozenset({"now", "since", "until", "made_at", "expires_at"})
-"""Fields that are read as a distance from the reply's `now`."""
+"""The time fields that clients read relative to the reply's `now`."""
 EVENT_TIME_FIELDS: Final = frozenset({"at", "submitted_at", "started_at", "ended_at", "created_at"})
-"""Fields that date an event."""
+"""The fields that hold the date of an event."""
 _REPLY_MODULE_PREFIX: Final = "fog_common.wire.api."
-"""Structs of other modules come from nodes, and have their times."""
+"""Only structs of these modules are converted. The others come from nodes and hold the nodes' own times."""
 
 
 def with_unix_times(body: Struct, wall_clock: WallClock, now: float) -> Struct:
+    """Return the reply body with its times converted from the coordinator's clock to Unix time."""
+
     def convert_times(name: str, value: Any) -> Any:
         if isinstance(value, float) and value:  # 0 stands for unknown
             return (
@@ -112,18 +117,20 @@ def with_unix_times(body: Struct, wall_clock: WallClock, now: float) -> Struct:
     return converted
 
 
-# -- verbs ---------------------------------------------------------------------------------
+# -- requests ------------------------------------------------------------------------------
 
 
 def handle_request(core: Core, now: float, user: str, session: str, request: Request) -> None:
-    """Do what a session of a user asks for; the core's effects hold the reply. Raises nothing for what a user sent."""
+    """Carry out a request and queue the reply among the core's effects. Bad input gives an error reply, not an
+    exception.
+    """
     core.ensure_started(now)
     reply, result = _build_reply(core, now, user, request)
     core.send_reply(now, user, session, reply, result)
 
 
 def _build_reply(core: Core, now: float, user: str, request: Request) -> tuple[Reply, ShareResult | None]:
-    """(the reply, the weights that it names)."""
+    """Return the reply and, if it names a job's weights, the effect that makes them available for download."""
     request_type = API_REQUESTS.get(request.command)
     try:
         _authorise(core, user, request)
@@ -156,11 +163,14 @@ def _build_reply(core: Core, now: float, user: str, request: Request) -> tuple[R
 
 
 class Forbidden(Refused):
-    """The user may not ask for that."""
+    """The user is not allowed to make this request."""
 
 
 def _authorise(core: Core, user: str, request: Request) -> None:
-    """Forbidden if this user may not ask for that. What the arguments are worth is asked later: a stranger learns nothing from it."""
+    """Raise Forbidden unless the user may make the request.
+
+    The arguments are validated only afterwards, so that an unauthorised user learns nothing from their errors.
+    """
     if core.node_table.get(user) is not None or user in core.node_table.records:
         raise Forbidden(
             f"{user!r} is a node, and nodes may not send requests to the coordinator: use an operator's user (`fogctl broker init --operator NAME`)"
@@ -179,13 +189,13 @@ def _authorise(core: Core, user: str, request: Request) -> None:
         else "read"
     )
     if request_type is CancelJob and owner is None and core.adoption.nodes_with_job(str(request.arguments.get("job"))):
-        required_role = "admin"  # it may be anybody's
+        required_role = "admin"  # only nodes know this job, so its owner is unknown
     if reason := core.operators.refusal(user, request.command, required_role, owner):
         raise Forbidden(reason)
 
 
 def _audit_subject(request: Request) -> str:
-    """What a request is about, for the audit log: 'digits', 'pi-1 tier=fog'."""
+    """Return what a request is about, for the audit log, such as 'digits' or 'pi-1 tier=fog'."""
     arguments = {
         name: value for name, value in request.arguments.items() if value and name not in ("spec", "token", "session")
     }
@@ -219,7 +229,7 @@ def _audit_subject(request: Request) -> str:
 
 
 def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRequest[Any]) -> Struct:
-    """The reply's body. id: of the request."""
+    """Call the request's handler and return the body of the reply."""
     match request:
         case Ping():
             return ping(core, now, user)

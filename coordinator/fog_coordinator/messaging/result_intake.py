@@ -1,4 +1,4 @@
-"""Receives the results of jobs, which come in chunks. Each job has its own endpoint. Pure."""
+"""Receives the results of jobs, which arrive in chunks. Each job has its own transfer endpoint. It does no I/O."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from fog_common.wire import topics
 
 @dataclass(slots=True)
 class JobInbox:
-    """An endpoint and what it holds."""
+    """One job's transfer endpoint, with the blobs that it has received."""
 
     endpoint: Endpoint
     blobs: MemoryBlobs
     undecided: list[ReceivedMessage] = field(default_factory=list)
-    """Results that are neither accepted nor refused."""
+    """The results that have been neither accepted nor refused yet."""
 
     def mark_decided(self, message: ReceivedMessage) -> None:
         self.undecided = [other for other in self.undecided if other is not message]
         self.drop_unneeded_blobs()
 
     def drop_unneeded_blobs(self) -> None:
-        """Drop the bytes of letters that were decided about, or given up on their way."""
+        """Free the blobs of messages that were accepted, refused, or abandoned in transit."""
         needed = self.endpoint.digests() | {meta.digest for message in self.undecided for meta in message.content.blobs}
         for digest in self.blobs.keys() - needed:
             del self.blobs[digest]
@@ -38,7 +38,7 @@ class JobInbox:
 
 @dataclass(frozen=True, slots=True)
 class ReceivedResult:
-    """A result with its blobs; waits for accept() or refuse()."""
+    """A result that has arrived with its blobs, and waits for `accept()` or `refuse()`."""
 
     inbox: JobInbox
     message: ReceivedMessage
@@ -50,12 +50,12 @@ class ReceivedResult:
 
     @property
     def kept_models(self) -> dict[int, Blob]:
-        """Round -> its model, of the earlier rounds that the job keeps."""
+        """The models of the earlier rounds that the job keeps, by round."""
         return {int(name): ref for name, ref in self.result.refs.items() if name.isdecimal()}
 
     @property
     def contents(self) -> dict[str, memoryview]:
-        """Digest -> bytes, of the result's blobs that came with it."""
+        """The bytes of the blobs that came with the result, by digest."""
         blobs = [
             *self.result.refs.values(),
             *(model for model in (self.result.personalised_models or {}).values() if isinstance(model, Blob)),
@@ -67,6 +67,7 @@ class ReceivedResult:
 
     @property
     def digest(self) -> str:
+        """The digest of the weights, or else of the first blob. It is empty if the result has no blob."""
         ref = self.result.refs.get("weights") or next(iter(self.result.refs.values()), None)
         return ref.digest if ref is not None else ""
 
@@ -80,7 +81,7 @@ class ReceivedResult:
 
 
 class ResultIntake:
-    """All mailboxes. publish: takes every frame that leaves, as (topic, payload)."""
+    """Holds the inboxes of all jobs. An inbox is opened by the first frame from a node that may deliver the result."""
 
     def __init__(
         self,
@@ -91,10 +92,14 @@ class ResultIntake:
         sealer_of: Callable[[str], Sealer | None],
         space: LargeBlobSpace | None,
     ) -> None:
-        """boots: grows with every start of the coordinator: its incarnation as a sender.
+        """Create the intake without any inbox.
 
-        address_of: (job, node) -> (site, tier) of a node that may hand in something for that job, None for any other.
-        sealer_of: job -> its sealer, None unless it is sealed.
+        Args:
+            incarnation: A number that grows with every start of the coordinator.
+            publish: Sends an outgoing frame, given as topic and payload.
+            address_of: Given a job and a node, returns the node's (site, tier) if it may deliver the result, or else
+                None.
+            sealer_of: Returns the object that encrypts and decrypts a job's frames, or None if the job is not sealed.
         """
         self._fleet = fleet
         self._address_of, self._sealer_of = address_of, sealer_of
@@ -103,7 +108,9 @@ class ResultIntake:
         self._inboxes: dict[str, JobInbox] = {}
 
     def on_frame(self, now: float, route: topics.Route, payload: bytes) -> list[ReceivedResult]:
-        """WireError for a frame that is dropped, as those of an unknown job or sender are."""
+        """Return the results that this frame completes. Raise WireError if it is dropped, as for an unknown job or
+        sender.
+        """
         if route.kind not in self._inboxes:
             if self._sender_address(route.kind, route.sender) is None:
                 raise WireError(
@@ -140,11 +147,11 @@ class ResultIntake:
         return min(times, default=None)
 
     def forget(self, job: str) -> None:
-        """Drop the mailbox of a job."""
+        """Drop the inbox of a job."""
         self._inboxes.pop(f"{topics.BULK}~{job}", None)
 
     def flush(self) -> None:
-        """Send the answers that accept() and refuse() left in the mailboxes."""
+        """Send the answers that `accept()` and `refuse()` have left in the inboxes."""
         for inbox in list(self._inboxes.values()):
             self._drain_endpoint(inbox)
 
@@ -166,7 +173,7 @@ class ResultIntake:
         self._inboxes[kind] = JobInbox(endpoint, blobs)
 
     def _sender_address(self, kind: str, node: str) -> Address | None:
-        """Address of a node that may send letters to this kind's mailbox."""
+        """Return the node's address if it may send to the inbox of this topic kind, or else None."""
         site_and_tier = self._address_of(kind.split("~", 1)[1], node)
         return Address(node, *site_and_tier, kind) if site_and_tier is not None else None
 

@@ -1,4 +1,7 @@
-"""The verbs of retraining loops. Pure. A request that comes twice is one."""
+"""Handlers for the requests that start, stop and list retraining loops.
+
+They do no I/O, and a repeated request has no further effect.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +29,7 @@ from fog_learning.job.sections import job_spec
 
 
 def start_loop(core: Core, now: float, user: str, request: StartLoop) -> LoopStatus:
+    """Validate the loop file, then start the model's loop or update the one that exists."""
     if len(msgspec.msgpack.encode(request.spec)) > MAX_SPEC_BYTES:
         raise ConfigError(f"spec: larger than {MAX_SPEC_BYTES // 1024} KiB: too large for a loop file")
     file = config.convert({**request.spec, "model": request.model}, LoopFile)
@@ -52,6 +56,7 @@ def start_loop(core: Core, now: float, user: str, request: StartLoop) -> LoopSta
 
 
 def stop_loop(core: Core, now: float, user: str, model: str) -> LoopStatus:
+    """Stop the model's loop, and end its cycle if one is open."""
     loop = _require_loop(core, model)
     check_owner(core, user, f"the loop of {model}", loop.user)
     if loop.current_cycle:
@@ -64,6 +69,7 @@ def stop_loop(core: Core, now: float, user: str, model: str) -> LoopStatus:
 
 
 def read_loops(core: Core, now: float, model: str) -> LoopList:
+    """Return the status of the model's loop, or of all loops if `model` is empty."""
     names = [model] if model else sorted(core.loops.by_model)
     return LoopList(now=now, loops=tuple(_loop_status(core, now, _require_loop(core, name)) for name in names))
 

@@ -1,6 +1,25 @@
-"""Drives the cycles of loops, by the verbs that an operator would use: submit, export, roll out (ADR 70). Pure.
+"""The retraining controller, which retrains a served model as labels arrive (ADR 70). It does no I/O.
 
-A cycle is in the journal before anything is begun for it, and finds its jobs and its rollout by tokens. So a step can be repeated after any crash.
+A loop watches one served model. A cycle is one attempt to improve that model. The controller drives it with the same
+commands that an operator would use, in the name of the user who started the loop.
+
+Between cycles the loop waits until its triggers fire (see `labels.py`). A cycle then passes through these phases:
+
+- "training": a job trains from the served version. The phase ends when that job has finished.
+- "exporting": the new version is exported in the precision that is being served, by a job if necessary. The phase ends
+  when the export exists and no other rollout is in progress.
+- "gating": a rollout compares the new version with the served one on held-out labels. The phase ends when the rollout
+  has settled. Only this phase is exempt from the loop's `timeout_s`.
+
+A cycle ends as "promoted", "rejected" (the rollout was rejected or the training job cancelled), "failed", or "stopped"
+(an operator stopped the loop or chose another version).
+
+Invariants:
+
+- A loop has at most one open cycle, and that cycle keeps the loop file with which it began.
+- Labels count as used only after a promoted or rejected cycle. Otherwise they can trigger the next one.
+- A cycle is written to the journal before anything is started for it, and it finds its jobs and its rollout by their
+  idempotency tokens. Any step can therefore be repeated after a crash without starting anything twice.
 """
 
 from __future__ import annotations
@@ -37,6 +56,7 @@ STEP_INTERVAL_S: Final = 0.5
 
 
 def step_loops(core: Core, now: float) -> None:
+    """Advance every loop that is not stopped, if a step is due. Large fleets are stepped less often."""
     table = core.loops
     if now < table.next_step_at or core.started_at is None or not core.disk_status.writable:
         return
@@ -47,6 +67,7 @@ def step_loops(core: Core, now: float) -> None:
 
 
 def step_loop(core: Core, now: float, loop: Loop) -> None:
+    """Advance the loop's cycle, or start one if it is due, and record what it waits for. An error fails the cycle."""
     try:
         status_line = (
             _advance_cycle(core, now, loop, loop.current_cycle)
@@ -61,6 +82,7 @@ def step_loop(core: Core, now: float, loop: Loop) -> None:
 
 
 def serving_job_of(core: Core, model: str) -> Job | None:
+    """Return the live job that serves the model, or None."""
     return next(
         (
             entry.job
@@ -72,7 +94,10 @@ def serving_job_of(core: Core, model: str) -> Job | None:
 
 
 def end_cycle(core: Core, now: float, loop: Loop, phase: CyclePhase, outcome: str) -> str:
-    """End the cycle and whatever still runs for it. The labels of one that has failed or was stopped stay new."""
+    """End the current cycle in `phase`, cancel its jobs, and roll back its rollout if that has not settled.
+
+    The labels of a failed or stopped cycle still count as new. Return `outcome`, the sentence that says how it ended.
+    """
     for step in ("train", "export"):
         if (job := _find_job(core, loop, step)) is not None and job.state not in ENDED_STATES:
             core.cancel(now, job)
@@ -93,6 +118,7 @@ def end_cycle(core: Core, now: float, loop: Loop, phase: CyclePhase, outcome: st
 
 
 def _start_cycle_if_due(core: Core, now: float, loop: Loop) -> str:
+    """Start a cycle if the triggers fire and nothing is in the way. Return the loop's status line."""
     file, serving_job = loop.file, serving_job_of(core, loop.file.model)
     if serving_job is None or serving_job.serving is None or serving_job.state != RUNNING:
         return f"waits for a running job that serves {file.model}"
@@ -134,7 +160,10 @@ def _start_cycle_if_due(core: Core, now: float, loop: Loop) -> str:
 
 
 def _training_nodes(core: Core, file: LoopFile, labels: FleetLabels) -> list[str]:
-    """Nodes without labels take part with their old rows, so that the model keeps what it knows of them."""
+    """Return the nodes that train in a new cycle; the list is empty if none has labelled training examples.
+
+    With `old_rows`, nodes without labels take part too, so that the model does not forget their data.
+    """
     nodes, captures = msgspec.convert(file.job.get("nodes", {}), Nodes), labels.captures
     names = (
         [*captures]
@@ -146,6 +175,7 @@ def _training_nodes(core: Core, file: LoopFile, labels: FleetLabels) -> list[str
 
 
 def _advance_cycle(core: Core, now: float, loop: Loop, cycle: Cycle) -> str:
+    """Take the next step of an open cycle, and return the loop's status line."""
     file, serving_job = loop.cycle_file or loop.file, serving_job_of(core, loop.file.model)
     if cycle.phase != "gating" and now > cycle.started_at + file.timeout_s:
         raise JobFailed(f"it took longer than timeout_s; {core.loops.wait_reasons.get(file.model, cycle.phase)}")
@@ -186,6 +216,7 @@ def _advance_cycle(core: Core, now: float, loop: Loop, cycle: Cycle) -> str:
 
 
 def _advance_training(core: Core, now: float, loop: Loop, cycle: Cycle, file: LoopFile) -> str:
+    """Submit the training job if it does not exist yet, and enter "exporting" once it has finished."""
     spec = file.cycle_job(f"{file.model}:{cycle.parent}", f"cycle {cycle.number} of its loop: {cycle.reason}")
     job = _find_or_submit_job(core, now, loop, "train", spec)
     if cycle.job != job.id:
@@ -199,7 +230,7 @@ def _advance_training(core: Core, now: float, loop: Loop, cycle: Cycle, file: Lo
 
 
 def _advance_export(core: Core, now: float, loop: Loop, version: ModelVersion, precision: Precision) -> str | None:
-    """Return what the export waits for; None once it is there."""
+    """Return what the export waits for, or None once it exists. Submit an export job if one is needed."""
     export = core.models.export(version, precision)
     if not isinstance(export, MissingExport) or export.pending:
         return export.reason if isinstance(export, MissingExport) else None
@@ -214,7 +245,7 @@ def _advance_export(core: Core, now: float, loop: Loop, version: ModelVersion, p
 
 
 def _job_line(core: Core, now: float, job: Job) -> str:
-    """JobFailed if it has."""
+    """Return the job's status line. Raise JobFailed if the job has failed or was cancelled."""
     if job.state in (FAILED, CANCELLED):
         raise JobFailed(f"job {job.id}: {job.reason or job.state}")
     return f"job {job.id}: {job_status.summary(core, now, job).line}"
@@ -228,11 +259,13 @@ def _find_or_submit_job(core: Core, now: float, loop: Loop, step: str, spec: dic
 
 
 def _find_job(core: Core, loop: Loop, step: str) -> Job | None:
+    """Return the job that the current cycle has submitted for `step` ("train" or "export"), or None."""
     token = f"{loop.user}/{loop.token(step)}"
     return next((job for job in core.job_table.jobs if job.token == token), None)
 
 
 def _find_rollout(serving_job: Job, loop: Loop) -> Rollout | None:
+    """Return the serving job's rollout if the current cycle started it, and otherwise None."""
     rollout = serving_job.serving.rollout if serving_job.serving else None
     return rollout if rollout is not None and rollout.request_id == loop.token("gate") else None
 

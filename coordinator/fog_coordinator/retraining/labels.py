@@ -1,4 +1,4 @@
-"""The labels that the nodes of a serving job report, and whether they are a reason to retrain. Pure."""
+"""Sums up the labels that the nodes of a serving job report, and decides whether to retrain. It does no I/O."""
 
 from __future__ import annotations
 
@@ -18,13 +18,16 @@ from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.retraining import Loop
 
 RETRY_S: Final = 60.0
-"""After a failed cycle. It doubles with each further one, up to a day."""
+"""The delay after a failed cycle. It doubles with each further failure, up to a day."""
 MIN_SCORED_LABELS: Final = 20
-"""Labels from which an accuracy can start a cycle."""
+"""The number of scored labels that the accuracy needs before it can trigger a cycle."""
 
 
 class FleetLabels(Struct, frozen=True):
-    """Of the nodes that answer now."""
+    """The label and drift reports of the nodes that are serving now.
+
+    `captures` holds each node's counts of captured and labelled requests. `drifting` names the nodes that report drift.
+    """
 
     captures: dict[str, CaptureState] = {}
     drifting: tuple[str, ...] = ()
@@ -48,10 +51,12 @@ class FleetLabels(Struct, frozen=True):
 
     @property
     def scored_count(self) -> int:
+        """The number of labels on which `accuracy` rests."""
         return sum(capture.judged for capture in self.captures.values() if capture.accuracy is not None)
 
     @property
     def accuracy(self) -> float | None:
+        """The served version's accuracy over all nodes, weighted by their scored labels, or None if there are none."""
         return (
             sum(capture.judged * (capture.accuracy or 0.0) for capture in self.captures.values()) / self.scored_count
             if self.scored_count
@@ -59,6 +64,7 @@ class FleetLabels(Struct, frozen=True):
         )
 
     def count_new_since(self, used_label_counts: Mapping[str, int]) -> int:
+        """Return how many stored labels are new, given each node's label total that earlier cycles have used."""
         return min(
             MAX_SAFE_INTEGER,
             sum(
@@ -69,7 +75,11 @@ class FleetLabels(Struct, frozen=True):
 
 
 def check_triggers(now: float, loop: Loop, labels: FleetLabels) -> tuple[bool, str]:
-    """Return whether a cycle begins, and why or why not."""
+    """Return whether a cycle should begin, and a sentence that gives the reason.
+
+    A cycle needs enough new and held-out labels, and the pause after the last cycle must be over. If the loop sets
+    `accuracy_below` or `every_s`, one of those must be met as well.
+    """
     file, trigger, new_labels, accuracy = (
         loop.file,
         loop.file.trigger,

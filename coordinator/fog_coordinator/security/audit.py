@@ -1,4 +1,7 @@
-"""The audit log: who asked for a change, and who was refused. The last LONGEST entries, each a row of the journal. Pure."""
+"""The audit log, which records who changed something and who was refused. It does no I/O.
+
+The last MAX_ENTRIES entries are kept, each as a row of the journal. An entry's `verb` is the request's command.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +16,12 @@ from fog_common.wire.text import printable
 from fog_coordinator.state.effects import EffectQueue, JournalRow
 
 MAX_ENTRIES: Final = 5000
-"""Entries; the oldest go."""
+"""Beyond this number, the oldest entries are dropped."""
 MERGE_WINDOW_S: Final = 3600.0
-"""Refusals of one user and verb within this time are one entry, so that nobody can push the others out by asking often."""
+"""Refusals of the same user and command within this time share an entry, so that a flood cannot push out the others."""
 MAX_TRACKED_USERS: Final = 1000
-"""Users whose last change is remembered."""
+"""The number of users whose last change is remembered."""
 MAX_FIELD_CHARS: Final = 200
-"""Characters of a field."""
 
 
 decode_entry = msgspec.msgpack.Decoder(AuditEntry).decode
@@ -29,19 +31,21 @@ class AuditTrail:
     """The entries of the audit log. It also recognises a request that comes a second time."""
 
     def __init__(self, rows: Iterable[bytes], effects: EffectQueue) -> None:
-        """rows: of the journal, in any order."""
+        """Load the entries from the journal's rows, which may come in any order."""
         self._effects = effects
         self._entries = {
             entry.number: entry for entry in sorted(map(decode_entry, rows), key=lambda entry: entry.number)
         }
         self._next_number = max(self._entries, default=-1) + 1
         self._last_refusals: dict[tuple[str, str], int] = {}
-        """(user, verb) -> number of its last refusal."""
+        """The entry number of the last refusal, by user and command."""
         self._last_changes: dict[str, tuple[str, str, str]] = {}
-        """User -> (id, verb, subject) of its last change: fogctl repeats a request that was not answered in time."""
+        """Each user's last change as (request id, command, subject). fogctl repeats a request that is not answered in
+        time.
+        """
 
     def last_entries(self, lines: int) -> tuple[AuditEntry, ...]:
-        """The newest entries, the oldest of them first."""
+        """Return the last `lines` entries, oldest first."""
         return tuple(self._entries.values())[-lines:]
 
     def is_repeat(self, user: str, request_id: str, command: str) -> bool:
@@ -49,7 +53,7 @@ class AuditTrail:
         return self._last_changes.get(user, ())[:2] == (request_id, command)
 
     def record_change(self, now: float, user: str, request_id: str, command: str, subject: str) -> None:
-        """request: its id. The user's last change is not logged a second time."""
+        """Log a change, unless it repeats the user's last one."""
         if self._last_changes.get(user) == (request_id, command, subject):
             return
         if len(self._last_changes) >= MAX_TRACKED_USERS:

@@ -1,7 +1,7 @@
-"""The users that the coordinator wants at the broker: members, guests with a password, and barred users. Pure.
+"""Keeps the broker's user accounts as the coordinator wants them. It does no I/O.
 
-Level-triggered: each batch of commands ends with a list of the broker's users, and the next batch mends the differences to the wishes. Wishes are
-not in the journal; their owners repeat them when a core is built. A bar ends only by `remove`, so that a lost journal lifts none.
+There are members (nodes, devices and operators), temporary users with a password, and blocked users. A marker is a
+short text, stored with a user at the broker, that says which of these the user is.
 """
 
 from __future__ import annotations
@@ -21,13 +21,23 @@ from fog_coordinator.state.effects import (
 )
 
 RETRY_S: Final = 2.0
-"""Time after which a batch without its effect is repeated."""
+"""The delay before a batch that had no effect is repeated."""
 WARN_AFTER_S: Final = 10.0
-"""Time without a confirmation after which people are told."""
+"""The time without a confirmation after which a problem is reported."""
 
 
 class BrokerUsers:
-    """managed: the coordinator may change them; otherwise nothing is sent, and nothing is confirmed. nonce: of this core."""
+    """Reconciles the broker's users with the desired ones.
+
+    Each batch of commands ends by listing the broker's users, and the next batch corrects the differences that remain.
+    One batch is awaited at a time. After a reconnection or a timeout the broker's state is unknown, so the next batch
+    only lists.
+
+    The desired state is not in the journal: its owners set it again whenever a core is built. Only `remove` unblocks a
+    user, so a lost journal unblocks nobody.
+
+    Unless `managed` is set, nothing is sent and nothing is confirmed. `nonce` identifies this core in the batch ids.
+    """
 
     def __init__(self, managed: bool, nonce: str, effects: EffectQueue, directory: UserDirectory | None = None) -> None:
         self.managed = managed
@@ -36,9 +46,9 @@ class BrokerUsers:
         self._nonce, self._effects = nonce, effects
         self._temporary_users: dict[str, TemporaryUser] = {}
         self._desired_markers: dict[str, str] = {}
-        """User -> mark of its entry at the broker; '': no entry."""
+        """The marker that each user should have at the broker. An empty one means that the entry should be deleted."""
         self._broker_markers: dict[str, str] | None = None
-        """User -> mark, by the broker's last list; None: unknown."""
+        """Each user's marker in the broker's last listing, or None if the broker's state is unknown."""
         self._connected = False
         self._batch_count = 0
         self._awaits_response = False
@@ -50,7 +60,7 @@ class BrokerUsers:
         self._error: str | None = None
 
     def add_member(self, user: str, kind: Literal["node", "device", "operator"]) -> None:
-        """Give the user the topics of its kind, if this broker needs to be told. It lifts no bar."""
+        """Give the user the topics of its kind, if this broker needs that. A blocked user stays blocked."""
         if self._directory.needs_members:
             self._members[user] = MEMBER_PREFIX + kind
             if not self._awaits_response:
@@ -65,11 +75,11 @@ class BrokerUsers:
         self._set_desired_marker(user, BLOCKED_MARKER)
 
     def remove(self, user: str) -> None:
-        """Delete a guest, which ends its connections; or lift a bar."""
+        """Delete a temporary user, which ends its connections, or unblock a blocked one."""
         self._set_desired_marker(user, "")
 
     def is_confirmed(self, user: str) -> bool:
-        """Whether the broker has the user as it was last wished."""
+        """Whether the broker's last listing shows the user in its desired state."""
         return (
             self._broker_markers is not None
             and user not in self._batch_users
@@ -77,7 +87,7 @@ class BrokerUsers:
         )
 
     def untracked_blocked_users(self) -> list[str]:
-        """Users that the broker bars, and for which this core has no wish."""
+        """Return the users that the broker blocks, but for which this core has no desired state."""
         return [
             user
             for user, marker in (self._broker_markers or {}).items()
@@ -120,7 +130,10 @@ class BrokerUsers:
         self._effects.emit(self._directory.request(self._batch_id, changes))
 
     def on_response(self, now: float, payload: bytes | UserListing) -> None:
-        """Answers to other batches are ignored. Bytes are a message of mosquitto's plugin; WireError if they are not."""
+        """Take in the broker's answer to the last batch, and ignore answers to other batches.
+
+        Bytes are parsed as a message of mosquitto's plugin, and raise WireError if they are not one.
+        """
         listing = payload if isinstance(payload, UserListing) else DynamicSecurity.parse_listing(payload)
         if not self._awaits_response or listing.batch != self._batch_id:
             return
@@ -148,7 +161,10 @@ class BrokerUsers:
                 self._due_at = 0.0
 
     def _target_marker(self, user: str) -> str:
-        """The mark that the user should have. Guests and operators that nobody wishes for go; all others stay, in case the journal was lost."""
+        """Return the marker that the user should have.
+
+        Unknown temporary users and operators are deleted. Other unknown users stay, in case the journal was lost.
+        """
         if user in self._desired_markers:
             return self._desired_markers[user] or self._members.get(user, "")
         marker = (self._broker_markers or {}).get(user, "")

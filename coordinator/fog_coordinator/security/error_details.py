@@ -1,6 +1,7 @@
-"""The full texts of errors that workers have sent sealed (ADR 75). Pure.
+"""Keeps the full texts of errors, which workers send encrypted (ADR 75). It does no I/O.
 
-Jobs, logs and the journal hold only the short texts, which the broker may read. The full ones replace them in sealed replies alone.
+Jobs, logs and the journal hold only a short text, which the broker may read and which contains a reference to the full
+one. The full text replaces it only in sealed (end-to-end encrypted) replies.
 """
 
 from __future__ import annotations
@@ -20,16 +21,16 @@ from fog_common.wire.text import printable
 
 MAX_STORED_ERRORS: Final = 2000
 MAX_TEXT_CHARS: Final = 64_000
-"""Characters of a `Text` on the wire."""
+"""The length limit of the wire type `Text`."""
 
 
 class ErrorDetailsTable:
     def __init__(self) -> None:
         self._by_reference: dict[str, tuple[str, str]] = {}
-        """Reference -> (short text, full text), the oldest first."""
+        """The short and the full text for each reference, oldest first."""
 
     def receive(self, keys: IdentityKeys, node: str, old_report: WorkerState | None, new_report: WorkerState) -> None:
-        """Take the details in a worker's report, if they are new and that node has sealed them. Otherwise the short texts stay."""
+        """Store the full texts in a worker's report, if they are new and were sealed by that node."""
         if new_report.error_details is UNSET or (
             old_report is not None and old_report.error_details == new_report.error_details
         ):

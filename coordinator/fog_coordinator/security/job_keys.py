@@ -1,7 +1,11 @@
-"""The keys of sealed jobs, and the nodes that may have them (ADR 37). Pure.
+"""The keys of sealed (end-to-end encrypted) jobs, and the nodes that may have them (ADR 37). It does no I/O.
 
-No key is in the journal. Each process of the coordinator has keys of its own, so that neither a lost nor a restored journal can bring back
-a key that a removed node knows. Within a process a job gets a new key, under a new view, whenever a member is lost.
+No key is in the journal. Each coordinator process derives its own keys, so neither a lost nor a restored journal can
+bring back a key that a removed node knows. Within a process, a job gets a new key and a new view (placement number)
+whenever it loses a member.
+
+A job's table is the DesiredJob that a node is sent. Its vocabulary is the words in its inputs, such as class names,
+which are encrypted with a separate key. To wrap a key means to encrypt it for one certificate.
 """
 
 from __future__ import annotations
@@ -37,42 +41,45 @@ from fog_coordinator.state.nodes.node import Node
 
 
 def key_recipient(node: Node | None) -> CertificateHolder | None:
-    """The certificate for which a job's key may be wrapped; None: the node gets no key."""
+    """Return the certificate for which a job's key may be wrapped, or None if the node must not get a key."""
     return None if node is None or node.exclusion_reason else node.certificate_holder
 
 
 @dataclass(slots=True)
 class KeyEpoch:
-    """One key of a job."""
+    """One key of a job, with the nodes that may have it."""
 
     number: int
     key: FrameKey
     cipher: CipherName = "chacha20-poly1305"
     members: dict[str, CertificateHolder] = field(default_factory=dict)
     wrapped_keys: dict[str, bytes] = field(default_factory=dict)
-    """Member -> the key for it, once it was told."""
+    """The key, wrapped for each member that has been granted it."""
     vocabulary_keys: dict[str, bytes] = field(default_factory=dict)
-    """As `wrapped_keys`, of the key of the job's vocabulary."""
+    """The key of the job's vocabulary, wrapped in the same way."""
     last_granted_view: int = -1
-    """Newest view of the job under which a member was told."""
+    """The newest view of the job in which a member was granted the key."""
 
 
 class JobKeys:
     """The current key of each sealed job, and its wrapped copies for the job's nodes."""
 
     def __init__(self, nonce: str, keys: IdentityKeys | None) -> None:
-        """nonce: of this process. keys: without them no node has a holder, and so no job has members."""
+        """Start without job keys. `nonce` identifies this process. Without `keys`, no job has members."""
         self._nonce, self._keys = nonce, keys
         self._epochs: dict[str, KeyEpoch] = {}
         self._sealers: dict[str, Sealer] = {}
         self._epoch_count = 0
 
     def epoch_of(self, job: Job) -> KeyEpoch | None:
-        """None for a job that is not sealed, or has had no nodes in this process."""
+        """Return the job's current key, or None if the job is not sealed or has had no nodes in this process."""
         return self._epochs.get(job.id)
 
     def set_members(self, job: Job, nodes: Collection[Node]) -> list[str]:
-        """These nodes belong to the job from now on, and each has a `key_recipient`. Returns the lost members, because of which the key is new."""
+        """Make these nodes, each of which has a `key_recipient`, the job's members.
+
+        Return the members that were lost. If there are any, the job has a new key.
+        """
         members = {
             node.node: certificate_holder for node in nodes if (certificate_holder := key_recipient(node)) is not None
         }
@@ -96,12 +103,12 @@ class JobKeys:
         return lost_members
 
     def is_outdated(self, job: Job, name: str, node: Node | None) -> bool:
-        """Whether a node of the job has got or lost the right to its key since the members were noted."""
+        """Whether a node has gained or lost the right to the job's key since the last `set_members`."""
         epoch = self.epoch_of(job)
         return not _has_same_public_key(epoch.members.get(name) if epoch is not None else None, key_recipient(node))
 
     def grant(self, job: Job, node: str, challenge: str) -> KeyGrant:
-        """The key for a member, unsigned."""
+        """Return the job's key wrapped for a member. The grant is not signed yet."""
         assert self._keys is not None
         epoch = self._epochs[job.id]
         if node not in epoch.wrapped_keys:
@@ -120,7 +127,7 @@ class JobKeys:
         )
 
     def inputs_for_table(self, job: Job) -> Inputs | None:
-        """The job's inputs for its tables, in which the words of a sealed job are encrypted."""
+        """Return the job's inputs as its tables carry them, with the vocabulary encrypted if the job is sealed."""
         if not job.sealed or job.inputs is None or not any(vocabulary_of(job.inputs)):
             return job.inputs
         if self._keys is None:
@@ -130,7 +137,7 @@ class JobKeys:
         )
 
     def decrypt_inputs(self, table: DesiredJob) -> Inputs | None:
-        """Undo `inputs_for_table`. WireError unless a coordinator with this private key has made the table."""
+        """Undo `inputs_for_table`. Raise WireError unless a coordinator with this private key has made the table."""
         if table.inputs is None or table.inputs.vocabulary is UNSET:
             return table.inputs
         if self._keys is None:
@@ -140,16 +147,16 @@ class JobKeys:
         )
 
     def sign_grant(self, table: DesiredJob, digest: bytes, node: str, grant: KeyGrant) -> KeyGrant:
-        """digest: of the table's terms."""
+        """Return the grant with the coordinator's signature. `digest` is the digest of the table's terms."""
         assert self._keys is not None
         return replace(grant, signature=self._keys.sign(grant_bytes_to_sign(digest, table, node, grant)))
 
     def key_name(self, job: Job) -> str:
-        """As in InferenceTarget.key."""
+        """Return the id of the job's current key for `InferenceTarget.key`, or an empty string if it has none."""
         return self._epochs[job.id].key.key_id.hex() if job.id in self._epochs else ""
 
     def ingress_key(self, job: Job, user: CertificateHolder) -> IngressKey:
-        """The key of an ingress user of a job that has members."""
+        """Return the wrapped key with which a user sends inference requests to the job. The job must have members."""
         assert self._keys is not None
         epoch = self._epochs[job.id]
         return IngressKey(
@@ -158,7 +165,7 @@ class JobKeys:
         )
 
     def sealer(self, job: Job) -> Sealer | None:
-        """The coordinator's own, for the job's result; None if it has no identity."""
+        """Return the sealer with which the coordinator receives the job's result, or None if it has no identity."""
         return None if self._keys is None else self._sealer(job, self._keys)
 
     def forget(self, job: Job) -> None:
@@ -182,5 +189,5 @@ class JobKeys:
 
 
 def _has_same_public_key(one: CertificateHolder | None, other: CertificateHolder | None) -> bool:
-    """A renewed certificate of the same key is the same."""
+    """Whether both have the same public key, as a certificate and its renewal may, or both are None."""
     return (one and one.public_key) == (other and other.public_key)

@@ -1,4 +1,4 @@
-"""What each operator may ask for. Pure."""
+"""Role-based access control for operators, the users who send requests to the coordinator. It does no I/O."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from fog_common.wire.api.access_control import OPERATOR_ROLES, OperatorRole
 
 class Operators:
     def __init__(self, roles: Mapping[str, OperatorRole] | None) -> None:
-        """roles: of the configuration, by user; None: it has no `operators:`, and every operator may do all."""
+        """Take each user's role from the configuration. If `roles` is None, every operator may do everything."""
         self.is_unrestricted = roles is None
         self._roles = dict(roles or {})
 
@@ -17,7 +17,7 @@ class Operators:
         return user in self._roles
 
     def role(self, user: str) -> str:
-        """'' for a user who is no operator."""
+        """Return the user's role, or an empty string if the user is not an operator."""
         return "admin" if self.is_unrestricted else self._roles.get(user, "")
 
     def may_change(self, user: str, owner: str) -> bool:
@@ -25,7 +25,10 @@ class Operators:
         return self.is_unrestricted or user == owner or self._roles.get(user) == "admin"
 
     def refusal(self, user: str, command: str, required_role: OperatorRole, owner: str | None = None) -> str | None:
-        """Why this user may not ask for that, for a person; None if it may. owner: the job's user, if the verb is only for that user and admins."""
+        """Return the reason why the user may not run the command, or None if the user may.
+
+        Pass the job's `owner` if the command is reserved for that user and admins.
+        """
         if self.is_unrestricted:
             return None
         role = self._roles.get(user)

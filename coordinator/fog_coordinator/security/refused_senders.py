@@ -1,4 +1,7 @@
-"""Users whose messages were refused: counts for a person, and a pause for those whose messages hit faults of the coordinator. Pure."""
+"""Counts each user's refused messages, and quarantines users whose messages cause faults. It does no I/O.
+
+A fault is an unexpected exception in the coordinator. A quarantined user's messages are dropped for a while.
+"""
 
 from __future__ import annotations
 
@@ -7,25 +10,24 @@ from typing import Final
 from msgspec import Struct
 
 MAX_SENDERS: Final = 4096
-"""Users that are remembered; beyond it the one that was quiet for longest is forgotten."""
+"""The number of users that are remembered. Beyond it, the one whose last refusal is oldest is forgotten."""
 QUARANTINE_AFTER_FAULTS: Final = 3
-"""Faults of the coordinator while it handled messages of one user, from which on it hears the user no more for QUARANTINE_S."""
+"""After a user's messages have caused this many faults, the user is ignored for QUARANTINE_S."""
 QUARANTINE_S: Final = 600.0
 
 
 class SenderRecord(Struct):
-    """What was refused of one user of the broker."""
+    """The refusals and faults of one broker user."""
 
     refused_count: int = 0
     last_reason: str = ""
-    """Of the last refusal."""
     faults: int = 0
     quarantined_until: float = 0.0
     """Time at which its quarantine ends."""
 
 
 class RefusedSenders:
-    """By the name that the broker has authenticated."""
+    """The records of all senders, by the user name that the broker has authenticated."""
 
     def __init__(self) -> None:
         self._senders: dict[str, SenderRecord] = {}
@@ -36,7 +38,7 @@ class RefusedSenders:
         sender.last_reason = reason
 
     def record_fault(self, now: float, name: str) -> bool:
-        """A message of this user hit a fault; returns whether its quarantine begins."""
+        """Count a fault that this user's message caused, and return whether a quarantine begins."""
         self.record_refusal(name, "internal")
         sender = self._get_or_create(name)
         sender.faults += 1
@@ -50,7 +52,7 @@ class RefusedSenders:
         return sender is not None and now < sender.quarantined_until
 
     def problem_of(self, now: float, name: str) -> str | None:
-        """What was refused of a user, as a sentence for a person; None if nothing was."""
+        """Return a sentence about the user's refused messages, or None if there were none."""
         sender = self._senders.get(name)
         if sender is None:
             return None
@@ -59,7 +61,7 @@ class RefusedSenders:
         return f"{sender.refused_count} of its messages were refused, the last one as {sender.last_reason}"
 
     def problems(self, now: float) -> list[tuple[str, str]]:
-        """(user, sentence) by name."""
+        """Return (user, sentence) for every user with refused messages, sorted by name."""
         return [(name, text) for name in sorted(self._senders) if (text := self.problem_of(now, name)) is not None]
 
     def _get_or_create(self, name: str) -> SenderRecord:

@@ -1,6 +1,7 @@
-"""Names that are revoked, and the certificates that each name has had. Pure.
+"""Tracks the revoked node names, and the certificates that each name has had. It does no I/O.
 
-Access is by name, and a stolen node need not show all its certificates. So a revoked name stays revoked.
+Access is granted by name, and a stolen node may hold certificates that the coordinator has never seen. A revoked name
+therefore stays revoked.
 """
 
 from __future__ import annotations
@@ -17,26 +18,26 @@ from fog_coordinator.security.broker_users import BrokerUsers
 from fog_coordinator.state.effects import EffectQueue, JournalRow
 
 MAX_SERIALS_PER_NAME: Final = 64
-"""Certificates that are remembered of one name; those that end first are forgotten."""
+"""The number of certificates remembered for one name. Those that expire first are forgotten."""
 
 
 class CertificateRow(Struct, frozen=True):
-    """Row of a name in the journal."""
+    """What the journal's table "standings" stores about one name."""
 
     serials: dict[str, float] = {}
-    """Serial number of a certificate, hexadecimal -> Unix time of its end."""
+    """The Unix time at which each certificate expires, by its serial number in hexadecimal."""
     revoked_by: str = ""
-    """An operator; '': the name is not revoked."""
+    """The operator who revoked the name. It is empty if the name is not revoked."""
 
 
 decode_certificate_row = msgspec.msgpack.Decoder(CertificateRow).decode
 
 
 class Revocations:
-    """The revoked names, which the broker is told to bar, and the serial numbers for the revocation list."""
+    """The revoked names, which the broker is told to block, and the serial numbers for the revocation list."""
 
     def __init__(self, rows: Mapping[str, bytes], broker_users: BrokerUsers, effects: EffectQueue) -> None:
-        """rows: name -> body in the journal."""
+        """Load the journal's rows, which are given by name, and block the revoked names at the broker."""
         self._broker_users, self._effects = broker_users, effects
         self._rows = {name: decode_certificate_row(body) for name, body in rows.items()}
         self._revoked = {name for name, row in self._rows.items() if row.revoked_by}
@@ -51,7 +52,7 @@ class Revocations:
         return self._rows[name].revoked_by
 
     def refusal(self, name: str) -> str | None:
-        """Why the name cannot be used, for a person; None if it can."""
+        """Return the reason why the name cannot be used, or None if it can."""
         if name not in self._revoked:
             return None
         return f"{name} was revoked by {self.revoked_by(name)}, and its old certificate would pass for a new one; choose another name"
@@ -69,7 +70,7 @@ class Revocations:
         self._broker_users.block(name)
 
     def revoked_serials(self) -> dict[str, list[int]]:
-        """Revoked name -> serial numbers of its known certificates."""
+        """Return the serial numbers of the known certificates of each revoked name."""
         return {name: [int(serial, 16) for serial in self._rows[name].serials] for name in sorted(self._revoked)}
 
     def _store_row(self, name: str, row: CertificateRow) -> None:

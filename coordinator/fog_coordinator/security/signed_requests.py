@@ -1,4 +1,8 @@
-"""Which requests count as an operator's own, whatever the broker does, and the seals on their replies (ADR 38). Pure."""
+"""Authenticates operators' requests without trusting the broker, and encrypts the replies (ADR 38). It does no I/O.
+
+A signed request carries a timestamp that this coordinator has issued, which limits how long it can be replayed. Within
+that time, a repeated write gets the stored reply and has no further effect.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +28,9 @@ from fog_coordinator.state.wall_clock import WallClock
 from fog_learning.core.model_card import without_vocabulary
 
 MAX_REQUEST_AGE_S: Final = 300.0
-"""Age of its stamp up to which a request counts."""
+"""A request is accepted only while its timestamp is younger than this."""
 REQUEST_RETENTION_S: Final = 2 * MAX_REQUEST_AGE_S
-"""Time for which a request is remembered: beyond the life of its stamp."""
+"""How long a request is remembered. This must exceed the lifetime of its timestamp."""
 REMEDY: Final = "name the files of `fogctl broker init --operator {user}` under `identity:` in fogctl.yaml"
 
 
@@ -36,7 +40,7 @@ class _SignedRequest:
     received_at: float
     is_write: bool
     reply: Reply | None = None
-    """Of a request that changes something: a repetition gets it again, and has no effect."""
+    """The stored reply to a write, which a repetition of the request gets again."""
 
 
 class RequestAuthenticator:
@@ -45,17 +49,23 @@ class RequestAuthenticator:
     def __init__(self, nonce: str, credentials: Credentials, wall_clock: WallClock) -> None:
         self._nonce, self._credentials, self._wall_clock = nonce, credentials, wall_clock
         self._signed_requests: OrderedDict[tuple[str, str], _SignedRequest] = OrderedDict()
-        """(user, id) -> signed request, the oldest first."""
+        """The recent signed requests by user and request id, oldest first."""
         self._now = 0.0
         self.error_details = ErrorDetailsTable()
 
     def signer_of(self, user: str, request_id: str) -> CertificateHolder | None:
-        """Of the certificate with which the request of that id is signed; None for an unsigned one."""
+        """Return the holder of the certificate that signed the request, or None if it was not signed."""
         signed_request = self._signed_requests.get((user, request_id))
         return signed_request.operator if signed_request is not None else None
 
     def authenticate(self, now: float, user: str, session: str, request: Request) -> Reply | None:
-        """None if the request is to be done; otherwise its reply. WireError for a forged one."""
+        """Return None if the request should be carried out, and otherwise the reply to send instead.
+
+        That reply is a refusal, a fresh timestamp to replace a stale one, or the stored reply to a repeated write.
+
+        Raises:
+            WireError: The request is forged.
+        """
         self._now, keys, proof = now, self._credentials.keys, request.proof
         while (
             self._signed_requests
@@ -82,12 +92,12 @@ class RequestAuthenticator:
             raise WireError("the request does not match its signature", "wrong_seal")
         if (
             proof.timestamp.nonce != self._nonce or not now - MAX_REQUEST_AGE_S < proof.timestamp.issued_at <= now
-        ):  # `now`, so that no setting of the clock revives a stamp
+        ):  # `now` never goes back, so setting the wall clock cannot revive a timestamp
             return seal_reply(keys, operator, session, request.id, StampedReply(self._timestamp))
         signed_request = self._signed_requests.setdefault((user, request.id), _SignedRequest(operator, now, is_write))
         if signed_request.reply is None and operator.expires_at <= self._wall_clock.unix_time(
             now
-        ):  # kept, so that it is not done when it comes again after a correction
+        ):  # the refusal is stored, so that a replay after the clock is corrected has no effect
             dates = f"it ended on {format_utc(operator.expires_at)}, and the coordinator's clock says {format_utc(self._wall_clock.unix_time(now))}"
             refusal = _refusal_reply(
                 request,
@@ -100,7 +110,7 @@ class RequestAuthenticator:
         return signed_request.reply
 
     def seal_reply(self, user: str, session: str, reply: Reply) -> Reply:
-        """The reply as it travels."""
+        """Return the reply as it is to be sent, which is encrypted for the operator if the request was signed."""
         signed_request, keys = self._signed_requests.get((user, reply.id)), self._credentials.keys
         if signed_request is None or keys is None or reply.envelope is not None:
             return _without_vocabulary(reply) if self._credentials.seals_jobs else reply
@@ -121,7 +131,7 @@ class RequestAuthenticator:
 
 
 def _without_vocabulary(reply: Reply) -> Reply:
-    """A reply that the broker can read carries no vocabulary."""
+    """Remove the model's vocabulary, such as its class names, from a reply that the broker can read."""
     body = reply.body
     if isinstance(body, JobResult) and body.model is not None:
         return replace(reply, body=replace(body, model=without_vocabulary(body.model)))

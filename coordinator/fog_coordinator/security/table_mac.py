@@ -1,4 +1,8 @@
-"""The mark by which a coordinator knows its own tables again when a node returns them, even without its state. Pure."""
+"""Message authentication codes (MACs) for job tables. It does no I/O.
+
+A table is the DesiredJob that the coordinator sends to a node. When a node returns one, the MAC proves that the
+coordinator made it, even if the coordinator has lost its state since.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +21,17 @@ _encoder = msgspec.msgpack.Encoder(order="deterministic")
 
 
 class TableMac:
-    """secret: known to the coordinator alone; '' = anybody could make its marks, as anybody may send in its name at a broker without passwords."""
+    """Computes and verifies MACs with a secret that only the coordinator knows.
+
+    With an empty secret anybody can forge them, just as anybody can send in the coordinator's name at a broker without
+    passwords.
+    """
 
     def __init__(self, secret: str) -> None:
         self._key = blake3(secret.encode(), derive_key_context=KEY_DERIVATION_CONTEXT).digest()
 
     def compute(self, table: DesiredJob) -> str:
-        """table: with all rows that its node knows."""
+        """Return the MAC of a table, which must contain all the rows that its node knows."""
         spec_bytes = msgspec.msgpack.encode(table.spec)  # it travels unchanged, and its keys need not be sortable
         model = (table.files, _authenticated_fields(table.deployment)) if table.files or table.deployment else ()
         sealed = () if table.grant is None else ("sealed",)
@@ -39,6 +47,7 @@ class TableMac:
         )
 
     def make_job_end(self, job: str, submitted_at: float) -> JobEnd:
+        """Return an authenticated statement that the job has ended."""
         return JobEnd(job, submitted_at, self._mac(("ended", job, float(submitted_at))))
 
     def verify_job_end(self, end: JobEnd) -> bool:
@@ -49,7 +58,9 @@ class TableMac:
 
 
 def _authenticated_fields(deployment: Deployment | None) -> object:
-    """What a coordinator takes over of a deployment, without the agent's own mark."""
+    """Return the parts of a deployment that a coordinator adopts, without the agent's flags for files that it has
+    stored.
+    """
     if deployment is None:
         return None
     return (

@@ -1,4 +1,7 @@
-"""The interface to a broker's users, for mosquitto and for RabbitMQ. Pure."""
+"""The interface for managing a broker's users, with adapters for mosquitto and RabbitMQ. It does no I/O.
+
+A user's marker is a short text at the broker that says whether it is a member, a temporary user, or blocked.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from fog_coordinator.state.effects import (
 COMMAND_TOPIC: Final = "$CONTROL/dynamic-security/v1"
 RESPONSE_TOPIC: Final = f"{COMMAND_TOPIC}/response"
 USERS_PER_BATCH: Final = 20
-"""mosquitto writes its whole file after each command, and moves no message meanwhile."""
+"""Batches are small, because mosquitto rewrites its whole file after each command and delivers no message meanwhile."""
 _ACL_TYPES: Final = ("publishClientSend", "publishClientReceive", "subscribePattern")
 
 
@@ -30,11 +33,13 @@ class UserListing(Struct, frozen=True):
 
     batch: str
     markers: dict[str, str] | None
-    """User -> its mark, as in UserChange; None: the users could not be listed."""
+    """Each user's marker (see UserChange), or None if the users could not be listed."""
     error: str | None = None
 
 
 class UserDirectory(Protocol):
+    """How one kind of broker is asked to change its users. `remedy` is the advice that is shown if it does not."""
+
     needs_members: bool
     """Whether a certificate or a device's password counts only if the coordinator has created its user."""
     batch_size: int
@@ -43,11 +48,11 @@ class UserDirectory(Protocol):
     remedy: str
 
     def request(self, batch: str, changes: tuple[UserChange, ...]) -> Effect:
-        """The effect that makes the changes and is answered with a UserListing."""
+        """Return the effect that makes the changes. It is answered with a UserListing."""
 
 
 class ManagementApi:
-    """RabbitMQ. fog_coordinator.shell.rabbitmq makes the calls, and answers even if they fail."""
+    """The adapter for RabbitMQ. `fog_coordinator.shell.rabbitmq` makes the HTTP calls, and answers even if they fail."""
 
     needs_members, batch_size, timeout_s = True, 50, 120.0
     remedy = "check that most of its nodes are up, and `rabbitmq:` in the coordinator's configuration"
@@ -57,7 +62,7 @@ class ManagementApi:
 
 
 class DynamicSecurity:
-    """mosquitto's plugin."""
+    """The adapter for mosquitto's dynamic security plugin, which takes commands over MQTT."""
 
     needs_members, batch_size, timeout_s = False, USERS_PER_BATCH, 2.0
     remedy = "start it with the files of `fogctl broker init`, or set `dynamic_security: false`"
@@ -69,7 +74,7 @@ class DynamicSecurity:
 
     @staticmethod
     def parse_listing(payload: bytes) -> UserListing:
-        """Read a message on RESPONSES. WireError for bytes that are not an answer."""
+        """Parse a message from RESPONSE_TOPIC. Raise WireError if it is not an answer of the plugin."""
         try:
             responses = msgspec.json.decode(payload, type=_Responses).responses
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -110,7 +115,7 @@ class _Responses(Struct):
 
 
 def _commands(change: UserChange) -> Iterator[dict[str, Any]]:
-    """Commands that replace the user's entry; the broker handles no other message between them."""
+    """Yield the commands that replace the user's entry. The broker handles no other message between them."""
     user, user_role = change.user, TEMPORARY_USER_PREFIX + change.user
     yield {"command": "deleteClient", "username": user}
     yield {"command": "deleteRole", "rolename": user_role}
@@ -127,7 +132,10 @@ def _commands(change: UserChange) -> Iterator[dict[str, Any]]:
 def _create_role_command(
     name: str, publish_topics: tuple[str, ...], subscribe_topics: tuple[str, ...]
 ) -> dict[str, Any]:
-    """A role that refuses all other topics, because the plugin leaves a topic without a rule to the access list."""
+    """Return the command for a role that allows these topics and denies all others.
+
+    The denial is explicit because the plugin leaves a topic without a rule to the access list.
+    """
     allowed = [
         (acl_type, topic)
         for acl_type, topics in zip(_ACL_TYPES, (publish_topics, subscribe_topics, subscribe_topics), strict=True)

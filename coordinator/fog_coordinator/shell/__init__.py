@@ -1,1 +1,4 @@
-"""The live coordinator around the pure core: its commands, configuration, journal, stores and threads. Read `service.py` first."""
+"""The shell, which does all I/O for the coordinator's core: commands, configuration, journal, stores and threads.
+
+Read `service.py` first.
+"""

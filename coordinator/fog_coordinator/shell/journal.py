@@ -1,4 +1,9 @@
-"""The coordinator's tables, durable: SQLAlchemy Core, SQLite by default. Rows are keys and a msgpack body; the core knows what is in them."""
+"""The journal, which is the coordinator's durable state. It uses SQLAlchemy Core, with SQLite by default.
+
+Each row consists of key columns and a msgpack body that only the core interprets. Some stored names need explaining:
+"counts" holds jobs' counters, "records" the nodes' admission records, "standings" certificates and revocations,
+"tickets" enrolment tokens, and "boots" the number of starts.
+"""
 
 from __future__ import annotations
 
@@ -78,34 +83,48 @@ TABLES: Final = {
 }
 _META = sql.Table("meta", _metadata, _text_key("name"), sql.Column("value", sql.String(128), nullable=False))
 _PROBE_TABLE = _table("ballast", _integer_key("number"))
-"""Holds a row only while `Journal.probe` runs."""
+"""This table holds a row only while `Journal.probe` runs."""
 PROBE_BYTES: Final = 256 * 1024
 _OFFSET_PREFIX: Final = "offset from "
-"""Begins the name of a row of _META, which goes on with the coordinator's time."""
+"""The prefix of the rows in _META that hold a clock offset. The rest of the name is the time from which it applies."""
 
 
 class JournalError(FogError):
-    """The journal cannot be used now (a full disk). It has nothing of the transaction, unless its server was lost in the commit. Try again."""
+    """The journal cannot be used now, for example because the disk is full. The caller may try again.
+
+    Nothing of the transaction was stored, unless the connection to the server was lost during the commit.
+    """
 
 
 class Journal:
-    """One writer. boots: how often a coordinator began with it. clock: the latest time that was ever recorded in it. offsets: see WallClock."""
+    """Reads and writes the journal's tables. There is only one writer at a time.
+
+    `start_count` is how often a coordinator has started with this journal, and `term` is this leader's term. `clock` is
+    the latest time ever recorded in it. `offsets` holds the wall clock's offsets (see WallClock).
+    """
 
     def __init__(self, url: str, version_copies: VersionCopies | None = None, lease: Lease | None = None) -> None:
-        """url: of SQLAlchemy. An older journal is converted in one transaction. ConfigError if it cannot be opened, FormatError if it is newer.
+        """Open the journal, and convert an older format in one transaction.
 
-        lease: that this coordinator holds. Every transaction that writes checks it, and raises LeaseLost.
+        Args:
+            url: The database's SQLAlchemy URL.
+            version_copies: Keeps a copy of each model version's record outside the database.
+            lease: The lease that this coordinator holds. Every write checks it, and raises LeaseLost if it is gone.
+
+        Raises:
+            ConfigError: The journal cannot be opened.
+            FormatError: The journal has a newer format.
         """
         self.lease = lease
         self._abandoned_writes = 0
         self._writer = ThreadPoolExecutor(1, "journal")
         self._cached_rows: dict[str, dict[tuple[str | int, ...], bytes]] = {}
-        """The rows of a journal on a server, from which questions are answered while that is away."""
+        """A copy of the rows in PostgreSQL, from which read requests are answered while the server is unreachable."""
         self._version_copies, self._url, self._display_url = version_copies, url, without_password(url)
         self._pending_meta: dict[str, str] = {}
         self._failed_write_bytes, self.clock = 0, 0.0
         self.problem: str | None = None
-        """Set if the disk was too full to note this start. The journal can only be read until `probe` succeeds."""
+        """Set if the disk was too full to record this start. The journal is then read-only until `probe` succeeds."""
         try:
             self._engine: Engine = (
                 create_engine(url) if lease is None else create_engine(url, lease.name, pool_pre_ping=True)
@@ -135,7 +154,10 @@ class Journal:
         return cls(f"sqlite:///{folder / JOURNAL_FILE}", VersionCopies(folder))
 
     def load(self, allow_cached: bool = False) -> JournalTables:
-        """JournalError if that is not possible now. failing: nothing will be decided from the rows, so a server need not be asked."""
+        """Return all tables, or raise JournalError if they cannot be read now.
+
+        Pass `allow_cached` only if nothing will be decided from the rows, because the server may then not be asked.
+        """
         if allow_cached and self._cached_rows:
             return {name: sorted(rows.items()) for name, rows in self._cached_rows.items()}
         if self.problem and self._format_version < FORMAT:
@@ -152,10 +174,10 @@ class Journal:
         return tables
 
     def write(self, rows: tuple[JournalRow, ...], clock: float) -> None:
-        """All of them or none; durable when it returns. JournalError if that is not possible now.
+        """Write the rows atomically and durably, or raise JournalError.
 
-        A failure costs the caller its core, so a write is tried twice: a server may have closed the connection since the last one, or have
-        committed without its answer arriving. Writing the rows again changes nothing.
+        A failure forces the caller to rebuild its core, so the write is tried twice. The server may have closed an idle
+        connection, or may have committed without its answer arriving. Writing the same rows again is harmless.
         """
         try:
             try:
@@ -178,16 +200,18 @@ class Journal:
             self._version_copies.write(rows)
 
     def set_term(self, term: int) -> None:
-        """A higher term, which is stored with the next rows."""
+        """Store a higher term together with the next write."""
         self._pending_meta["term"] = str(term)
 
     def set_clock_offset(self, started_at: float, offset_s: float) -> None:
-        """The wall clock minus the coordinator's time, for all times from `started_at` on. It is stored with the next rows."""
+        """Store with the next write that, from `started_at` on, the wall clock is `offset_s` ahead of the coordinator's
+        time.
+        """
         if offset_s != self.offsets.get(max(self.offsets, default=started_at), 0.0):
             self.offsets[started_at], self._pending_meta[f"{_OFFSET_PREFIX}{started_at!r}"] = offset_s, repr(offset_s)
 
     def probe(self) -> None:
-        """JournalError unless there is room for more than the last write that failed. Changes no row."""
+        """Raise JournalError unless the journal has room for more than the last failed write. No row changes."""
         self._while_leased(self._probe)
 
     def _probe(self) -> None:
@@ -210,7 +234,10 @@ class Journal:
         self._engine.dispose()
 
     def _while_leased(self, write: Callable[[], None]) -> None:
-        """Wait for a server that hangs only as long as the lease lasts. Writes share one thread, so `probe` succeeds only after an abandoned one."""
+        """Run a write, but wait for a hanging server only as long as the lease is valid.
+
+        All writes share one thread, so `probe` can succeed only after an abandoned write has ended.
+        """
         if self.lease is None:
             return write()
         self._check_lease()
@@ -229,6 +256,7 @@ class Journal:
 
     @contextlib.contextmanager
     def _transaction(self) -> Iterator[Connection]:
+        """Open a transaction that is fenced by the lease, and that rolls back if its caller has abandoned it meanwhile."""
         abandoned = self._abandoned_writes
         with self._engine.begin() as connection:
             if self.lease is not None:
@@ -247,7 +275,7 @@ class Journal:
         with self._transaction() as connection:
             self._read_meta(connection)
             _metadata.create_all(connection)
-            if self._format_version < FORMAT:  # versions 1 and 2 both wrote the mark 1
+            if self._format_version < FORMAT:  # versions 1 and 2 both stored format 1
                 _write(connection, journal_migrations.migrate_rows(_load(connection)))
             _set_meta(connection, "format", str(FORMAT))
             _set_meta(connection, "boots", str(self.start_count))
@@ -271,7 +299,11 @@ class Journal:
 
     @contextlib.contextmanager
     def _read_connection(self) -> Iterator[Connection]:
-        """SQLite needs room for the index of its write-ahead log even to read, unless one connection has the file to itself."""
+        """Open a connection for reading, which is exclusive if SQLite's disk is full.
+
+        SQLite needs disk space for the index of its write-ahead log even to read, unless one connection has the file to
+        itself.
+        """
         is_exclusive = bool(self.problem) and self._sqlite_path is not None
         if is_exclusive:
             self._engine.dispose()
@@ -284,12 +316,12 @@ class Journal:
 
     @property
     def _sqlite_path(self) -> Path | None:
-        """None for a database on a server."""
+        """The SQLite file, or None for a database on a server."""
         name = self._engine.url.database
         return Path(name) if name and self._engine.dialect.name == "sqlite" else None
 
     def _is_disk_full(self, error: SQLAlchemyError) -> bool:
-        """SQLite reports some failures to grow a file as an I/O error."""
+        """Whether the error means a full disk. SQLite reports some failures to grow a file as a plain I/O error."""
         reason = describe_error(error, self._url)
         return (
             "disk is full" in reason
@@ -307,7 +339,7 @@ class Journal:
 
 
 def count_rows(url: str) -> dict[str, int]:
-    """The number of rows by table. Writes nothing, so a leader may run. ConfigError if the journal cannot be read."""
+    """Return the number of rows in each table, or raise ConfigError. It writes nothing, so a leader may be running."""
     try:
         with create_engine(url, poolclass=sql.NullPool).connect() as connection:
             existing_tables, count = sql.inspect(connection).get_table_names(), sql.select(sql.func.count())
@@ -320,9 +352,18 @@ def count_rows(url: str) -> dict[str, int]:
 
 
 def copy_journal(url: str, file: Path | str) -> dict[str, int]:
-    """Copy a journal as of one moment into a new SQLite file, or the empty journal at a URL, while a coordinator may write it.
+    """Copy a consistent snapshot of a journal, unconverted. A coordinator may keep writing to it.
 
-    Nothing is converted. Returns the number of rows by table. JournalError if that fails, FormatError if the journal is newer.
+    Args:
+        url: The source journal.
+        file: The path of a new SQLite file, or the URL of an empty journal.
+
+    Returns:
+        The number of rows in each table.
+
+    Raises:
+        JournalError: The copy has failed.
+        FormatError: The journal has a newer format.
     """
     counts, target_url = {}, file if isinstance(file, str) else f"sqlite:///{file}"
     try:
@@ -370,6 +411,7 @@ def _load(connection: Connection) -> JournalTables:
 
 
 def _write(connection: Connection, rows: Iterable[JournalRow]) -> None:
+    """Replace or delete rows in order. A row without a body deletes every row whose key begins with its key."""
     for (name, key_length, is_deletion), group in itertools.groupby(
         rows, key=lambda row: (row.table, len(row.key), row.body is None)
     ):
@@ -388,7 +430,7 @@ def _set_meta(connection: Connection, name: str, value: str) -> None:
 
 
 def _make_sqlite_durable(connection: Any, _: Any) -> None:
-    """A view that was told must be in the file after a power cut: write-ahead log, synced at every commit."""
+    """Sync the write-ahead log at every commit, because what nodes have been told must survive a power cut."""
     cursor = connection.cursor()
     cursor.execute("PRAGMA journal_mode=WAL")
     cursor.execute("PRAGMA synchronous=FULL")

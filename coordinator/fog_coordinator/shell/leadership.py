@@ -1,4 +1,4 @@
-"""The life of a coordinator's process: it stands by until it has the lease, leads until it loses it, and stands by again."""
+"""The life cycle of a coordinator's process, which alternates between standing by and leading."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ from fog_coordinator.state.wall_clock import WallClock
 log = logging.getLogger(__name__)
 
 BATCH_DELAY_S: Final = 0.02
-"""Heartbeats within this time are read together: waking up for one costs more than handling it."""
+"""Heartbeats that arrive within this time are read together, because waking up for one costs more than handling it."""
 POLL_S: Final = 0.25
-"""Between two attempts of a standby to take the lease."""
+"""The time between two attempts of a standby to take the lease."""
 
 
 def open_journal(config: CoordinatorConfig, folder: Path, lease: Lease | None = None) -> Journal:
@@ -49,10 +49,20 @@ def open_journal(config: CoordinatorConfig, folder: Path, lease: Lease | None = 
 
 
 class CoordinatorProcess:
-    """Holds what outlives a change of leader, such as the stores and the metrics pages, and runs a Service while it leads."""
+    """Holds what outlives a change of leader, such as the stores and the metrics pages.
+
+    The process is in one of two phases:
+
+    - Standing by. It is not connected to the broker, and polls the lease until it gets it.
+    - Leading. It loads the journal and runs a new Service, until it is stopped or loses the lease. In the latter case
+      it stands by again with a new Lease.
+
+    Nothing of the core is carried from one term to the next. Without PostgreSQL there is no lease, and the process
+    always leads.
+    """
 
     def __init__(self, config: CoordinatorConfig, credentials: Credentials, folder: Path) -> None:
-        """folder: of the state, which the caller has locked."""
+        """Set up the stores. `folder` is the state folder, which the caller has locked."""
         self._config, self._credentials, self._folder = config, credentials, folder
         self._inbox: Inbox[InboxItem] = Inbox()
         self._stopping = False
@@ -75,7 +85,7 @@ class CoordinatorProcess:
         self._inbox.put(stop_request)
 
     def run(self) -> int:
-        """Until `stop`. Without PostgreSQL there is no lease, and the process leads at once."""
+        """Stand by and lead in turn until `stop` is called, and return the exit code."""
         metrics = self._config.metrics
         with (
             contextlib.closing(MetricsPages(self._inbox.put).serve(metrics.host, metrics.port))
@@ -100,7 +110,7 @@ class CoordinatorProcess:
         return self._lease is None or self._lease.is_held()
 
     def _stand_by(self, lease: Lease) -> bool:
-        """Wait for the lease, off the broker. False: the process is to stop."""
+        """Wait for the lease. Return True once it is held, or False if the process must stop."""
         notify("READY=1")
         watchdog, state, due_at = WatchdogNotifier(), "standing by", time.monotonic() + POLL_S
         store_warning = (
@@ -124,6 +134,7 @@ class CoordinatorProcess:
         return False
 
     def _lead(self) -> int:
+        """Build a core from the journal, and run the service for one term."""
         config, credentials, shared_files = self._config, self._credentials, self._shared_files
         if shared_files is not None:
             shared_files.catch_up()
@@ -155,7 +166,7 @@ class CoordinatorProcess:
             return core
 
         core = make_core({} if journal.problem else journal.load())  # the service then reads what it can
-        # With a lease there is no seat: a deposed leader that reconnects would push the new one off the broker.
+        # With a lease the connection is not claimed: a deposed leader that reconnects would disconnect the new one.
         claim_topic = topics.connection_claim(config.fleet, COORDINATOR) if self._lease is None else ""
         # The queue holds a message for every node, as a new view may need.
         bus = MqttBus(

@@ -1,6 +1,7 @@
-"""The lease by which one of the coordinators that share a journal in PostgreSQL leads (ADR 69).
+"""Leader election among the coordinators that share a journal in PostgreSQL (ADR 69).
 
-Only the database's clock decides when a lease ends. The holder counts from before it asked, so it stops acting before another can begin.
+Only the database's clock decides when a lease expires. The holder measures the lease from the moment before it sent its
+request, so it stops acting before another coordinator can begin.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _LEASE: Final = sql.Table(
     sql.Column("holder", sql.String(128), primary_key=True),
     sql.Column("until", sql.DateTime(timezone=True), nullable=False),
 )
-"""One row. `holder` is its key, so the lock of `fence` keeps out a new holder, and lets the present one renew."""
+"""The table has one row. `holder` is its key, so the lock that `fence` takes blocks a new holder but not a renewal."""
 _NOW: Final = sql.func.clock_timestamp()
 _SETUP_LOCK: Final = 0x666F67
 
@@ -38,11 +39,15 @@ class LeaseLost(Refused):
 
 
 class Lease:
-    """One term of leadership, from the wait for it until `close`. It connects only when it is used."""
+    """The lease for one term of leadership, from the wait for it until `close`.
+
+    After `acquire` has succeeded, a thread renews it. If renewals fail, the lease lapses, and becomes valid again with
+    the next one that succeeds. Once another coordinator has taken it, it is lost for good.
+    """
 
     def __init__(self, url: str) -> None:
         self.name = f"{socket.gethostname()[:40]} {secrets.token_hex(8)}"
-        """Also of this holder's sessions at the database."""
+        """The holder's unique name, which also labels its database sessions."""
         self.leader = ""
         """The machine that held the lease at the last `acquire`."""
         self._url, self._valid_until, self._lost = url, 0.0, False
@@ -55,7 +60,11 @@ class Lease:
             raise unusable_journal_error(error, url) from None
 
     def acquire(self) -> bool:
-        """Take the lease if it is free, and renew it from then on. ConfigError if the database cannot be used."""
+        """Take the lease if it is free, start renewing it, and return whether that succeeded.
+
+        Raises:
+            ConfigError: The database cannot be used.
+        """
         try:
             with self._engine.connect() as connection:
                 if not sql.inspect(connection).has_table(_LEASE.name):
@@ -64,7 +73,7 @@ class Lease:
                 self.leader = holder.rpartition(" ")[0]
                 if not expired:
                     return False
-                if holder != self.name:  # one that froze inside a transaction would keep its locks
+                if holder != self.name:  # a former leader that froze inside a transaction would keep its locks
                     sessions = "pg_stat_activity WHERE application_name = :holder AND usename = current_user"
                     connection.execute(
                         sql.text(f"SELECT pg_terminate_backend(pid) FROM {sessions}"), {"holder": holder}
@@ -80,7 +89,13 @@ class Lease:
         return not self._lost and time.monotonic() < self._valid_until
 
     def problem(self) -> str | None:
-        """Why this coordinator may not act; None if it may. After a pause of the process it waits for the database's verdict. LeaseLost."""
+        """Return the reason why this coordinator may not act, or None if it may.
+
+        If the lease has lapsed, as after a pause of the process, wait briefly for the next renewal.
+
+        Raises:
+            LeaseLost: Another coordinator has taken over.
+        """
         with self._renewal_attempted:
             if not self._renewal_attempted.wait_for(
                 lambda: self.is_held() or self._lost or self._error, 3 * RENEW_INTERVAL_S
@@ -95,7 +110,11 @@ class Lease:
         )
 
     def fence(self, connection: sql.Connection) -> None:
-        """Begin a transaction with this: nobody takes over before it ends. LeaseLost if somebody has."""
+        """Block any takeover until the connection's transaction ends. Call this first in the transaction.
+
+        Raises:
+            LeaseLost: Another coordinator has taken over already.
+        """
         if not connection.scalar(
             sql.select(_LEASE.c.holder).where(_LEASE.c.holder == self.name).with_for_update(read=True, key_share=True)
         ):
@@ -103,7 +122,7 @@ class Lease:
             raise LeaseLost
 
     def close(self) -> None:
-        """Give the lease up, so that a standby need not wait for its end."""
+        """Release the lease, so that a standby need not wait for it to expire."""
         self._lost = True
         self._closed.set()
         if self._thread.ident is not None:
@@ -135,7 +154,7 @@ class Lease:
 
 
 def _create_lease_table(connection: sql.Connection) -> None:
-    """One statement, since two coordinators may start at once."""
+    """Create the table and its row in one statement, because two coordinators may start at once."""
     table = sql.schema.CreateTable(_LEASE, if_not_exists=True).compile(connection)
     row = "INSERT INTO lease SELECT 'nobody', '-infinity' WHERE NOT EXISTS (SELECT FROM lease)"
     connection.exec_driver_sql(f"DO $$ BEGIN PERFORM pg_advisory_xact_lock({_SETUP_LOCK}); {table}; {row}; END $$")

@@ -1,4 +1,8 @@
-"""The coordinator's live shell: one inbox, one thread that owns the core and performs what it wants."""
+"""The coordinator's event loop. One thread reads the inbox, owns the core, and performs the core's effects.
+
+The core holds the state and makes all decisions, but does no I/O. It returns effects instead, which describe what to
+write to the journal (the coordinator's database) and what to send.
+"""
 
 from __future__ import annotations
 
@@ -62,42 +66,66 @@ from fog_coordinator.state.leader_term import LeaderTerm
 log = logging.getLogger(__name__)
 
 PERSIST_INTERVAL_S: Final = 60.0
-"""Longest time between two writes of the counts to the journal."""
+"""The longest time between two writes of the counters to the journal."""
 SCRAPED_PERSIST_INTERVAL_S: Final = 1.0
-"""Time between two calls of Core.persist_some_counters, which decides what to write while metrics are served."""
+"""The time between two calls of `Core.persist_some_counters`, which chooses what to write while metrics are served."""
 BATCH_S: Final = 0.05
-"""Longest time for which waiting messages are handled before their rows are committed together."""
+"""The longest time for which queued messages are handled before their rows are committed together."""
 RETRY_S: Final = 2.0
-"""Time after which a write that the disk refused is tried again."""
+"""The delay before a failed write is tried again."""
 SAVED_ROUND_FIELDS: Final = ("round", "closed_at", "updates", "examples", "numbers")
-"""What the file beside a result tells of each round."""
+"""The fields of each round that go into a result's JSON file. "numbers" holds the round's metrics."""
 
 
 InboxItem = BusEvent | StopRequested | ScrapeRequest | CheckOutcome | UserListing | StoreSynced
 
 
 class Clock:
-    """The coordinator's seconds: they never jump while it runs and never go back over restarts. Unix time, unless the wall clock was ever wrong."""
+    """The coordinator's time in seconds, which never jumps while it runs and never goes back across restarts.
+
+    It equals Unix time unless the machine's wall clock has been wrong at some point.
+    """
 
     def __init__(self, latest_recorded_at: float) -> None:
-        """latest: the last time that was ever recorded."""
+        """Start at the wall clock's time, or at the latest time in the journal if that is later."""
         self._monotonic_origin = max(time.time(), latest_recorded_at) - time.monotonic()
 
     def __call__(self) -> float:
         return self._monotonic_origin + time.monotonic()
 
     def offset_s(self) -> float:
-        """The wall clock minus these seconds."""
+        """Return the wall clock's time minus the coordinator's time."""
         return time.time() - self()
 
 
 def incarnation(now: float, start_count: int) -> int:
-    """Number of this process as a sender of letters. It grows even if the count of starts was lost with the state, or went back with a copy."""
+    """Return the number by which receivers tell this process from earlier ones.
+
+    It includes the time, so it grows even if the start count was lost with the state or was reset by a restore.
+    """
     return int(now) + start_count
 
 
 class Service:
-    """The event loop of a coordinator that leads: it hands events to the core, commits its rows, and then performs its other effects."""
+    """The event loop of the leading coordinator.
+
+    It holds the core, the exchange that feeds the core, the journal, and the effects that are still to be performed.
+    Each iteration hands a batch of events to the core, runs the timers, commits the resulting journal rows in one
+    transaction, and then performs the other effects in order. The service is in one of three modes:
+
+    - Normal. It ends when a handler raises or the journal cannot be written.
+    - Faulted. A handler has raised an unexpected exception, so the core may be inconsistent. Nothing more is handled
+      until a new core has been built from the journal, at the end of the same iteration.
+    - Read-only. A journal write has failed, or the lease cannot be renewed. A core built from the journal answers read
+      requests and decides nothing. The journal is probed every RETRY_S, and a new core resumes once that succeeds.
+
+    Invariants:
+
+    - Only this thread touches the core. Other threads put items into the inbox.
+    - No effect is performed before the journal rows that precede it are durable, so a crash loses nothing that a node
+      or an operator has been told. If the commit fails, the effects are dropped together with the core.
+    - A job's result is stored before the core learns of it, and is acknowledged only after the commit.
+    """
 
     def __init__(
         self,
@@ -115,8 +143,11 @@ class Service:
         serves_metrics: bool = False,
         rabbitmq_users: RabbitMQUsers | None = None,
     ) -> None:
-        """begin: makes a core from what the journal holds, should the present one meet a fault. scraped: metrics are served.
-        check: starts a check, whose outcome comes to the inbox. offset_s: the wall clock minus `clock`."""
+        """Set up the service, in read-only mode if the journal cannot be written.
+
+        `make_core` builds a new core from the journal's tables. `start_model_check` starts a check whose outcome
+        arrives in the inbox. `offset_s` returns the wall clock's time minus `clock`.
+        """
         self._fleet, self._serves_metrics = fleet, serves_metrics
         self._core, self._journal, self._results, self._bus, self._inbox, self._clock = (
             core,
@@ -136,16 +167,17 @@ class Service:
         self._pending_effects: deque[Effect] = deque()
         self._retry_at: float | None = None
         self._journal_problem: str | None = None
-        """Why the journal takes nothing; None while it does."""
+        """The reason why the journal cannot be written, or None while it can."""
         self._unsaved_results: list[ReceivedResult] = []
         self._unshared_results: dict[str, tuple[ReceivedResult, set[str]]] = {}
-        """Job -> its result, and the digests that the shared store must have before the job ends."""
+        """Each job's result that waits for the shared store, with the digests that must be there before the job ends.
+        """
         self._uncommitted_message: Received | None = None
-        """The last message whose rows are not committed; a request is always the last of its commit."""
+        """The last message whose rows are not committed yet. A request is always the last message of its commit."""
         self._core_faulted = False
-        """The core met a fault: nothing is handled before _renew."""
+        """Whether a handler has raised. Nothing is handled until `_rebuild_core` has run."""
         self._fault_reply: SendReply | None = None
-        """Answer to the operator whose question met it."""
+        """The error reply for the operator whose request caused the fault."""
         self._stopped = False
         self._connected = False
         self._exporter = MetricsExporter(core)
@@ -158,7 +190,11 @@ class Service:
             self._rebuild_core(clock(), journal.problem)
 
     def run(self) -> int:
-        """Until SIGTERM. Jobs go on without us. 0. LeaseLost if another coordinator has taken over."""
+        """Run until asked to stop, and return the exit code 0. Jobs keep running without the coordinator.
+
+        Raises:
+            LeaseLost: Another coordinator has taken over.
+        """
         self._bus.subscribe(*inbox_filters(self._fleet), qos=1)
         if self._core.broker_users.managed and self._rabbitmq_users is None:
             self._bus.subscribe(RESPONSE_TOPIC)
@@ -175,7 +211,7 @@ class Service:
         return 0
 
     def _process_batch(self, item: InboxItem | None) -> None:
-        """Handle the item and those that wait behind it, then the timers; one commit serves them all."""
+        """Handle the item and those queued behind it, then run the timers, and commit once for all of them."""
         self._check_lease()
         started_at = now = self._clock()
         self._update_wall_clock(now)
@@ -183,7 +219,7 @@ class Service:
             self._handle(item, now)
             self._collect_effects(now)
             now = self._clock()
-            # A fault in a later message drops what waits, and only messages to nodes are sent again.
+            # A fault in a later message could drop the pending effects, and only messages to nodes are sent again.
             must_commit_now = bool(self._pending_effects) and not isinstance(
                 self._pending_effects[-1], SendToNode | JournalRecord
             )
@@ -196,7 +232,7 @@ class Service:
         self._commit_and_perform(now)
 
     def _check_lease(self) -> None:
-        """Without a valid lease, only answer questions; and not even that once the nodes obey a higher term."""
+        """Switch to read-only mode if the lease is not valid. Raise LeaseLost if the nodes also follow a higher term."""
         if (lease := self._journal.lease) is not None and (problem := lease.problem()):
             if not self._journal_problem:
                 self._pending_effects.clear()
@@ -224,7 +260,7 @@ class Service:
         if due_at is not None and due_at <= now:
             self._call_guarded(lambda: self._exchange.on_timer(now))
         if self._retry_at is not None and now >= self._retry_at:
-            self._commit_and_perform(now)  # a new core must not cost an answer
+            self._commit_and_perform(now)  # send pending replies before the core is replaced
             self._retry_failed_writes(now)
         if not self._core.disk_status.problem and (disk_problem := self._spill_folder.problem):
             self._core.disk_status, self._retry_at = DiskStatus(f"the coordinator has {disk_problem}"), now + RETRY_S
@@ -233,7 +269,7 @@ class Service:
         self._watchdog.notify_if_due(now)
 
     def _retry_failed_writes(self, now: float) -> None:
-        """Try again what the disk has refused."""
+        """Try again to store the unsaved results, or to leave read-only mode."""
         self._retry_at = None
         if not self._journal_problem:
             unsaved, self._unsaved_results, self._core.disk_status = self._unsaved_results, [], DiskStatus()
@@ -252,9 +288,11 @@ class Service:
     # -- faults --------------------------------------------------------------------------------
 
     def _call_guarded(self, action: Callable[[], None], sender: str = "") -> None:
-        """Every call of the core goes through here: a fault costs neither the process nor other jobs. sender: of a message of a node.
+        """Call into the core so that an exception ends neither the process nor other jobs.
 
-        A handler that raised may have left the core half changed. What it said is dropped, nothing more is handled, and _renew makes a new core.
+        Every call of the core goes through here. A handler that raises may leave the core half changed, so its effects
+        are dropped and nothing more is handled until `_rebuild_core` has run. `sender` is the user whose message is
+        being handled, if any.
         """
         if self._core_faulted:
             return
@@ -271,9 +309,10 @@ class Service:
             )
 
     def _rebuild_core(self, now: float, problem: str | None = None) -> None:
-        """Go on with a core from the journal, as after a crash. problem: why the journal takes nothing; the core then only answers questions.
+        """Replace the core with one built from the journal, as after a crash.
 
-        Nobody pays for the fault of an operator's question, which is answered with it.
+        `problem` is the reason why the journal cannot be written; with it the new core is read-only. A fault that an
+        operator's request caused is returned to that operator. Any other counts against its sender or its job.
         """
         old_core, readable = self._core, True
         try:
@@ -402,7 +441,10 @@ class Service:
     # -- out ---------------------------------------------------------------------------------
 
     def _commit_and_perform(self, now: float) -> None:
-        """All records in one transaction, then the other effects in order. If the journal refuses, they are dropped with their core."""
+        """Commit all pending journal records in one transaction, then perform the other effects in order.
+
+        If the commit fails, the effects are dropped and the core is replaced by a read-only one.
+        """
         self._collect_effects(now)
         records, term = (
             [effect for effect in self._pending_effects if isinstance(effect, JournalRecord)],
@@ -450,7 +492,7 @@ class Service:
                 self._exchange.on_accepted(effect)
 
     def _collect_effects(self, now: float) -> None:
-        """Results are stored at once; everything else waits its turn."""
+        """Take the exchange's effects. Results are stored at once, and the other effects are queued for the commit."""
         while effects := self._exchange.take_effects():
             for effect in effects:
                 match effect:
@@ -464,6 +506,9 @@ class Service:
                         self._pending_effects.append(effect)
 
     def _store_result(self, now: float, received: ReceivedResult, files: tuple[memoryview, ...]) -> None:
+        """Make a result durable and report that to the exchange. If the disk or the shared store is not ready, keep it
+        for later.
+        """
         result, shared_store = received.result, self._core.files.shared_store
         try:
             if shared_store is None:
@@ -517,6 +562,7 @@ class Service:
         )
 
     def _share_result(self, effect: ShareResult) -> None:
+        """Link a result's weights into the file store, from which operators download them."""
         try:
             self._results.link_into_store(effect.job, effect.round, effect.digest)
         except (OSError, ValueError) as error:
