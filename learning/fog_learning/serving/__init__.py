@@ -1,4 +1,5 @@
-"""What happens to a trained model: loading (`results/`), export to ONNX (`export/`), and answering requests (`inference/`, `runtime/`).
+"""Loading, exporting and serving trained models.
 
+`results/` loads the result of a job, `export/` converts it to ONNX, and `inference/` and `runtime/` answer requests.
 Read `inference/messages.py` first, then `runtime/backend.py`.
 """

@@ -1,4 +1,8 @@
-"""Drift: windows of rows against a node's own first ones, by a chi-squared test and a total variation. Needs numpy only."""
+"""Detects drift in the inputs and outputs of a served model. Needs only numpy.
+
+Rows are collected into windows of a fixed size. The first windows on a node form the reference. Each later window is
+compared with it, feature by feature, using a chi-squared test and the total variation distance.
+"""
 
 from __future__ import annotations
 
@@ -21,18 +25,21 @@ Array = np.ndarray[Any, Any]
 
 BINS: Final = 10
 SIGNIFICANCE_LEVEL: Final = 0.01
-"""Of all tests of a window together."""
+"""The significance level for all tests of a window together (Bonferroni correction)."""
 MIN_DISTANCE: Final = 0.15
-"""A test alone also finds differences that are too small to matter."""
+"""The total variation that a feature must exceed. The test alone also finds differences too small to matter."""
 WINDOWS_TO_CHANGE_STATE: Final = 3
-"""Windows that begin an alarm, or end it."""
+"""The number of consecutive windows that raise a drift alarm, or clear it."""
 MIN_EXPECTED_COUNT: Final = 5
 MAX_COLUMNS: Final = 256
-"""Of one tensor. Of more, evenly spaced ones are counted."""
+"""The most columns monitored per tensor. A wider tensor is sampled at evenly spaced columns."""
 
 
 def chi2_survival(statistic: float, degrees: int) -> float:
-    """Return P(X >= statistic), by the finite series for whole degrees of freedom (Abramowitz and Stegun 26.4.4, 26.4.5)."""
+    """Return P(X >= statistic) for a chi-squared distribution with integer degrees of freedom.
+
+    Uses the finite series of Abramowitz and Stegun, 26.4.4 and 26.4.5.
+    """
     if statistic <= 0 or degrees < 1:
         return 1.0
     half, odd = statistic / 2, degrees % 2
@@ -43,7 +50,7 @@ def chi2_survival(statistic: float, degrees: int) -> float:
 
 
 def compare_histograms(reference: Array, window: Array) -> tuple[float, float]:
-    """Return the p-value and the total variation of two histograms. Bins that are too rare for the test count as one."""
+    """Return the p-value and the total variation of two histograms. Bins too rare for the test are merged."""
     table = np.array([reference, window], float)
     sizes = table.sum(1, keepdims=True)
     rare = table.sum(0) * sizes.min() / sizes.sum() < MIN_EXPECTED_COUNT
@@ -55,7 +62,10 @@ def compare_histograms(reference: Array, window: Array) -> tuple[float, float]:
 
 
 def features_of(signature: Signature, inputs: Mapping[str, Array], first_output: Array) -> dict[str, Array]:
-    """Return one value for each row and feature: a float, or a category as a whole number. Times are left out, since they always drift."""
+    """Return the monitored features by name, each with one value per row: a float, or an integer for a category.
+
+    Time columns are left out, since they always drift.
+    """
     features = {}
     if is_classifier(signature):
         features["predicted class"] = first_output.argmax(1)
@@ -69,7 +79,7 @@ def features_of(signature: Signature, inputs: Mapping[str, Array], first_output:
 
 
 def _column_features(spec: TensorSpec, array: Array, columns: Sequence[ServedColumn]) -> dict[str, Array]:
-    """The mean of each channel; of a tensor without a fixed second axis, the mean of each row."""
+    """Return the mean of each channel, or of each row if the tensor has no fixed second axis. Strings are hashed."""
     width = max(1, spec.shape[1]) if len(spec.shape) > 1 else 1
     step = math.ceil(width / MAX_COLUMNS)
     sampled = array.reshape(len(array), width, -1)[:, ::step]
@@ -87,18 +97,23 @@ def _column_features(spec: TensorSpec, array: Array, columns: Sequence[ServedCol
 
 
 class DriftRecord(Struct):
-    """All of a detector that outlasts its process."""
+    """The state of a detector that survives a restart of its process."""
 
     edges: dict[str, list[float]] = {}
-    """The deciles of the first window."""
+    """The bin edges of each numeric feature, which are the deciles of the first window."""
     reference: dict[str, list[int]] = {}
     contradicting_windows: int = field(default=0, name="against")
-    """Windows in a row that contradict the state."""
+    """The number of consecutive windows whose result contradicts the current state."""
     drift_state: DriftState = field(default=DriftState(), name="shown")
 
 
 class DriftDetector:
-    """For the rows of one version on one node."""
+    """Detects drift in the rows that one version of a model receives on one node.
+
+    The first `reference_windows` windows build the reference histograms. After that the state is "steady" or
+    "drifting", and it changes only when `WINDOWS_TO_CHANGE_STATE` consecutive windows contradict it. A partly filled
+    window is not in `record`, so a restart loses it.
+    """
 
     def __init__(self, window_rows: int, reference_windows: int, record: DriftRecord | None = None) -> None:
         self.record = record or DriftRecord()
@@ -144,14 +159,14 @@ class DriftDetector:
         return differs
 
     def _histograms(self, name: str, values: Array) -> tuple[Array, Array]:
-        """(reference, window), of one length."""
+        """Return the reference histogram and the window's histogram of a feature, padded to the same length."""
         if values.dtype.kind == "f":
             finite = np.isfinite(values)
             if name not in self.record.edges:
                 sorted_values = np.sort(values[finite]) if finite.any() else np.zeros(1)
                 self.record.edges[name] = sorted_values[np.arange(1, BINS) * len(sorted_values) // BINS].tolist()
             edges = self.record.edges[name]
-            # The middle of equal edges: a constant column then has bins below and above its value.
+            # A value equal to several edges gets the middle bin, so a constant column has bins on both sides.
             values = np.where(
                 finite, (np.searchsorted(edges, values, "left") + np.searchsorted(edges, values, "right")) // 2, BINS
             )

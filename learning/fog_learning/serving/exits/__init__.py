@@ -1,4 +1,5 @@
-"""Early exit (BranchyNet, Teerapittayanon et al. 2016): the rows that training leaves out, their table, and the thresholds that follow from it.
+"""Confidence thresholds for early exit (BranchyNet, Teerapittayanon et al. 2016).
 
-Read `choice.py` first.
+`table.py` measures the exits on rows held out from training, and `choice.py` derives thresholds from those
+measurements. Read `choice.py` first.
 """

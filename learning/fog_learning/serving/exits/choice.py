@@ -1,7 +1,11 @@
-"""Thresholds of side heads for a stated accuracy, from the table of an export. Pure.
+"""Chooses the early-exit threshold that keeps the loss of accuracy within a limit. Does no I/O.
 
-The thresholds of the table are tried from the highest down, until one cannot be trusted. Since this order is fixed before any row is seen, the
-confidence of one trial is that of the whole search (fixed-sequence testing; Angelopoulos et al. 2021, "Learn then test").
+A side head is a small classifier after an inner block. A row exits there if the head's confidence reaches the
+threshold. An export's exit table records what each threshold does to held-out rows.
+
+The thresholds are tried from the highest down, until one fails. Since this order is fixed before any row is seen, the
+whole search has the confidence level of a single test (fixed-sequence testing; Angelopoulos et al. 2021, "Learn then
+test").
 """
 
 from __future__ import annotations
@@ -15,16 +19,22 @@ from fog_common.errors import ConfigError
 from fog_common.wire.serving.deployment import EarlyExit, ExitCounts, Export
 
 Z_SCORE: Final = 1.645
-"""Standard deviations of the margin: 95 %, one-sided."""
+"""The safety margin in standard deviations, for one-sided 95 % confidence."""
 MIN_TABLE_ROWS: Final = 100
-"""A table of fewer rows would tell too much of each, and promise nothing."""
+"""A table of fewer rows would reveal too much about each row, and could guarantee nothing."""
 
 
 def choose_exits(export: Export, blocks: Sequence[str] | None, max_accuracy_loss: float) -> tuple[EarlyExit, ...]:
-    """The exits behind these blocks (None: all that have a side head), in the order of the blocks, with one threshold for all.
+    """Return the early exits in block order, all with the same threshold.
 
-    most_lost: accuracy that may be lost against the export's whole model, as a ratio; it holds with 95 % confidence on rows like the held-out ones.
-    ConfigError: no such side head, no table, or a table that cannot promise so little.
+    Args:
+        export: The export, with its side heads and exit table.
+        blocks: The blocks after which rows may exit. None means all that have a side head.
+        max_accuracy_loss: The accuracy that may be lost against the full model, from 0 to 1. The bound holds with 95 %
+            confidence on rows like the held-out ones.
+
+    Raises:
+        ConfigError: A side head or the table is missing, or the table cannot guarantee so small a loss.
     """
     if not export.exits:
         raise ConfigError("the model has no side heads; train it with `model: {exits: [BLOCK]}`")
@@ -60,7 +70,11 @@ def choose_exits(export: Export, blocks: Sequence[str] | None, max_accuracy_loss
 
 
 def accuracy_loss_bounds(counts: ExitCounts, rows: int) -> list[float]:
-    """By threshold: upper confidence bound of the accuracy that is lost. Without any changed answer it is Z² / rows, as Wilson's."""
+    """Return an upper confidence bound on the lost accuracy for each threshold.
+
+    `counts.spoiled` are answers that early exit made wrong, and `counts.mended` those it made right. If no answer
+    changed, the bound is Z² / rows, as with Wilson's interval.
+    """
     pairs = zip(counts.spoiled, counts.mended, strict=True)
     return [
         (
@@ -75,12 +89,12 @@ def accuracy_loss_bounds(counts: ExitCounts, rows: int) -> list[float]:
 
 
 def exit_sets(blocks: Sequence[str]) -> list[tuple[str, ...]]:
-    """Each choice of at least one of these exits, in the order of a table."""
+    """Return every non-empty subset of these exits, in the order in which an exit table lists them."""
     return [chosen for size in range(1, len(blocks) + 1) for chosen in combinations(blocks, size)]
 
 
 def table_problem(export: Export) -> str | None:
-    """Why the table that a node has handed in cannot be one of this export; None if it can, or there is none."""
+    """Return why the exit table from a node is invalid for this export, or None if it is valid or absent."""
     table = export.exit_table
     if table is None:
         return None

@@ -1,4 +1,4 @@
-"""The table of an export's side heads: where held-out rows end at each threshold, and which answers that changes."""
+"""Builds an export's exit table: where held-out rows exit at each threshold, and how many answers that changes."""
 
 from __future__ import annotations
 
@@ -16,14 +16,18 @@ THRESHOLDS: Final = (0.9999, 0.9995, 0.999, 0.998, 0.995, 0.99, *(percent / 100 
 
 
 def exit_indices(confidences: Sequence[Array], threshold: float) -> Array:
-    """(rows,): the place of the first side head that is sure enough of each row; their number if none is."""
+    """Return for each row the index of the first side head that is confident enough, or the head count if none is."""
     return np.asarray(
         np.stack([*(each >= threshold for each in confidences), np.ones(len(confidences[0]), bool)]).argmax(0)
     )
 
 
 def exit_table(head_scores: Mapping[str, Array], full_scores: Array, labels: Array) -> ExitTable:
-    """heads: block -> (rows, classes) scores of its side head, in order. whole: those of the model. labels: (rows,)."""
+    """Count exits and changed answers for every subset of side heads at every threshold.
+
+    `head_scores` maps each block, in order, to its side head's (rows, classes) scores. `full_scores` are the full
+    model's scores, and `labels` has one class per row.
+    """
     confidences = {name: confidence(scores) for name, scores in head_scores.items()}
     head_correct, full_correct = (
         {name: scores.argmax(1) == labels for name, scores in head_scores.items()},

@@ -1,4 +1,7 @@
-"""The tensors of requests and answers as numpy arrays, and the check of their values. BYTES is an array of `str` objects."""
+"""Converts request and answer tensors to and from numpy arrays, and validates their values.
+
+A BYTES tensor becomes an array of `str` objects.
+"""
 
 from __future__ import annotations
 
@@ -15,18 +18,18 @@ from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.messages import InferTensor, pack_texts, unpack_texts
 
 MAX_TIMESTAMP_S: Final = 1e11
-"""Times beyond it, the year 5138, are in a smaller unit than seconds."""
+"""A larger timestamp would be after the year 5138, so it must be in a smaller unit than seconds."""
 
 
 def tensor_array(tensor: InferTensor) -> NDArray[Any]:
-    """Of a tensor that was checked; a view of its data unless it holds strings."""
+    """Return a validated tensor as an array, which is a view of its data unless it holds strings."""
     if tensor.datatype == "BYTES":
         return np.array(unpack_texts(tensor.data, prod(tensor.shape)), object).reshape(tensor.shape)
     return np.ndarray(tensor.shape, DTYPES[tensor.datatype], tensor.data)
 
 
 def array_tensor(spec: TensorSpec, array: NDArray[Any]) -> InferTensor:
-    """array: of the datatype of `spec`."""
+    """Return an array as a tensor. The array must already have the datatype of `spec`."""
     return InferTensor(
         spec.name, spec.datatype, array.shape, pack_texts(array.flat) if spec.datatype == "BYTES" else array.tobytes()
     )
@@ -37,7 +40,10 @@ def has_nan(array: NDArray[Any]) -> bool:
 
 
 def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str | None:
-    """Why the model does not take the values of this input, without one of them; None if it does. array: of the input's shape."""
+    """Return why the model rejects the values of this input, or None.
+
+    The message quotes no value. The array must already have the input's shape.
+    """
     if (declared := signature.declared_input) and _has_unscaled_row(array, *declared.value_range):
         low, high = declared.value_range
         return (
@@ -58,7 +64,10 @@ def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str 
 
 
 def _has_unscaled_row(array: NDArray[Any], low: float, high: float) -> bool:
-    """Whether a row has whole numbers well beyond the range, as raw pixels or samples have. Made-up noise has fractions."""
+    """Whether a row holds only integers and goes well beyond the range, as raw pixels or audio samples do.
+
+    Synthetic noise has fractions, so it passes.
+    """
     rows = array.reshape(len(array), -1)
     out_of_range_rows = rows[np.isfinite(peaks := rows.max(1)) & (peaks > high + (high - low))]
     return bool((out_of_range_rows == out_of_range_rows.round()).all(1).any())

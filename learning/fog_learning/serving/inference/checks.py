@@ -1,4 +1,7 @@
-"""Checks of tensors against a model's signature, without a look at their values. Pure."""
+"""Validates the names, shapes and types of request tensors against a model's signature. Does no I/O.
+
+The values are checked in `arrays.py`. A free axis is one of variable length, written -1 in a shape.
+"""
 
 from __future__ import annotations
 
@@ -36,20 +39,20 @@ DTYPES: Final[dict[Datatype, str]] = {
     "FP64": "<f8",
     "BYTES": "|O",
 }
-"""As numpy names them."""
+"""The numpy dtype for each datatype."""
 ITEM_BYTES: Final = {
     datatype: LENGTH_BYTES if datatype == "BYTES" else int(dtype[2]) for datatype, dtype in DTYPES.items()
 }
-"""Of BYTES, the least."""
+"""The size of one value. For BYTES it is the minimum, the size of the length prefix."""
 MAX_MEDIA_ITEMS: Final = 256
-"""Files or texts of one request."""
+"""The most files or texts in one request."""
 IMAGE_MAGIC_BYTES: Final = (b"\xff\xd8\xff", b"\x89PNG")
 FILE_MAGIC_BYTES: Final = (*IMAGE_MAGIC_BYTES, b"RIFF", b"RF64")
 HOW_TO_DECLARE: Final = "to send files, give a Learner `image` or `sound`, or push an ONNX file with --image or --sound; see `fogctl docs photos-and-sound`"
 
 
 def request_problem(request: InferRequest, signature: Signature) -> str | None:
-    """Why the model cannot take the request, for a person; None if it can."""
+    """Return a message that tells the user why the model cannot take the request, or None if it can."""
     if is_media(request.inputs, signature):
         return _media_problem(request.inputs[0], signature) or _outputs_problem(request, signature)
     tensors_by_name, padded = {tensor.name: tensor for tensor in request.inputs}, bool(signature.length_outputs)
@@ -77,7 +80,7 @@ def request_problem(request: InferRequest, signature: Signature) -> str | None:
 
 
 def is_media(inputs: Sequence[InferTensor], signature: Signature) -> bool:
-    """Whether a request has files or texts, under any name, of which the node makes the model's numbers."""
+    """Whether a request holds files or texts, under any input name, that the node must decode for the model."""
     return signature.takes_media and len(inputs) == 1 and inputs[0].datatype == "BYTES"
 
 
@@ -118,7 +121,7 @@ def _tensor_problem(tensor: InferTensor, spec: TensorSpec) -> str | None:
 
 
 def data_problem(tensor: InferTensor) -> str | None:
-    """Why the data is not that of the tensor's shape and datatype, as the end of a sentence; None if it is."""
+    """Return why the data does not match the tensor's shape and datatype, as the end of a sentence, or None."""
     if tensor.datatype == "BYTES":
         try:
             unpack_texts(tensor.data, prod(tensor.shape))
@@ -155,7 +158,7 @@ def has_independent_rows(signature: Signature) -> bool:
 
 
 def labelling_problem(signature: Signature) -> str | None:
-    """Why the requests of a model cannot be captured and labelled; None if they can."""
+    """Return why a model's requests cannot be captured and labelled, or None if they can."""
     if not is_classifier(signature):
         return "labels need a classifier with named classes (a Learner names them in its attribute `classes`)"
     if not has_independent_rows(signature) or (has_free_axes(signature) and not signature.text):

@@ -1,4 +1,8 @@
-"""Check what a user declares of a model's input, and complete it from the input's shape. Pure. All errors are ConfigError, and name the key."""
+"""Validates a user's declaration that a model takes an image or a sound. Does no I/O.
+
+A declaration says how a file is preprocessed into the model's input. Keys that the user leaves out are inferred from
+the input's shape and type. All errors are ConfigError, and name the key.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ _Keys = TypeVar("_Keys")
 
 
 class ImageKeys(Struct, frozen=True, forbid_unknown_fields=True):
-    """What a user may write. None: the input's shape or type tells it, or it is an error to leave it out."""
+    """The keys of an image declaration. A key left at None is inferred from the input, or else is an error."""
 
     scale: tuple[Finite, Finite] | None = None
     mean: Finite | tuple[Finite, ...] = ()
@@ -49,7 +53,16 @@ class SoundKeys(Struct, frozen=True, forbid_unknown_fields=True):
 def declared_input(
     kind: str, keys: Any, inputs: tuple[TensorSpec, ...]
 ) -> tuple[DeclaredImage | SoundInput, TensorSpec]:
-    """Return the complete declaration, and the model's input with the sizes that it gives to free axes. kind: "image" or "sound"."""
+    """Validate and complete a declaration.
+
+    Args:
+        kind: "image" or "sound".
+        keys: The declaration as the user wrote it.
+        inputs: The model's inputs, of which there must be exactly one.
+
+    Returns:
+        The complete declaration, and the model's input with the declared sizes in place of its free axes.
+    """
     if len(inputs) != 1:
         raise ConfigError(
             f"{kind}: a file can only become a model's one input, and this model has {', '.join(spec.name for spec in inputs)}"
@@ -119,7 +132,10 @@ def _declare_image(raw_keys: Any, spec: TensorSpec) -> tuple[DeclaredImage, tupl
 
 
 def _image_axes(keys: ImageKeys, spec: TensorSpec) -> tuple[Literal[1, 3], tuple[int, int], bool]:
-    """(channels, size, whether the channels are last). A row is an image with channels, a grey one without that axis, or either made flat."""
+    """Return the number of channels, the size, and whether the channels come last.
+
+    A row may be an image with a channel axis, a grey image without one, or either of these flattened.
+    """
     row_shape, size = spec.shape[1:], _as_pair(keys.size)
     if len(row_shape) > 3:
         raise ConfigError(f"image: {_describe_input(spec)}, which has too many axes for images")
@@ -162,7 +178,7 @@ def _image_axes(keys: ImageKeys, spec: TensorSpec) -> tuple[Literal[1, 3], tuple
 def _image_scale(
     keys: ImageKeys, spec: TensorSpec, channels: int
 ) -> tuple[tuple[float, float], tuple[float, ...], tuple[float, ...]]:
-    """(scale, mean, std), the last two for each channel."""
+    """Return the pixel range, and the mean and std of each channel."""
     low, high = scale = keys.scale or PIXEL_RANGE
     if low >= high:
         raise ConfigError(

@@ -1,4 +1,4 @@
-"""The image files, recordings or texts of a request as the numbers that its model takes."""
+"""Decodes the image files, recordings or texts in a request into the model's input arrays."""
 
 from __future__ import annotations
 
@@ -20,15 +20,18 @@ from fog_learning.serving.inference.messages import InferTensor, unpack_bytes, u
 
 IMAGE_FORMATS: Final = ("JPEG", "PNG")
 MAX_PIXELS: Final = 25_000_000
-"""As in fog_learning.data.images.pixels. Decoding takes 4 bytes for each."""
+"""The most pixels in a request's image (see `fog_learning.data.images.pixels`). Decoding takes 4 bytes for each."""
 MAX_SOUND_BYTES: Final = 1 << 30
-"""Of a file that a client reads."""
+"""The largest sound file that a client reads."""
 
 
 def media_rows(
     tensor: InferTensor, signature: Signature, tokenizer: TextTokenizer | None, is_cancelled: Callable[[], bool] = bool
 ) -> NDArray[Any]:
-    """tensor: was checked. given_up: is asked before each file. DataError, which quotes nothing of the input."""
+    """Decode the files or texts of a validated tensor into one row each.
+
+    `is_cancelled` is called before each file. Raises DataError, whose message quotes nothing of the input.
+    """
     count, spec, noun = tensor.shape[0], signature.inputs[0], signature.media_noun
     if tokenizer is not None:
         texts = unpack_texts(tensor.data, count)
@@ -49,7 +52,11 @@ def media_rows(
 
 
 def file_rows(sources: list[Path | bytes], signature: Signature, index_offset: int = 0) -> NDArray[Any]:
-    """As `media_rows`, for the caller's own files, which may be larger and in any format of Pillow. before: files that came earlier. DataError."""
+    """Decode the caller's own files into one row each. Raises DataError.
+
+    Unlike in a request, images may be larger and in any format that Pillow reads. `index_offset` is the number of
+    earlier files, for numbering them in errors.
+    """
     spec = signature.inputs[0]
     rows = np.empty((len(sources), *spec.shape[1:]), DTYPES[spec.datatype])
     for index, source in enumerate(sources):
@@ -63,7 +70,7 @@ def file_rows(sources: list[Path | bytes], signature: Signature, index_offset: i
 
 
 def read_sound_file(file: Path) -> bytes:
-    """Raises BadSound."""
+    """Return a file's bytes. Raises BadSound if it is too large or cannot be read."""
     try:
         if file.stat().st_size > MAX_SOUND_BYTES:
             raise BadSound(f"has more than {MAX_SOUND_BYTES >> 20} MB; cut out the part that matters")
@@ -86,7 +93,7 @@ def _decode_file(source: Path | bytes, signature: Signature, *image_limits: Any)
 
 
 def scaled_pixels(pixels: NDArray[Any], image: DeclaredImage) -> NDArray[Any]:
-    """Turn RGB or grey bytes of `image.shape` into the model's values and order of axes, in float32 and in the steps of torchvision."""
+    """Convert RGB or grey bytes of `image.shape` to the model's scale and axis order, in float32 as torchvision does."""
     low, high = image.scale
     values: NDArray[Any] = (pixels[::-1] if image.bgr else pixels).astype(np.float32) / np.float32(
         255 / (high - low)

@@ -1,6 +1,7 @@
-"""A request for inference and its two possible ends, the same over HTTP and over the bus (ADR 32).
+"""The inference request and its two possible replies, an answer or a refusal (ADR 32).
 
-Each may arrive twice, late or never: a requester takes the first end that has the id and the digest of its request.
+They are the same over HTTP and over the bus. Each may arrive twice, late or never, so a client takes the first reply
+that has the id and the digest of its request.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ from fog_common.wire.types import (
 
 LENGTH_BYTES: Final = 4
 MAX_TEXTS: Final = 100_000
-"""Of one input. Each becomes an object, and is checked on the thread of the state machines."""
+"""The most strings in one input. Each becomes a Python object, and is checked on the state machines' thread."""
 
 
 def pack_texts(texts: Iterable[str]) -> bytes:
-    """UnicodeError for a lone surrogate."""
+    """Encode strings as UTF-8, each after its length. Raises UnicodeError for a lone surrogate."""
     return pack_bytes(map(str.encode, texts))
 
 
@@ -39,7 +40,7 @@ def pack_bytes(values: Iterable[bytes]) -> bytes:
 
 
 def unpack_texts(data: bytes, count: int) -> list[str]:
-    """ValueError, without a value in it, unless the data is exactly `count` strings."""
+    """Decode exactly `count` strings. Otherwise raise ValueError, whose message quotes no value."""
     try:
         return [text.decode() for text in unpack_bytes(data, count)]
     except UnicodeError:
@@ -47,7 +48,7 @@ def unpack_texts(data: bytes, count: int) -> list[str]:
 
 
 def unpack_bytes(data: bytes, count: int) -> list[bytes]:
-    """The same for strings of any bytes."""
+    """Split the data into exactly `count` length-prefixed byte strings, or raise ValueError."""
     texts: list[bytes] = []
     end = 0
     while len(texts) < count and (start := end + LENGTH_BYTES) <= len(data):
@@ -59,7 +60,7 @@ def unpack_bytes(data: bytes, count: int) -> list[bytes]:
 
 
 MAX_TENSOR_BYTES: Final = 32 << 20
-"""Of all tensors of a request, and of an answer. A job may allow less."""
+"""The limit on all tensors of a request together, and on those of an answer. A job may set a lower one."""
 
 RefusalReason = Literal["bad_input", "not_found", "too_large", "not_ready", "queue_full", "deadline", "failed"]
 HTTP_STATUS: Final[dict[RefusalReason, int]] = {
@@ -71,11 +72,15 @@ HTTP_STATUS: Final[dict[RefusalReason, int]] = {
     "queue_full": 503,
     "deadline": 504,
 }
-"""Reason -> status of HTTP."""
+"""The HTTP status for each reason of a refusal."""
 
 
 class InferTensor(Struct, frozen=True, gc=False):
-    """data: the values in row-major order, little endian; BOOL takes a byte, and BYTES is as `texts` writes it."""
+    """A named tensor in a request or an answer.
+
+    `data` holds the values in row-major order, little endian. A BOOL takes one byte, and BYTES are laid out as
+    `pack_texts` writes them.
+    """
 
     name: ShortStr
     datatype: Datatype
@@ -83,7 +88,7 @@ class InferTensor(Struct, frozen=True, gc=False):
     data: Annotated[bytes, Meta(max_length=MAX_TENSOR_BYTES)]
 
     def __repr__(self) -> str:
-        """Without the values, which no log may contain."""
+        """Describe the tensor without its values, which no log may contain."""
         return f"InferTensor({self.name!r}, {self.datatype}, {list(self.shape)})"
 
 
@@ -91,25 +96,28 @@ InferTensors = Annotated[tuple[InferTensor, ...], Meta(max_length=MAX_ITEMS)]
 
 
 class InferRequest(Struct, frozen=True, tag="InferRequest", gc=False):
-    """Requester -> a task that serves."""
+    """A client's request to a serving task."""
 
     inputs: InferTensors
     id: ShortStr = ""
-    """A repeat with the same id and digest gets the same answer, while the node remembers it; '': none is remembered."""
+    """A retry with the same id and digest gets the same answer while it is cached. An empty id turns that off."""
     version: NonNegativeInt = 0
-    """0: the one that answers."""
+    """The version of the model to use. 0 means the active one."""
     outputs: ShortStrs = ()
-    """Names of the outputs to return, in this order; (): all."""
+    """The names of the outputs to return, in this order. If empty, all are returned."""
     deadline_s: NonNegativeFloat = 0.0
-    """From its arrival at the node; 0: the job's, which is also the longest."""
+    """Seconds from arrival at the node. 0 means the job's deadline, which is also the maximum."""
 
     def digest(self) -> str:
-        """BLAKE3 of all that decides the answer."""
+        """Return the BLAKE3 hash of everything that determines the answer."""
         return str(blake3(msgspec.msgpack.encode((self.inputs, self.version, self.outputs))).hexdigest())
 
 
 class InferAnswer(Struct, frozen=True, tag="InferAnswer", gc=False):
-    """id, digest: of the request; '' for one without an id. version: that computed the outputs."""
+    """The outputs for a request, and the `version` that computed them.
+
+    `id` and `digest` are those of the request, and are empty if it had no id.
+    """
 
     outputs: InferTensors
     version: NonNegativeInt
@@ -117,11 +125,15 @@ class InferAnswer(Struct, frozen=True, tag="InferAnswer", gc=False):
     digest: HashOrNone = ""
     queue_s: NonNegativeFloat = 0.0
     compute_s: NonNegativeFloat = 0.0
-    """Until its batch began, and of that batch; both 0 for a remembered answer."""
+    """How long the batch ran, after the request had waited `queue_s`. Both are 0 for a cached answer."""
 
 
 class InferRefusal(Struct, frozen=True, tag="InferRefusal", gc=False):
-    """why: for a person, without values of the inputs. id, digest: as in InferAnswer."""
+    """The reply to a request that was not answered.
+
+    `detail` (`why` on the wire) explains it to the user, and quotes no input values. `id` and `digest` identify the
+    request as in InferAnswer.
+    """
 
     reason: RefusalReason
     detail: Text = field(name="why")

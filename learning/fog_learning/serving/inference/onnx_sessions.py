@@ -16,7 +16,7 @@ from fog_common.wire.text import printable
 from fog_learning.serving.inference.session import BadRun, Feed, Terminable
 
 LOG_LEVEL_FATAL: Final = 4
-"""Level of the runtime's own log, whose errors may quote inputs."""
+"""The runtime logs only at this level, because its error messages may quote inputs."""
 _FAILED_OPERATOR: Final = re.compile(r"while running (\w+) node\. Name:'([^']*)'")
 """Type and name of the operator in an error of the runtime."""
 RUNTIME_NAMES: Final = {
@@ -27,14 +27,17 @@ RUNTIME_NAMES: Final = {
 
 
 def built_providers() -> list[str]:
-    """The accelerators that this build of the runtime knows. Their drivers and devices may be missing."""
+    """Return the accelerators that the runtime was built with. Their drivers and devices may still be missing."""
     return [
         name for name, runtime_name in RUNTIME_NAMES.items() if runtime_name in onnxruntime.get_available_providers()
     ]
 
 
 def session_options(threads: int, memory_bytes: int = 0) -> Any:
-    """Of a session that reads no other file and logs nothing. memory_bytes: most that its tensors may take; 0: any."""
+    """Return the options for a session that reads no other file and logs nothing.
+
+    `memory_bytes` limits the memory of its tensors, and 0 means no limit.
+    """
     onnxruntime.set_default_logger_severity(LOG_LEVEL_FATAL)
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads, options.inter_op_num_threads, options.log_severity_level = threads, 1, LOG_LEVEL_FATAL
@@ -47,7 +50,8 @@ def session_options(threads: int, memory_bytes: int = 0) -> Any:
         cpu = onnxruntime.OrtMemoryInfo(
             "Cpu", onnxruntime.OrtAllocatorType.ORT_ARENA_ALLOCATOR, 0, onnxruntime.OrtMemType.DEFAULT
         )
-        # One region, so that runs of changing sizes do not fragment it; pages count once they are used. Earlier sessions keep their arenas.
+        # The arena is one region, so that runs of changing sizes do not fragment it. Its pages count only once they
+        # are used. Earlier sessions keep their arenas.
         onnxruntime.create_and_register_allocator(
             cpu, onnxruntime.OrtArenaCfg(memory_bytes, 0, min(memory_bytes, 1 << 30), 1 << 20)
         )
@@ -59,7 +63,10 @@ def session_options(threads: int, memory_bytes: int = 0) -> Any:
 def runtime_session(
     content: bytes, threads: int = 1, memory_bytes: int = 0, *, options: Any = None, providers: Sequence[Any] = ()
 ) -> Any:
-    """An InferenceSession with `session_options`, unless others are given. providers: before the CPU's. Errors are the runtime's."""
+    """Open an InferenceSession, with `session_options` unless `options` are given.
+
+    `providers` take priority over the CPU. The runtime's errors propagate.
+    """
     options = options or session_options(threads, memory_bytes)
     session = onnxruntime.InferenceSession(
         content, options, [*providers, "CPUExecutionProvider"], enable_fallback=0, read_config_from_model=0
@@ -69,11 +76,13 @@ def runtime_session(
 
 
 class CpuGraph:
+    """A Runnable on the CPU. If `modelled_s` is given, `seconds` returns it instead of timing a run."""
+
     def __init__(self, session: Any, modelled_s: float | None = None) -> None:
         self._session, self._modelled_s = session, modelled_s
 
     def metadata(self, key: str) -> str:
-        """An entry of the file's metadata; '' without it."""
+        """Return an entry of the file's metadata, or an empty string if it is missing."""
         return str(self._session.get_modelmeta().custom_metadata_map.get(key, ""))
 
     def options(self) -> Terminable:
@@ -95,7 +104,7 @@ class CpuGraph:
         return arrays
 
     def seconds(self, outputs: list[str], feed: Feed) -> float:
-        """Of this thread, so that waiting for a core or for the interpreter does not count."""
+        """Return this thread's CPU time for one run, so that waiting for a core or for the GIL does not count."""
         if self._modelled_s is not None:
             return self._modelled_s
         started_at = time.thread_time()

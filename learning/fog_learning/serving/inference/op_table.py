@@ -1,17 +1,18 @@
-"""The ops of serving. Each takes an `argument` and gives a `result` (the command RunOpOnMessage). Pure.
+"""Declares the ops of serving. A task runs one with RunOpOnMessage, passing an `argument` and getting a `result`.
 
 | op          | refs            | argument               | outputs | result                            |
 |-------------|-----------------|------------------------|---------|-----------------------------------|
 | load        |                 | Release                | session | why it cannot run, or ''          |
 | infer       | session         | inputs of each request |         | outputs or InferRefusal, for each |
 | decode      |                 | Signature, inputs      |         | pixels or InferRefusal, for each  |
-| shadow      | active, standby | ShadowRequest            |         | ShadowResult                      |
+| shadow      | active, standby | ShadowRequest          |         | ShadowResult                      |
 | load_blocks |                 | Release                | session | why they cannot run, or ''        |
-| advance     | session         | lists of PackedRows    |         | an Advance for each list          |
+| advance     | session         | lists of PackedRows    |         | an AdvanceResult for each list    |
 | time_blocks | session         | number of runs         |         |                                   |
 
 `interrupt` takes a session and the number of a batch, and ends that batch before its next operator.
-A model's errors are results, and never raised: the worker logs what is raised, and a runtime's message may quote an input.
+A model's errors are returned as results and never raised, because the worker logs exceptions and a runtime's message
+may quote an input.
 """
 
 from __future__ import annotations
@@ -40,19 +41,19 @@ class ShadowRequest(Struct, frozen=True):
 
 class ShadowResult(Struct, frozen=True):
     agreed: float
-    """Share of the request's rows, 0 to 1."""
+    """The fraction of the request's rows on which the versions agree."""
     active_s: float | None
     standby_s: float | None
-    """CPU seconds; None: the version has failed."""
+    """The CPU seconds of one run, like `active_s`. None means that the version failed."""
 
 
 class AdvanceResult(Struct, frozen=True, gc=False):
-    """Rows behind the blocks of one node."""
+    """The outcomes of rows after one node's blocks, and the activations of those still pending."""
 
     outcomes: RowOutcomes
     pending_rows: PackedRows
     byte_inputs: bool | None = None
-    """As in SplitState; None: they were not looked at."""
+    """Whether the inputs can be sent as bytes without loss, or None if that was not checked."""
 
 
 def _flops(work: Workload, params: Arguments) -> float:

@@ -1,4 +1,4 @@
-"""A small, even sample of the requests that a task has answered. Pure."""
+"""Keeps a small uniform sample of the requests that a task has answered. Does no I/O."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from fog_learning.serving.inference.messages import InferTensors, tensor_bytes
 
 MAX_SAMPLED_REQUESTS: Final = 4096
 MAX_SAMPLE_BYTES: Final = 8 << 20
-"""A single request may be larger."""
+"""The size limit of the sample. One request is kept even if it alone is larger."""
 MAX_IDS: Final = 20_000
 
 
@@ -22,22 +22,24 @@ class AnsweredRequest(Struct, frozen=True, gc=False):
 
     version: int
     device: str
-    """That has asked over MQTT; '' for any other client."""
+    """The device that sent the request over MQTT, or an empty string for any other client."""
     id: str
     inputs: InferTensors
     outputs: InferTensors
 
 
 class RequestSample(Struct):
+    """A reservoir sample. Each request gets a pseudo-random priority, and those with the highest are kept."""
+
     max_requests: int = field(default=0, name="most")
     serial: int = 0
     heap: list[tuple[int, int, int, AnsweredRequest]] = field(default=[], name="kept")
     """A heap of (priority, serial, bytes, request)."""
     size_bytes: int = 0
     evicted_priority: int = field(default=-1, name="least")
-    """The highest priority that has given way."""
+    """The highest priority evicted so far. A new request must exceed it."""
     ids: dict[tuple[str, str], int] = {}
-    """(device, id) -> the serial of the newest such request, kept or not."""
+    """The serial number of the newest request for each (device, id), whether it was kept or not."""
 
     def offer(self, version: int, device: str, id: str, inputs: InferTensors, outputs: InferTensors) -> None:
         self.serial += 1
@@ -54,7 +56,7 @@ class RequestSample(Struct):
                 self.size_bytes -= size
 
     def requests(self, version: int) -> list[AnsweredRequest]:
-        """Return those of a version, oldest first. One whose id a newer request has used again has none."""
+        """Return a version's sampled requests, oldest first. An id that a newer request has reused is cleared."""
         of_version = sorted((serial, each) for _, serial, _, each in self.heap if each.version == version)
         return [
             each if self.ids.get((each.device, each.id)) == serial else replace(each, id="")
@@ -63,7 +65,10 @@ class RequestSample(Struct):
 
 
 def _hash_priority(serial: int) -> int:
-    """A distinct number without a pattern, so that sensors which always ask in one order all have their turn. The factors are SplitMix64's."""
+    """Hash a serial number to a distinct priority, using the multipliers of SplitMix64.
+
+    The priorities have no pattern, so sensors that always send in the same order are all sampled.
+    """
     value = serial * 0x9E3779B97F4A7C15 % (1 << 64)
     return (value ^ value >> 30) * 0xBF58476D1CE4E5B9 % (1 << 64)
 

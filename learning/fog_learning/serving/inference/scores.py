@@ -1,4 +1,4 @@
-"""What the first output of a classifier says. Needs numpy only."""
+"""Converts a classifier's scores to probabilities and confidences. Needs only numpy."""
 
 from __future__ import annotations
 
@@ -18,13 +18,16 @@ def are_probabilities(scores: NDArray[Any]) -> bool:
 
 
 def class_probabilities(scores: NDArray[Any], declared: bool | UnsetType) -> NDArray[Any]:
-    """The probabilities for (rows, classes) scores, in float64. given: as `Signature.probabilities`; if UNSET, the values tell."""
+    """Return float64 probabilities for (rows, classes) scores.
+
+    `declared` says whether the scores are probabilities already. If it is UNSET, that is inferred from the values.
+    """
     is_probabilities = are_probabilities(scores) if declared is UNSET else declared
     return scores.astype(float) if is_probabilities else softmax(scores)
 
 
 def softmax(scores: NDArray[Any]) -> NDArray[Any]:
-    """Of each row of (rows, classes), in float64. Logarithms of probabilities give those probabilities."""
+    """Return the float64 softmax of each row. Log-probabilities give back the probabilities."""
     with np.errstate(all="ignore"):
         exponentials = np.exp(scores.astype(float) - scores.max(1, keepdims=True))
         probabilities: NDArray[Any] = exponentials / exponentials.sum(1, keepdims=True)
@@ -32,6 +35,9 @@ def softmax(scores: NDArray[Any]) -> NDArray[Any]:
 
 
 def confidence(scores: NDArray[Any]) -> NDArray[Any]:
-    """(rows,): how sure a side head is, as the largest value of the softmax of (rows, classes) scores; NaN for a row with NaN or infinity as its largest."""
+    """Return the largest softmax probability of each row of (rows, classes) scores.
+
+    The result is NaN for a row whose largest score is NaN or infinite.
+    """
     with np.errstate(invalid="ignore"):
         return np.asarray(1 / np.exp(scores.astype(np.float64) - scores.max(1, keepdims=True)).sum(1))

@@ -1,4 +1,8 @@
-"""Neighbouring blocks of a model as one session, with their side heads; and rows as they travel."""
+"""Runs one segment of a split model, and encodes rows for sending between nodes.
+
+A segment is a range of consecutive blocks. A block may have a side head, a small classifier at which confident rows
+exit early. The entry is the node that receives the requests.
+"""
 
 from __future__ import annotations
 
@@ -34,13 +38,19 @@ from fog_learning.serving.inference.split_settings import tensor_before
 
 Rows = NDArray[Any]
 MAX_FUSED_BYTES: Final = 1 << 20
-"""Blocks of this size together run as one graph, because each further run costs as much as a small block. Larger ones stay apart, to be shared."""
+"""Blocks up to this total size are fused into one graph, because each extra run costs as much as a small block.
+
+Larger blocks stay separate, so that sessions can share them.
+"""
 MAX_FUSED_MODEL_BYTES: Final = 16 << 20
-"""The same for all blocks of a model, of which a node has one session at most: between two graphs the runtime reorders each picture."""
+"""The limit for fusing when the segment is the full model, of which a node has at most one session.
+
+Fusing pays because the runtime reorders each image's layout between two graphs.
+"""
 
 
 class SegmentOutput(NamedTuple):
-    """Rows behind a segment: the end of each, the scores of those that have one, and the activations of the others."""
+    """A segment's output: each row's status, the scores of finished rows, and the activations of pending rows."""
 
     statuses: NDArray[np.uint8]
     scores: Rows
@@ -56,7 +66,7 @@ class _Block(NamedTuple):
 
 
 class BlockGraphs:
-    """A Runnable of blocks. Its `run` is of use only if they reach the model's output."""
+    """The graphs of a segment as one Runnable. `run` is useful only if the segment ends at the model's output."""
 
     def __init__(
         self,
@@ -65,7 +75,11 @@ class BlockGraphs:
         open_graph: Callable[[Export], Runnable],
         open_fused: Callable[[Export, Sequence[StoredFile]], Runnable | None],
     ) -> None:
-        """opened: the graph in `fused` of an export that describes one block or side head. as_one: that of several blocks, if they have one."""
+        """Open the graphs of these blocks and of their enabled side heads.
+
+        `open_graph` opens an Export that describes one block or side head. `open_fused` opens several block files as
+        one graph, or returns None if it cannot.
+        """
         export, thresholds = release.export, {each.block: each.threshold for each in release.exits}
         self.scores_spec, self.output_spec = export.signature.outputs[0], tensor_before(export, blocks.stop)
         self._reaches_output, self._is_classifier = blocks.stop == len(export.borders), bool(export.signature.classes)
@@ -119,7 +133,7 @@ class BlockGraphs:
         return [output.scores]
 
     def seconds(self, outputs: list[str], feed: Feed) -> float:
-        """Of all blocks, as if no row ended early."""
+        """Return the CPU seconds of all blocks, as if no row exited early."""
         (rows, extra_inputs), total_s = self._split_feed(feed), 0.0
         for block in self._blocks:
             feed, extra_inputs = {block.input_spec.name: rows, **extra_inputs}, {}
@@ -128,7 +142,10 @@ class BlockGraphs:
         return total_s
 
     def advance(self, rows: Rows, extra_inputs: Feed, options: Terminable | None = None) -> SegmentOutput:
-        """further: inputs of the first block beside the rows. BadRun, or an error of the runtime."""
+        """Run rows through the blocks, taking out those that exit early.
+
+        `extra_inputs` go to the first block only. Raises BadRun or an error of the runtime.
+        """
         if self._has_no_exits:
             return self._advance_without_exits(rows, extra_inputs, options)
         statuses = np.zeros(len(rows), np.uint8)
@@ -162,7 +179,7 @@ class BlockGraphs:
         return SegmentOutput(statuses, scores, self.empty_rows())
 
     def _advance_without_exits(self, rows: Rows, extra_inputs: Feed, options: Terminable | None) -> SegmentOutput:
-        """As `advance`, without side heads."""
+        """Do the work of `advance` for a segment without side heads."""
         count = len(rows)
         for block in self._blocks:
             rows, extra_inputs = (
@@ -196,7 +213,11 @@ class _NoOptions:
 
 
 class SegmentSession(ModelSession):
-    """Blocks of a version; none at an entry that only passes its inputs on. With all blocks it is a ModelSession like that of the whole file."""
+    """A session for a range of a version's blocks.
+
+    The range is empty on an entry that only forwards its inputs. With all blocks, it behaves like the ModelSession of
+    the full model.
+    """
 
     def __init__(self, graphs: BlockGraphs, release: Release, blocks: range, max_batch: int) -> None:
         export, self.graphs, self.blocks = release.export, graphs, blocks
@@ -207,7 +228,7 @@ class SegmentSession(ModelSession):
         super().__init__(graphs, replace(release, export=replace(export, signature=signature)), max_batch)
 
     def advance(self, rows: Rows, options: Terminable | None = None) -> SegmentOutput:
-        """Errors as of `run`."""
+        """Run rows through the segment, at most `max_batch` at a time. Raises the same errors as `run`."""
         max_rows = self._max_batch
         return concatenate_outputs(
             [
@@ -246,14 +267,17 @@ def _check_output(array: Rows, spec: TensorSpec, count: int) -> Rows:
 
 
 def to_uint8_if_lossless(rows: Rows) -> Rows | None:
-    """None unless all values are whole numbers from 0 to 255."""
+    """Return the rows as uint8, or None unless all values are integers from 0 to 255."""
     with np.errstate(invalid="ignore"):
         as_uint8 = rows.astype(np.uint8)
     return as_uint8 if np.array_equal(as_uint8, rows) else None
 
 
 def pack_rows(rows: Rows, activations: str | None) -> PackedRows:
-    """activations: the `cut_name` of the job's codec; None for a model's inputs. Values that the codec cannot hold travel as they are."""
+    """Encode rows for sending. Values that the codec cannot represent are sent unchanged.
+
+    `activations` is the `cut_name` of the job's codec, or None for a model's inputs, which are sent without loss.
+    """
     count = len(rows)
     if rows.dtype == np.float32 and count and activations != "float32":
         if activations is None:
@@ -271,7 +295,7 @@ def pack_rows(rows: Rows, activations: str | None) -> PackedRows:
 
 
 def unpack_rows(rows: PackedRows, tensor: TensorSpec, activations: str = "float32") -> Rows:
-    """rows: fit the tensor and the job's codec."""
+    """Decode rows, which must already have been checked against the tensor and the job's codec."""
     shape = (rows.count, *tensor.shape[1:])
     if rows.coding == "plain":
         return np.ndarray(shape, DTYPES[tensor.datatype], rows.data)

@@ -1,4 +1,4 @@
-"""A loaded version: a runtime's graph, held to its signature."""
+"""Runs a loaded version of a model, and checks its outputs against its signature."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferTenso
 Feed = dict[str, NDArray[Any]]
 """Inputs by name."""
 SELF_TEST_STRING: Final = "1"
-"""A made-up string, which also suits a model that reads it as a number."""
+"""The string input of the self-test. It also suits a model that parses it as a number."""
 
 
 class Terminable(Protocol):
@@ -42,28 +42,37 @@ class Runnable(Protocol):
 
 
 class BadRun(OpError):
-    """An operator fails, an output contradicts the signature, or it or its run is too large. The text has no values; its cause may have some."""
+    """An operator failed, an output contradicts the signature, or an output or the run needs too much memory.
+
+    The message quotes no input values, but that of its `__cause__` may.
+    """
 
 
 def feed_of(inputs: Sequence[InferTensor]) -> Feed:
-    """Of tensors that were checked."""
+    """Return validated tensors as arrays by name."""
     return {tensor.name: tensor_array(tensor) for tensor in inputs}
 
 
 def scale_feed(release: Release) -> Feed:
-    """The inputs that the node adds to those of a request."""
+    """Return the node's scaling parameters as extra inputs, if the model is scaled per node (`own_scale`)."""
     if not release.export.signature.own_scale or release.scale is None:
         return {}
     return {"shift": np.array(release.scale.shift, np.float64), "divide": np.array(release.scale.divide, np.float64)}
 
 
 class ModelSession:
+    """One loaded version of a model, which has passed a self-test on synthetic inputs.
+
+    It splits large requests into runs of at most `max_batch` rows. Batches are numbered, so that another thread can
+    interrupt a particular one.
+    """
+
     tokenizer: TextTokenizer | None = None
     peak_rows = 0
-    """Of one run so far."""
+    """The largest number of rows in one run so far."""
 
     def __init__(self, graph: Runnable, release: Release, max_batch: int) -> None:
-        """Runs the self-test. max_batch: most rows of one run. OpError, or an error of the runtime, if the version cannot run."""
+        """Run the self-test. Raises OpError or an error of the runtime if the version cannot run."""
         self.signature = signature = release.export.signature
         self._graph, self._max_batch = graph, max_batch
         self._output_names = [spec.name for spec in signature.outputs]
@@ -77,7 +86,7 @@ class ModelSession:
         self._self_test()
 
     def make_feed(self, inputs: Sequence[InferTensor], options: Terminable | None = None) -> Feed:
-        """Of a request that was checked. DataError for a file or a text that cannot be read."""
+        """Return the model's inputs for a validated request. Raises DataError for an unreadable file or text."""
         if not is_media(inputs, self.signature):
             return feed_of(inputs)
         return {
@@ -87,25 +96,25 @@ class ModelSession:
         }
 
     def set_max_batch(self, rows: int) -> None:
-        """Set the most rows of one run."""
+        """Set the maximum number of rows in one run."""
         self._max_batch = rows
 
     def begin_batch(self, batch: int) -> Terminable:
-        """Options for the runs of the batch with this number."""
+        """Return the run options for the batch with this number, through which it can be interrupted."""
         self._current_batch = _, options = batch, self._graph.options()
         if self._interrupted_batch == batch:
             options.terminate = True
         return options
 
     def interrupt(self, batch: int) -> None:
-        """From another thread; before, while or after that batch runs."""
+        """Cancel the batch with this number. Another thread may call this before, while or after it runs."""
         self._interrupted_batch = batch
         batch_number, options = self._current_batch
         if batch_number == batch:
             options.terminate = True
 
     def run(self, feed: Feed, options: Terminable | None = None) -> list[NDArray[Any]]:
-        """The signature's outputs. BadRun, or an error of the runtime, whose text may quote an input."""
+        """Return the signature's outputs. Raises BadRun, or an error of the runtime that may quote an input."""
         parts, size = [], 0
         for chunk in self._split_rows(feed):
             parts.append(outputs := self._graph.run(self._output_names, chunk | self._scale_inputs, options))
@@ -134,13 +143,13 @@ class ModelSession:
         )
 
     def seconds(self, feed: Feed) -> float:
-        """CPU seconds of the graph alone."""
+        """Return the CPU seconds that the graph alone takes for this feed."""
         return sum(
             self._graph.seconds(self._output_names, chunk | self._scale_inputs) for chunk in self._split_rows(feed)
         )
 
     def _split_rows(self, feed: Feed) -> list[Feed]:
-        """The memory of a run grows with its rows, so a long request is cut."""
+        """Split a large feed into chunks, because the memory of a run grows with its rows."""
         max_rows = 1 if self._pads_outputs else self._max_batch
         if not (self.signature.batches or self._pads_outputs) or _row_count(feed) <= max_rows:
             return [feed]
@@ -150,7 +159,7 @@ class ModelSession:
         ]
 
     def _self_test(self) -> None:
-        """Compute made-up inputs: two rows if requests may be joined. Other free axes have the length of the trial."""
+        """Run synthetic inputs, with two rows if the model batches. Other free axes get `trial_length`."""
         feed, size = {}, 0
         for spec in self.signature.inputs:
             shape = spec.concrete_shape(1, self.signature.trial_length)
@@ -170,7 +179,7 @@ class ModelSession:
 
 
 def _pad_and_stack(rows: list[list[NDArray[Any]]]) -> list[NDArray[Any]]:
-    """Join the outputs of single rows, with zeros behind those that are shorter along the second axis. BadRun if that gets too large."""
+    """Stack the outputs of single rows, zero-padding the second axis. Raises BadRun if the result is too large."""
     by_output = list(zip(*rows, strict=True))
     longest = [max(parts, key=lambda part: part.size) for parts in by_output]
     if len(rows) * sum(part.nbytes for part in longest) > MAX_TENSOR_BYTES:

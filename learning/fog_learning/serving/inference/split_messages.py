@@ -1,9 +1,13 @@
-"""The messages between an entry and its segments, and the rows in them (ADR 33). Pure.
+"""The messages of split inference (ADR 33). Does no I/O.
 
-    entry --Onward--> segment --Onward--> segment --Scores--> entry        a segment at which all rows end answers at once
-    entry --LinkPing--> segment --LinkPong--> entry                                also unasked, when the segment's chains change
+The entry is the task that receives requests. It sends each batch along a chain of segments, which are tasks that
+compute later blocks of the model.
+- ForwardedRows carries a batch from the entry to a segment, and on to the next.
+- ChainResult returns to the entry from the first segment at which all rows have finished.
+- LinkPing goes from the entry to a segment, which replies with LinkPong. A segment also sends LinkPong unasked when its
+  chains change.
 
-Each may arrive twice, late or never. A flight is one batch of the entry on its way.
+Each message may arrive twice, late or never. On the wire, a batch's id is called `flight`.
 """
 
 from __future__ import annotations
@@ -22,15 +26,15 @@ from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 from fog_learning.serving.inference.split_settings import Coding, row_bytes
 
 MAX_BATCHES_IN_FLIGHT: Final = 16
-"""Most flights of one entry at a time."""
+"""The most batches that one entry may have in flight at a time."""
 MAX_PING_BYTES: Final = 64 << 10
 ROW_PENDING, ROW_EXITED_EARLY, ROW_COMPLETED, ROW_FAILED, ROW_NOT_FINITE = range(5)
-"""The ends of a row: none yet; at a side head; at the last block; the model fails on it; the model takes no such input."""
+"""A row is unfinished, exited at a side head, passed the last block, made the model fail, or had invalid values."""
 RowValues = Annotated[bytes, Meta(max_length=MAX_TENSOR_BYTES)]
 
 
 class PackedRows(Struct, frozen=True, array_like=True, gc=False):
-    """Inputs of a block, whose shape the export tells."""
+    """Encoded input rows for a block. The shape of a row is not sent, since the export gives it."""
 
     count: NonNegativeInt
     coding: Coding
@@ -42,12 +46,16 @@ class PackedRows(Struct, frozen=True, array_like=True, gc=False):
         return decodable and 0 < self.count * row_bytes(tensor) <= MAX_TENSOR_BYTES and 0 < len(self.data) == size_bytes
 
     def __repr__(self) -> str:
-        """Without the values, which no log may contain."""
+        """Describe the rows without their values, which no log may contain."""
         return f"PackedRows({self.count}, {self.coding})"
 
 
 class RowOutcomes(Struct, frozen=True, array_like=True, gc=False):
-    """ends: a byte for each row. scores: the outputs of those that are not OPEN, one after the other; zeros where there is none."""
+    """The status of each row in a batch, and the scores of the rows that have finished.
+
+    `statuses` has one byte per row. `scores` concatenates the outputs of all rows that are not ROW_PENDING, with zeros
+    for a row that has no output.
+    """
 
     statuses: RowValues = b""
     scores: RowValues = b""
@@ -57,14 +65,14 @@ class RowOutcomes(Struct, frozen=True, array_like=True, gc=False):
         return self.statuses.count(ROW_PENDING)
 
     def fits(self, score_bytes: int) -> bool:
-        """score_bytes: of one row."""
+        """Whether the statuses are valid and `scores` has `score_bytes` for each finished row."""
         return (
             max(self.statuses, default=ROW_PENDING) <= ROW_NOT_FINITE
             and len(self.scores) == (len(self.statuses) - self.pending_count) * score_bytes
         )
 
     def merge(self, later: RowOutcomes, score_bytes: int) -> RowOutcomes:
-        """With the ends that the open rows have found since."""
+        """Return these outcomes with the pending rows filled in from `later`, which covers only those rows."""
         if self.pending_count == len(self.statuses):
             return later
         statuses, scores, later_statuses, offsets = bytearray(), [], iter(later.statuses), [0, 0]
@@ -79,7 +87,7 @@ class RowOutcomes(Struct, frozen=True, array_like=True, gc=False):
         return RowOutcomes(bytes(statuses), b"".join(scores))
 
     def split(self, row_counts: Iterable[int], score_bytes: int) -> list[RowOutcomes]:
-        """In parts of so many rows."""
+        """Split the outcomes into consecutive parts with these numbers of rows."""
         parts, row, offset = [], 0, 0
         for count in row_counts:
             statuses = self.statuses[row : (row := row + count)]
@@ -96,7 +104,10 @@ class RowOutcomes(Struct, frozen=True, array_like=True, gc=False):
 
 
 class ForwardedRows(FrequentMessage, frozen=True, tag="Onward", gc=False):
-    """The open rows of a flight, for the next task of its chain. ended: of all rows that have left the entry; empty on the first hop."""
+    """The pending rows of a batch, sent to the next task in its chain.
+
+    `outcomes` covers all rows that have left the entry, and is empty on the first hop.
+    """
 
     chain_key: NonNegativeInt = field(name="chain")
     batch_id: NonNegativeInt = field(name="flight")
@@ -105,28 +116,31 @@ class ForwardedRows(FrequentMessage, frozen=True, tag="Onward", gc=False):
 
 
 class ChainResult(FrequentMessage, frozen=True, tag="Scores", gc=False):
-    """The ends of all rows that have left the entry."""
+    """The final outcomes of all rows of a batch that have left the entry."""
 
     batch_id: NonNegativeInt = field(name="flight")
     outcomes: RowOutcomes = field(name="ended")
 
 
 class BatchDeclined(Struct, frozen=True, tag="Declined", gc=False):
-    """A segment does not compute a flight. why: for a person, after the segment's name."""
+    """A segment's refusal to compute a batch. The user is shown `reason` after the segment's name."""
 
     batch_id: NonNegativeInt = field(name="flight")
     reason: Text = field(name="why")
 
 
 class LinkPing(Struct, frozen=True, tag="LinkPing", gc=False):
-    """number: 0 if its time is not taken."""
+    """A probe of the link to a segment. `number` is 0 if the round trip is not timed."""
 
     number: NonNegativeInt = 0
     filler: Annotated[bytes, Meta(max_length=MAX_PING_BYTES)] = b""
 
 
 class LinkPong(Struct, frozen=True, tag="LinkPong", gc=False):
-    """number: of the LinkPing, or 0. ready: the receiver's chains that the segment can compute; the LinkPong with the highest `serial` counts."""
+    """A segment's reply to the LinkPing with this `number`, or an unasked update with number 0.
+
+    `ready_chains` are the receiver's chains that the segment can compute. The LinkPong with the highest `serial` wins.
+    """
 
     number: NonNegativeInt
     serial: NonNegativeInt

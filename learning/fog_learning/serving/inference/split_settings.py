@@ -1,4 +1,8 @@
-"""The keys of a serving job that split its model, and the sizes of the parts. Pure; for coordinator and nodes."""
+"""The job keys that split a served model between nodes, and the sizes of the resulting parts.
+
+Both the coordinator and the nodes use this module, which does no I/O. `Export.borders` holds the cut point after each
+block.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +25,16 @@ ALL: Final = "all"
 INPUT: Final = "input"
 """The cut before the first block."""
 SESSION_MEMORY_FACTOR: Final = 4
-"""Memory of a session while it opens, in sizes of its file."""
+"""The memory that a session needs while it loads, as a multiple of its file size."""
 
 Coding = Literal["plain", "float16", "int8", "bytes", "coded"]
-"""How rows travel. plain: in their own type. int8: for each row its lowest value and a step as float32, then a byte a value.
-bytes: whole numbers from 0 to 255, without loss. coded: in the codec that `activations` names, as fog_learning.compression.codecs.activations writes it."""
+"""How rows are encoded for sending.
+
+- `plain` and `float16` send the values in their own type or as float16.
+- `int8` sends each row's minimum and step as float32, and then one byte per value.
+- `bytes` sends integers from 0 to 255 without loss.
+- `coded` uses the codec that `activations` names (see `fog_learning.compression.codecs.activations`).
+"""
 
 
 class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -53,12 +62,12 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def cuts(self) -> tuple[str, ...]:
-        """() for none and auto."""
+        """The names of the cuts. Empty for `none` and `auto`."""
         return _parse_names(self.cut, AUTO)
 
     @property
     def exit_blocks(self) -> tuple[str, ...] | None:
-        """None: all."""
+        """The blocks after which rows may exit early. None means all that have a side head."""
         return None if self.exits == ALL else _parse_names(self.exits, ALL)
 
     @property
@@ -71,7 +80,7 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return self.is_cut or self.exit_blocks != ()
 
     def check(self) -> None:
-        """ConfigError for keys that fit no model."""
+        """Raise ConfigError for keys that are invalid whatever the model is."""
         check_cut_codec(self.activations, "method.activations")
         if len(self.cuts) > MAX_HOPS:
             raise ConfigError(f"method.cut: at most {MAX_HOPS} cuts, got {len(self.cuts)}")
@@ -85,7 +94,10 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
             raise ConfigError("method.exit_loss: no exit is enabled; set `exits: all` or remove the key")
 
     def segment_starts(self, export: Export) -> tuple[int, ...]:
-        """The first block of each segment behind the entry, for a cut that is named. ConfigError if the model cannot be run so."""
+        """Return the index of the first block of each segment after the entry, for cuts that are named.
+
+        Raises ConfigError if the model cannot be split that way.
+        """
         if export.signature.has_strings:
             raise ConfigError("method.cut, method.exits: a model that takes words cannot be split; serve it whole")
         if not export.borders or has_free_axes(export.signature):
@@ -116,12 +128,12 @@ def _parse_names(value: str | tuple[str, ...], keyword: str) -> tuple[str, ...]:
 
 
 def tensor_before(export: Export, block: int) -> TensorSpec:
-    """The input of a block; of the one behind the last, the model's output."""
+    """Return the input of the block with this index. One past the last block, that is the model's output."""
     return list(export.borders.values())[block - 1].tensor if block else export.signature.inputs[0]
 
 
 def coding_before(export: Export, block: int, activations: CutCodec, byte_inputs: bool) -> Coding:
-    """How the input of a block usually travels."""
+    """Return how the input of a block is usually encoded for sending."""
     if tensor_before(export, block).datatype != "FP32":
         return "plain"
     if block == 0:
@@ -130,7 +142,7 @@ def coding_before(export: Export, block: int, activations: CutCodec, byte_inputs
 
 
 def row_bytes(tensor: TensorSpec, coding: Coding = "plain", activations: CutCodec = "float32") -> int:
-    """activations: the job's, for `coded`; 0 if the job has no such codec."""
+    """Return the size of one encoded row. For `coded` it is 0 unless `activations` is such a codec."""
     values = prod(tensor.shape[1:])
     if coding == "plain":
         return values * ITEM_BYTES[tensor.datatype]
@@ -140,12 +152,12 @@ def row_bytes(tensor: TensorSpec, coding: Coding = "plain", activations: CutCode
 
 
 def block_flops(export: Export) -> list[float]:
-    """Of one row in each block; where they are unknown, two for each weight as a guess."""
+    """Return each block's FLOPs per row. Where they are unknown, guess two per weight."""
     return [cut_point.flops or export.blocks[name].size_bytes / 2 for name, cut_point in export.borders.items()]
 
 
 def blocks_memory_bytes(export: Export, blocks: Iterable[int]) -> int:
-    """Estimate of the memory of these blocks in a worker."""
+    """Estimate the memory that these blocks need in a worker."""
     files = list(export.blocks.values())
     sizes = [files[index].size_bytes for index in blocks]
     return (

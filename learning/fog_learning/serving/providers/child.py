@@ -1,4 +1,8 @@
-"""`python -m fog_learning.serving.providers.child FD PROVIDER THREADS`: the other end of fog_learning.serving.providers.process."""
+"""The child process that runs graphs on one execution provider.
+
+`fog_learning.serving.providers.process` starts it as `python -m fog_learning.serving.providers.child FD PROVIDER
+THREADS`.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +21,15 @@ from fog_learning.training.process import pipe
 
 
 def serve(open_session: Callable[[bytes, str, int], Any]) -> None:
-    """Carry out orders until the worker is gone. open_session: (file, provider, threads) -> something with the `run` of an InferenceSession."""
+    """Execute the worker's commands (load, run and drop) until the worker is gone.
+
+    `open_session` takes the file's bytes, the provider and the thread count, and returns an object with the `run`
+    method of an InferenceSession.
+    """
     sock, provider, threads = socket.socket(fileno=int(sys.argv[1])), sys.argv[2], int(sys.argv[3])
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump would hold inputs
     with suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
-        file.write("1000")  # before the worker, which then goes on without it
+        file.write("1000")  # the OOM killer takes this process first, and the worker carries on
     sessions: dict[int, Any] = {}
     while True:
         try:
@@ -49,7 +57,7 @@ def serve(open_session: Callable[[bytes, str, int], Any]) -> None:
 
 
 def clean_error_message(text: str) -> str:
-    """A message of ONNX Runtime without the places in its source. Its cause stands last."""
+    """Shorten an error of ONNX Runtime to its cause, which comes last, after the source locations."""
     text = " ".join(re.sub(r"\x1b\[[0-9;]*m", "", text).split())
     text = re.split(r"\[ERROR\] |\[ONNXRuntimeError\] : \d+ : \w+ : ", text)[-1]
     return printable(text if len(text) <= 240 else f"…{text[-240:]}", 250)

@@ -1,4 +1,8 @@
-"""The choice of a provider for each graph of a worker. The CPU answers until a provider has passed the comparison, and whenever it fails."""
+"""Chooses an execution provider (an accelerator such as CUDA) for each graph of a worker.
+
+The CPU answers requests until a provider has given the same outputs on test inputs, and again whenever that provider
+fails.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ from fog_learning.serving.providers.process import ProviderError, ProviderProces
 log = logging.getLogger(__name__)
 
 MIN_RUN_TIMEOUT_S: Final = 1.0
-"""A run waits so long for its provider, or as long as the CPU's slowest trial took. Then the CPU computes it."""
+"""A run waits this long for its provider, or as long as the CPU's slowest test run took. Then the CPU takes over."""
 NOT_BUILT: Final = "the installed build of ONNX Runtime lacks it"
 
 
@@ -29,7 +33,7 @@ class GraphSource(NamedTuple):
     """What a provider needs to load and try a graph."""
 
     read: Callable[[], bytes]
-    """The file, which is not kept in memory."""
+    """Reads the ONNX file, which is not kept in memory."""
     export: Export
     max_batch: int
     extra_inputs: Feed
@@ -37,7 +41,11 @@ class GraphSource(NamedTuple):
 
 
 def candidate_providers(configured: Sequence[str] | None, built: Collection[str]) -> list[str]:
-    """The accelerators to try, in order. named: in the agent's file. built: those that the runtime was built with."""
+    """Return the accelerators to try, in order.
+
+    `configured` is the list in the agent's configuration. If it is None, all accelerators that the runtime was `built`
+    with are tried.
+    """
     return (
         [name for name in ACCELERATORS if name in built]
         if configured is None
@@ -46,12 +54,12 @@ def candidate_providers(configured: Sequence[str] | None, built: Collection[str]
 
 
 class ProviderSelector:
-    """Of one worker. One thread tries them, for one graph after the other."""
+    """Selects providers for the graphs of one worker. A background thread tests them, one graph at a time."""
 
     def __init__(
         self, configured: Sequence[str] | None, built: Collection[str], new_process: Callable[[str], ProviderProcess]
     ) -> None:
-        """named, built: as for `candidate_providers`."""
+        """Create a selector. `configured` and `built` are passed to `candidate_providers`."""
         candidate_names = candidate_providers(configured, built)
         self.usable = [name for name in candidate_names if name in built]
         self._missing_notes = [f"{name}: {NOT_BUILT}" for name in candidate_names if name not in built]
@@ -60,10 +68,10 @@ class ProviderSelector:
         self._changed = threading.Condition()
         self._graphs: list[weakref.ref[AcceleratedGraph]] = []
         self._waiting: deque[weakref.ref[AcceleratedGraph]] = deque()
-        """The first is being tried."""
+        """The graphs that need a provider. The first one is being tested now."""
 
     def accelerate(self, cpu_graph: Runnable, source: GraphSource) -> Runnable:
-        """A graph that answers at once, and moves to a provider later."""
+        """Return a graph that answers on the CPU at once, and moves to a provider later."""
         if (
             not self.usable or source.export.signature.has_strings
         ):  # the pipe to a provider's process carries numbers only
@@ -75,13 +83,13 @@ class ProviderSelector:
         return graph
 
     def register_version(self, graph: Runnable, version: int) -> Runnable:
-        """The graph, noted as one of this version."""
+        """Record that this version uses the graph, and return the graph."""
         if isinstance(graph, AcceleratedGraph):
             graph.versions.add(version)
         return graph
 
     def state(self, version: int = 0) -> ProviderState:
-        """Of the graphs of a version; of all, if it has none."""
+        """Return the providers in use and any failures, for a version's graphs, or for all if it has none."""
         graphs = [graph for each in self._graphs if (graph := each()) is not None]
         for graph in graphs:
             graph.check_process()
@@ -127,7 +135,12 @@ class ProviderSelector:
 
 
 class AcceleratedGraph:
-    """A Runnable. A provider that has failed at it is not tried again."""
+    """A Runnable that runs on a provider if one works, and on the CPU otherwise.
+
+    It starts on the CPU. `choose_provider` tests the candidates in order, and the first that agrees with the CPU takes
+    over. A run that times out is repeated on the CPU. If the provider fails, the graph returns to the CPU and is queued
+    for the next candidate. A provider that has failed on this graph is never tried again.
+    """
 
     def __init__(
         self,
@@ -138,7 +151,7 @@ class AcceleratedGraph:
     ) -> None:
         self._cpu_graph, self._source, self._providers, self._enqueue = cpu_graph, source, providers, enqueue
         self.versions: set[int] = set()
-        """Of the model, that use it."""
+        """The versions of the model that use this graph."""
         self.failures: dict[str, str] = {}
         self._chosen: tuple[str, RemoteGraph] | None = None
         self._lock = threading.Lock()
@@ -151,7 +164,7 @@ class AcceleratedGraph:
 
     @property
     def next_candidate(self) -> str:
-        """The provider whose turn it is; '' if one is chosen, or none is left."""
+        """The next provider to try, or an empty string if one is chosen or none is left."""
         return "" if self._chosen else next((name for name in self._providers if name not in self.failures), "")
 
     def choose_provider(self, new_remote_graph: Callable[[str], RemoteGraph]) -> None:
@@ -168,7 +181,7 @@ class AcceleratedGraph:
                 self._chosen = name, remote
 
     def check_process(self) -> None:
-        """Move on if the provider's process has ended between requests."""
+        """Fall back to the CPU if the provider's process has ended between requests."""
         if (chosen := self._chosen) is not None and (reason := chosen[1].process.exit_reason):
             self._fall_back_to_cpu(chosen, reason)
 
@@ -193,11 +206,11 @@ class AcceleratedGraph:
         return expected
 
     def seconds(self, outputs: list[str], feed: Feed) -> float:
-        """On the CPU, so that a rollout compares two versions alike while one of them still waits for its provider."""
+        """Time a run on the CPU, so that a rollout compares versions fairly while one still waits for its provider."""
         return self._cpu_graph.seconds(outputs, feed)
 
     def _load_and_compare(self, remote: RemoteGraph) -> str | None:
-        """Why the provider cannot have the graph, or None."""
+        """Load the graph on the provider and test it. Return why the provider cannot be used, or None."""
         read, export, max_batch, extra_inputs = self._source
         names = [spec.name for spec in export.signature.outputs] if len(export.signature.outputs) > 1 else []
 

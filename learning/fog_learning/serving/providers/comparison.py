@@ -1,4 +1,4 @@
-"""Whether a provider gives the answers of the CPU: made-up inputs, and how far the outputs may differ."""
+"""Checks on synthetic inputs that an execution provider gives the same outputs as the CPU."""
 
 from __future__ import annotations
 
@@ -14,8 +14,11 @@ from fog_learning.serving.inference.session import Feed
 
 Outputs = list[NDArray[Any]]
 TOLERANCE: Final[dict[Precision, float]] = {"float32": 1e-4, "float16": 1e-2, "int8": 5e-2}
-"""As a share of the largest value of an output. That of float32 lets sums be taken in another order, and is too narrow for TF32, FP16 and BF16.
-With float16 a provider may compute in the type of the weights, and with int8 an activation may be rounded to the neighbouring step."""
+"""The allowed difference, as a fraction of an output's largest value.
+
+The float32 tolerance allows sums in another order, but rejects TF32, FP16 and BF16. With float16 a provider may compute
+in the type of the weights, and with int8 an activation may be rounded to the neighbouring step.
+"""
 
 
 def find_disagreement(
@@ -25,7 +28,10 @@ def find_disagreement(
     max_batch: int,
     extra_inputs: Feed,
 ) -> str | None:
-    """How the answers of `other` differ, for a person; None if they agree. fixed: inputs beside the signature's. Errors are those of `other`."""
+    """Describe how the provider's outputs differ from the CPU's, or return None if they agree.
+
+    `extra_inputs` are fed in addition to the signature's inputs. Errors of `run_on_provider` propagate.
+    """
     max_magnitudes: dict[int, float] = {}
     for feed in _test_inputs(export.signature, max_batch):
         try:
@@ -44,7 +50,10 @@ def find_disagreement(
 
 
 def _test_inputs(signature: Signature, max_batch: int) -> Iterator[Feed]:
-    """The largest batch and the smallest, so that TensorRT builds its engine for all between; then values as large as raw pixels."""
+    """Yield the largest batch, the smallest batch, and then values as large as raw pixels.
+
+    The first two make TensorRT build its engine for all batch sizes in between.
+    """
     rng = np.random.default_rng(0)
     for rows, max_value in (
         (max_batch if signature.batches else 1, 1.0),
@@ -65,7 +74,11 @@ def _test_inputs(signature: Signature, max_batch: int) -> Iterator[Feed]:
 def _describe_difference(
     expected: Sequence[NDArray[Any]], actual: Sequence[NDArray[Any]], tolerance: float, max_magnitudes: dict[int, float]
 ) -> str | None:
-    """largest: by output, of all trials so far, since a single value may be near 0 by chance. It is updated."""
+    """Describe how the outputs of one test run differ, or return None.
+
+    `max_magnitudes` holds each output's largest value over all runs so far, and is updated here. Errors are measured
+    against it, since a single value may be near 0 by chance.
+    """
     if [(each.dtype, each.shape) for each in expected] != [(each.dtype, each.shape) for each in actual]:
         return "its outputs have other types or shapes than the CPU's"
     for index, output in enumerate(expected):

@@ -1,4 +1,4 @@
-"""The process in which one provider computes for a worker. Its crashes, hangs and long loads then cost the worker nothing (ADR 58)."""
+"""Runs an execution provider in a child process, so that its crashes, hangs and slow loads spare the worker (ADR 58)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from fog_learning.serving.providers.comparison import Outputs
 from fog_learning.training.process import pipe
 
 POLL_S: Final = 0.02
-"""Seconds between two questions whether a run is still awaited."""
+"""The seconds between checks that the caller still wants the result of a run."""
 WATCH_INTERVAL_S: Final = 0.5
 
 
@@ -37,29 +37,34 @@ class ProviderError(OpError):
 class ProviderLimits(NamedTuple):
     threads: int = 1
     memory_bytes: int = 0
-    """Of the worker and the process together; 0: any."""
+    """The limit for the worker and the child process together. 0 means no limit."""
     load_s: float = 1800.0
-    """For a load, and for each of its trials, in which TensorRT builds its engine."""
+    """The timeout for a load, and for each test run after it, in which TensorRT builds its engine."""
     run_s: float = 60.0
 
 
 class ProviderProcess:
-    """Takes one order at a time, from any thread. It ends with the last of its graphs."""
+    """The worker's handle on the child process of one provider.
+
+    The process starts with the first graph, and executes one command at a time, from any thread. A supervisor thread
+    kills it when it misses a deadline, exceeds the memory limit or has no graph left. Once `exit_reason` is set, the
+    process is never restarted and the caller needs a new ProviderProcess.
+    """
 
     def __init__(
         self, provider: str, limits: ProviderLimits, module: str = "fog_learning.serving.providers.child"
     ) -> None:
         self._provider, self._limits, self._module = provider, limits, module
         self.exit_reason: str | None = None
-        """Why it has ended; None while it runs."""
+        """Why the process has ended, or None while it runs."""
         self._socket, self._child_socket = socket.socketpair()
         weakref.finalize(self, self._socket.close)
         self._command_lock = threading.Lock()
-        """Held from an order until its reply."""
+        """Held from sending a command until its reply has been read."""
         self._is_busy_for_long = False
-        """The order is a load, or a run that nobody awaits any more."""
+        """Whether the current command is a load, a test run, or a run that nobody waits for any more."""
         self._reply_deadline = inf, 0.0
-        """(time, seconds allowed) of its reply."""
+        """When the current reply is due, and the timeout in seconds from which that follows."""
         self._cpu_s = 0.0
         self._graphs_lock = threading.Lock()
         self._last_graph_id = 0
@@ -68,7 +73,7 @@ class ProviderProcess:
         self._hung_up, self._ended = threading.Event(), threading.Event()
 
     def new_graph(self) -> RemoteGraph | None:
-        """A place for one graph; None if the process has ended."""
+        """Return a handle into which one graph can be loaded, or None if the process has ended."""
         with self._graphs_lock:
             if self.exit_reason:
                 return None
@@ -84,7 +89,11 @@ class ProviderProcess:
     def execute(
         self, command: Mapping[str, Any], arrays: Feed, is_awaited: Callable[[], bool] | None = None
     ) -> Outputs | None:
-        """ProviderError if the order fails. awaited: given for a run; the result is None once it says no, or if the process is occupied for long."""
+        """Send a command and return its outputs. Raises ProviderError if it fails.
+
+        A run for a request passes `is_awaited`. The result is then None as soon as that returns False, or if the
+        process is busy with a long command.
+        """
         while not self._command_lock.acquire(blocking=False):
             if is_awaited is not None and (self._is_busy_for_long or not is_awaited()):
                 return None
@@ -107,7 +116,7 @@ class ProviderProcess:
             pipe.send(self._socket, command, {"arrays": arrays})
 
     def _receive_reply(self) -> Outputs:
-        """Ends the turn."""
+        """Read the reply to the current command, and release the command lock."""
         try:
             values, groups = pipe.receive(self._socket)
             child_process.add_child_cpu_time(values["cpu_s"] - self._cpu_s)
@@ -128,7 +137,10 @@ class ProviderProcess:
             self._receive_reply()
 
     def _supervise(self) -> None:
-        """Thread: start the process, and end it when that is due. The kernel kills it when this thread, its parent, dies."""
+        """Start the process, and kill it once there is a reason to.
+
+        This runs on its own thread. The kernel kills the process if this thread, its parent, dies.
+        """
         fd, limits = self._child_socket.fileno(), self._limits
         command = die_with_parent.command_tied_to_parent(
             sys.executable, "-m", self._module, str(fd), self._provider, str(limits.threads)
@@ -175,7 +187,7 @@ class ProviderProcess:
 
 
 class RemoteGraph:
-    """A graph in such a process, which frees it when this object is gone."""
+    """A graph in a provider's process. The process frees it once this object is garbage-collected."""
 
     def __init__(self, process: ProviderProcess, graph_id: int) -> None:
         self.process, self._graph_id = process, graph_id
@@ -184,7 +196,7 @@ class RemoteGraph:
         self.process.execute({"do": "load", "graph": self._graph_id}, {"content": np.frombuffer(content, np.uint8)})
 
     def run(self, outputs: list[str], feed: Feed, is_awaited: Callable[[], bool] | None = None) -> Outputs | None:
-        """See `execute`. Without `is_awaited` it is a trial, whose errors may quote its made-up inputs."""
+        """Run the graph through `execute`. Without `is_awaited` this is a test run, whose errors may quote inputs."""
         return self.process.execute(
             {"do": "run", "graph": self._graph_id, "outputs": outputs, "trial": is_awaited is None}, feed, is_awaited
         )

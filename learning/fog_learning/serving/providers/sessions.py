@@ -1,4 +1,7 @@
-"""Sessions of ONNX Runtime on an accelerator, at full precision. Only for a process of their own, whose standard error they take over."""
+"""Opens ONNX Runtime sessions on an accelerator, at full precision.
+
+Use this only in a dedicated process, because it redirects standard error.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,10 @@ LOG_LEVEL_ERROR: Final = 3
 
 
 def provider_session(content: bytes, provider: str, threads: int) -> Any:
-    """OpError if the runtime has fallen back to the CPU, which it does without raising. Other errors are the runtime's."""
+    """Open a session on the provider.
+
+    Raises OpError if the runtime has silently fallen back to the CPU. The runtime's own errors propagate.
+    """
     os.environ["NVIDIA_TF32_OVERRIDE"] = "0"  # TensorRT's provider has no option for it
     options, name = session_options(threads), RUNTIME_NAMES[provider]
     options.add_session_config_entry("session.record_ep_graph_assignment_info", "1")
@@ -44,7 +50,7 @@ def provider_session(content: bytes, provider: str, threads: int) -> Any:
 
 
 def _provider_chain(provider: str, threads: int) -> list[tuple[str, dict[str, str]]]:
-    """With their options. An operator that one does not support goes to the next, and at last to the CPU."""
+    """Return the providers with their options. An unsupported operator falls to the next one, and finally to the CPU."""
     if provider == "openvino":
         has_gpu = any(
             device.startswith("GPU") for device in onnxruntime.capi._pybind_state.get_available_openvino_device_ids()
@@ -63,6 +69,6 @@ def _provider_chain(provider: str, threads: int) -> list[tuple[str, dict[str, st
             "load_config": json.dumps(config),
         }
         return [(RUNTIME_NAMES[provider], options)]
-    # The default search times all algorithms anew for each size of batch.
+    # The default search times all algorithms again for each batch size.
     cuda = RUNTIME_NAMES["cuda"], {"use_tf32": "0", "cudnn_conv_algo_search": "HEURISTIC"}
     return [cuda] if provider == "cuda" else [(RUNTIME_NAMES[provider], {"trt_fp16_enable": "False"}), cuda]

@@ -1,6 +1,8 @@
-"""`python -m fog_learning.serving.providers.survey [PROVIDER…]`: try a tiny model on providers, as a worker would.
+"""Tests which execution providers work on this machine, by running a tiny model as a worker would.
 
-Prints JSON: provider -> why it does not work here, or ''. Without arguments: the accelerators that the runtime was built with.
+Run it as `python -m fog_learning.serving.providers.survey [PROVIDER…]`. Without arguments it tests the accelerators
+that the runtime was built with. It prints a JSON object that maps each provider to the reason why it does not work, or
+to an empty string if it does.
 """
 
 from __future__ import annotations

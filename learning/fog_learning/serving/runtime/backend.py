@@ -1,4 +1,7 @@
-"""The common part of backends that run exported graphs. They know no data, and no model but the files that their ops are given."""
+"""The base class of the backends that run exported graphs for a serving worker.
+
+These backends have no data set, and know a model only through the files that their ops are given.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from fog_learning.serving.providers.process import ProviderLimits, ProviderProce
 
 
 class SessionBackend(BackendDefaults, ABC):
-    """A Backend whose ops may run on two threads at once. options: of TorchBackend, ignored."""
+    """A Backend that holds inference sessions. Its ops may run on two threads at once."""
 
     def __init__(
         self,
@@ -31,32 +34,41 @@ class SessionBackend(BackendDefaults, ABC):
         memory_bytes: int = 0,
         **options: Any,
     ) -> None:
-        """simulated: times are modelled, so that a run can be repeated. providers: as in the agent's file. memory_bytes: as in Limits."""
+        """Create the backend.
+
+        With `simulated`, run times are modelled rather than measured, so that a run is reproducible. `providers` are
+        the execution providers from the agent's configuration, and `memory_bytes` is the limit in `ProviderLimits`.
+        Other `options` are meant for TorchBackend and are ignored.
+        """
         self._threads, self._simulated = job.resources.threads, simulated
         limits = ProviderLimits(self._threads, memory_bytes)
         self.providers = ProviderSelector(
             providers, self.built_providers(), lambda provider: ProviderProcess(provider, limits)
         )
         self.graphs: WeakValueDictionary[tuple[StoredFile, Signature], Runnable] = WeakValueDictionary()
-        """Of the blocks that a session holds."""
+        """The graphs of the blocks that some session still holds, so that other sessions can share them."""
         self.opened_versions: list[int] = []
-        """The version of each whole model that it has tried to load."""
+        """The version of each full model that this backend has tried to load, in order."""
         self.sessions: WeakValueDictionary[int, ModelSession] = WeakValueDictionary()
-        """Of those that are loaded, by version."""
+        """The sessions of the full models that are loaded now, by version."""
         self._functions = {op.name: resolve_function(op.function) for op in method_of(job).ops if op.engine == "onnx"}
 
     @property
     def peak_rows(self) -> int:
-        """Of one run of the first version so far."""
+        """The largest number of rows in one run so far, for the first version that was opened."""
         session = self.sessions.get(self.opened_versions[0]) if self.opened_versions else None
         return session.peak_rows if session else 0
 
     @abstractmethod
     def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
-        """The graph in a file. run_bytes: most memory for its runs, if it has free axes. Any error if it is broken, or contradicts the signature."""
+        """Load the graph in a file.
+
+        `run_bytes` limits the memory of its runs if it has free (dynamic) axes. May raise any exception if the file is
+        broken or contradicts the signature.
+        """
 
     def built_providers(self) -> list[str]:
-        """The accelerators that the runtime knows."""
+        """Return the accelerators that the runtime was built with."""
         return []
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:

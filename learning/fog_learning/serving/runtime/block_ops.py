@@ -1,4 +1,7 @@
-"""The functions of the ops on blocks (fog_learning.serving.inference.op_table), for any runtime."""
+"""The ops that run a range of a model's blocks, for split inference and early exit.
+
+They are declared in `fog_learning.serving.inference.op_table`, and work with any runtime.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ from fog_learning.serving.runtime.backend import SessionBackend
 from fog_learning.serving.runtime.model_ops import describe_load_error
 
 GRAPH_FIELD: Final = 7
-"""Field of ModelProto."""
+"""The protobuf field number of the graph in ONNX's ModelProto."""
 INPUTS_FIELD, OUTPUTS_FIELD = 11, 12
 """Fields of GraphProto."""
 WIRE_VARINT, WIRE_LENGTH_DELIMITED = 0, 2
@@ -40,8 +43,12 @@ WIRE_VARINT, WIRE_LENGTH_DELIMITED = 0, 2
 
 
 def fuse_blocks(files: Sequence[bytes]) -> bytes:
-    """files: in order, cut from one model, so that their names agree. ValueError or IndexError for other content."""
-    fields: dict[bytes, None] = {}  # a weight that two blocks share stands once
+    """Merge the ONNX files of consecutive blocks into one, by editing their protobuf bytes.
+
+    The files must be in order and cut from one model, so that their tensor names agree. Raises ValueError or IndexError
+    for other content.
+    """
+    fields: dict[bytes, None] = {}  # a weight that two blocks share is kept once
     for index, file in enumerate(files):
         dropped_fields = (INPUTS_FIELD,) * (index > 0) + (OUTPUTS_FIELD,) * (index < len(files) - 1)
         (graph,) = (value for field_number, value, _ in _protobuf_fields(file) if field_number == GRAPH_FIELD)
@@ -60,7 +67,7 @@ def fuse_blocks(files: Sequence[bytes]) -> bytes:
 
 
 def _protobuf_fields(message: bytes) -> Iterator[tuple[int, bytes, bytes]]:
-    """(number, content, whole field) of each."""
+    """Yield the number, the payload and the raw bytes of each field in a protobuf message."""
     end = 0
     while (start := end) < len(message):
         key, offset = _read_varint(message, start)
@@ -72,7 +79,7 @@ def _protobuf_fields(message: bytes) -> Iterator[tuple[int, bytes, bytes]]:
 
 
 def _read_varint(message: bytes, offset: int) -> tuple[int, int]:
-    """(value, offset behind it)"""
+    """Return the varint at `offset`, and the offset that follows it."""
     end = offset
     while message[end] & 0x80:
         end += 1
@@ -84,7 +91,11 @@ def _encode_varint(value: int) -> bytes:
 
 
 def load_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
-    """As `load`, for the blocks from `is_first_block` to before `end`. Sessions share the graphs of large blocks that they have in common."""
+    """Load and self-test the blocks from `params["first"]` up to, but not including, `params["end"]`.
+
+    The result is an error message, or an empty string on success. Sessions share the graphs of large blocks that they
+    have in common.
+    """
     release: Release = inputs["argument"]
     blocks, error_prefix = range(int(params["first"]), int(params["end"])), ""
     store, max_batch = inputs["files"], int(params["max_batch"])
@@ -123,7 +134,10 @@ def load_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], p
 
 
 def time_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
-    """Compute one row so many times. The task reads the op's duration, which is slowed or simulated as that of any op."""
+    """Run one example row through the blocks as many times as the argument says.
+
+    The task reads the op's duration, which is slowed down or simulated like that of any other op.
+    """
     session: SegmentSession = inputs["session"]
     row = session.example_rows(1)
     for _ in range(inputs["argument"]):
@@ -132,7 +146,11 @@ def time_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], p
 
 
 def advance(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
-    """Compute all rows as one batch; if that fails, each request or flight alone. numbers: batch, its number; activations; look, 1 or 0."""
+    """Run groups of rows through the session's blocks, and return an AdvanceResult for each group.
+
+    All rows run as one batch. If that fails, each request or forwarded batch runs alone. In `params`, `batch` is the
+    batch's number, `activations` names the codec, and `look` asks whether the inputs can be sent as bytes without loss.
+    """
     session: SegmentSession = inputs["session"]
     codec = str(params["activations"])
     groups = [[unpack_rows(rows, session.input_spec, codec) for rows in group] for group in inputs["argument"]]

@@ -1,4 +1,7 @@
-"""The functions of the ops of serving (fog_learning.serving.inference.op_table), for any runtime."""
+"""The ops that load and run a full (unsplit) model.
+
+They are declared in `fog_learning.serving.inference.op_table`, and work with any runtime.
+"""
 
 from __future__ import annotations
 
@@ -29,11 +32,14 @@ from fog_learning.serving.runtime.backend import SessionBackend
 
 MAX_TIMED_PAIRS: Final = 9
 TIMING_BUDGET_S: Final = 0.02
-"""A shadowed request is timed so many times in each version, or until that has taken so many CPU seconds; at least twice."""
+"""Timing a shadow request stops after these CPU seconds or MAX_TIMED_PAIRS pairs, but not before two pairs."""
 
 
 def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
-    """Check a file against its digest, open it, and run the self-test. numbers: max_batch, run_bytes."""
+    """Check a model file against its digest, open it, and run the self-test.
+
+    `params` has the limits `max_batch` and `run_bytes`. The result is an error message, or an empty string on success.
+    """
     release: Release = inputs["argument"]
     error_prefix, source = (
         "",
@@ -64,13 +70,16 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: 
 
 
 def describe_load_error(error: Exception) -> str:
-    """For a person; the self-test's inputs may be quoted."""
+    """Return a one-line message for the user. It may quote the self-test's synthetic inputs."""
     cause = (error.__cause__ or error) if isinstance(error, BadRun) else error
     return printable(" ".join(str(cause).split()) or type(error).__name__, 400)
 
 
 def infer(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
-    """Compute requests that differ in their first axis only as one batch; if that fails, each alone. numbers: batch, its number; max_batch."""
+    """Run requests that differ only in their first axis as one batch. If that fails, run each alone.
+
+    In `params`, `batch` is the batch's number, and the optional `max_batch` sets a new limit on the rows of one run.
+    """
     session: ModelSession = inputs["session"]
     options = session.begin_batch(int(params["batch"]))
     if "max_batch" in params:
@@ -81,7 +90,7 @@ def infer(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params:
 def run_requests(
     session: ModelSession, requests: Sequence[InferTensors], options: Terminable
 ) -> list[InferTensors | InferRefusal]:
-    """The outputs or the refusal of each request that was checked."""
+    """Return the outputs or the refusal for each request. The requests must already have been validated."""
     feeds, refusals = [], {}
     for index, request in enumerate(requests):
         try:
@@ -95,7 +104,7 @@ def run_requests(
 
 
 def _run_batched(session: ModelSession, feeds: list[Feed], options: Terminable) -> list[InferTensors | InferRefusal]:
-    """[] for fewer than two requests, and if one of them spoils the batch."""
+    """Run the feeds as one batch. Return an empty list if there are fewer than two, or if one makes the batch fail."""
     if len(feeds) > 1:
         with suppress(Exception):
             batch_feed = {name: np.concatenate([feed[name] for feed in feeds]) for name in feeds[0]}
@@ -110,7 +119,7 @@ def _run_batched(session: ModelSession, feeds: list[Feed], options: Terminable) 
 
 
 def decode(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
-    """Make pixels of each request's images, for a model that is run by blocks."""
+    """Decode each request's image files into pixels, for a model that runs block by block."""
     signature, requests = inputs["argument"]
 
     def pixels(tensor: InferTensor) -> InferTensors | InferRefusal:
@@ -128,7 +137,11 @@ def interrupt(backend: SessionBackend, task: str, inputs: Mapping[str, Any], par
 
 
 def _run_single(session: ModelSession, feed: Feed, options: Terminable) -> InferTensors | InferRefusal:
-    """The values are checked after the run: numpy gives up the interpreter's lock, and before the run the server is busy with the last answers."""
+    """Run one request, and return its outputs or a refusal.
+
+    The input values are checked after the run. The check in numpy releases the GIL, and before the run the server is
+    still busy with the previous answers.
+    """
     try:
         result: InferTensors | InferRefusal = _output_tensors(session.signature, session.run(feed, options))
     except Exception as error:
@@ -142,7 +155,7 @@ def _run_single(session: ModelSession, feed: Feed, options: Terminable) -> Infer
 
 
 def _feed_problem(signature: Signature, feed: Feed) -> str | None:
-    """Which values the signature forbids; None if none."""
+    """Describe the first input values that the signature forbids, or return None."""
     for name, array in feed.items():
         if problem := values_problem(signature, name, array):
             return problem
@@ -154,10 +167,10 @@ def _output_tensors(signature: Signature, outputs: Sequence[NDArray[Any]]) -> In
 
 
 def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
-    """Compare the answers of two versions to one request, then time them.
+    """Compare the answers of the active and the standby version to one request, then time both.
 
-    They run in turns, so that each finds the caches as the other left them. The shortest run of each counts: the first ones are slow
-    for the version that begins, and other threads disturb single ones.
+    The versions run alternately, so that each finds the CPU caches as the other left them. The shortest run of each
+    counts, because the first runs are slow for the version that begins, and other threads disturb individual runs.
     """
     request: ShadowRequest = inputs["argument"]
     active, standby = inputs["active"], inputs["standby"]
@@ -183,7 +196,10 @@ def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params
 
 
 def _try_first_output(session: ModelSession, request: ShadowRequest) -> tuple[NDArray[Any] | None, Feed]:
-    """(the first output, with at least two axes; the feed). No output if the version refuses the request, fails, or gives NaN."""
+    """Return the model's first output, with at least two axes, and the feed.
+
+    The output is None if the version refuses the request, fails, or gives NaN.
+    """
     with suppress(Exception):
         if not (
             request_problem(InferRequest(request.inputs), session.signature)
@@ -197,7 +213,7 @@ def _try_first_output(session: ModelSession, request: ShadowRequest) -> tuple[ND
 def _agreement(
     request: ShadowRequest, old: NDArray[Any], new: NDArray[Any], old_signature: Signature, new_signature: Signature
 ) -> float:
-    """Share of the rows in which the versions agree. Classes count by their names where both have some."""
+    """Return the fraction of rows on which the versions agree. Classes are matched by name if both name them."""
     if not (old.size and new.size) or (len(old), old.shape[2:]) != (len(new), new.shape[2:]):
         return float(old.shape == new.shape)
     is_numeric = object not in (old.dtype, new.dtype)

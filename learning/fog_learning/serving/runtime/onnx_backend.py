@@ -1,4 +1,4 @@
-"""The backend of a serving worker: ONNX Runtime on the CPU, with the offer of its graphs to accelerators."""
+"""The backend of a serving worker. It runs ONNX Runtime on the CPU, and moves graphs to an accelerator if it can."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from fog_learning.serving.inference.session import Runnable
 from fog_learning.serving.runtime.backend import SessionBackend
 
 NOMINAL_FLOPS: Final = 1e9
-"""FLOP/s by which the simulator times the versions of a rollout; only their ratio counts."""
+"""The FLOP/s that the simulator assumes when it times two versions in a rollout. Only the ratio of the times matters.
+"""
 MEM_PATTERN_MAX_ROW_BYTES: Final = 500_000
-"""The runtime's planned allocation saves a small model time, but takes the memory of a batch twice."""
+"""Above this size per row, memory patterns are off. They speed up a small model, but double the memory of a batch."""
 
 
 class OnnxBackend(SessionBackend):
