@@ -1,4 +1,8 @@
-"""A reference model w̃ as a sender and its receivers hold it, and the coded changes that lead from one to the next."""
+"""The reference model that a sender and its receivers share, and the log of its compressed changes.
+
+The reference model w̃ is the receivers' approximation of the sender's true weights. A digest identifies each version,
+and a compressed ("coded") change leads from one version to the next.
+"""
 
 from __future__ import annotations
 
@@ -11,25 +15,27 @@ from fog_learning.compression.messages import MAX_KEPT_CHANGES, ModelDelivery
 
 
 class HeldModel(Struct, frozen=True, array_like=True):
+    """One version of the reference model, as a node holds it."""
+
     digest: int
-    """48 bits of the hash of the values; never 0."""
+    """A 48-bit hash of the model's values, which is never 0."""
     weights: Ref
     last_change: Ref | None = None
-    """The change that has led to the model, if the job's codecs read it (tcs)."""
+    """The change that produced this model. It is kept only for the tcs codec, and ops call it `known`."""
 
     @classmethod
     def from_op_outputs(cls, refs: Mapping[str, Ref], metrics: Metrics) -> HeldModel:
-        """From the outputs of an op."""
+        """Return the model that an op with the output `reference` has produced."""
         return cls(int(metrics["digest"]), refs["reference"], refs.get("known"))
 
     @property
     def op_inputs(self) -> dict[str, Ref]:
-        """For an op."""
+        """The inputs that pass this model to an op."""
         return {"reference": self.weights, **self.decoder_inputs}
 
     @property
     def decoder_inputs(self) -> dict[str, Ref]:
-        """For an op that decodes an update made from this model."""
+        """The extra inputs of an op that decodes an update made from this model."""
         return {} if self.last_change is None else {"known": self.last_change}
 
     @property
@@ -38,21 +44,25 @@ class HeldModel(Struct, frozen=True, array_like=True):
 
 
 def first_reference_op(tag: Tag, layers: str = "") -> RunOp:
-    """Makes the first model. Sender and receivers each draw it from the job's seed, so that it need not travel."""
+    """Return the op that makes the first model. Every node draws it from the job's seed, so it need not be sent."""
     return RunOp("first_reference", {}, tag, {"layers": layers})
 
 
 class CodedChange(Struct, frozen=True, array_like=True):
+    """The compressed difference between two consecutive versions of the reference model."""
+
     base_digest: int
-    """Digest of the model to which it is added."""
+    """The digest of the model to which the change is added."""
     coded: Ref
     size_bytes: int
 
 
 class ChangeLog(Struct):
+    """The recent changes of a reference model, with which a receiver can catch up without a full model."""
+
     model_bytes: int = 0
     changes: dict[int, CodedChange] = field(default_factory=dict)
-    """By the digest of the model that each leads to, the oldest first."""
+    """The changes, oldest first, keyed by the digest of the model that each produces."""
 
     def add(self, digest: int, change: CodedChange) -> None:
         if digest == change.base_digest:
@@ -61,7 +71,10 @@ class ChangeLog(Struct):
         self.changes[digest] = change
 
     def trim(self, limit_factor: int = 1) -> None:
-        """Keep the newest changes: `limit_factor` CHANGES, and apart from the last one no more bytes than so many models have."""
+        """Drop the oldest changes until at most `limit_factor` x MAX_KEPT_CHANGES are left.
+
+        They must also take no more bytes than `limit_factor` full models, but the newest change always stays.
+        """
         while len(self.changes) > limit_factor * MAX_KEPT_CHANGES or (
             len(self.changes) > 1 and 0 < limit_factor * self.model_bytes < self._size_bytes
         ):
@@ -72,14 +85,14 @@ class ChangeLog(Struct):
         return sum(change.size_bytes for change in self.changes.values())
 
     def size_of(self, delivery: ModelDelivery) -> int:
-        """Bytes of the tensors of a delivery that was made from this log."""
+        """Return the size in bytes of the tensors in a delivery that was made from this log."""
         sizes = {change.coded: change.size_bytes for change in self.changes.values()}
         return (
             self.model_bytes if delivery.full_model is not None else sum(sizes[coded] for _, coded in delivery.changes)
         )
 
     def delivery_between(self, start_digest: int, end_digest: int) -> ModelDelivery | None:
-        """The changes from the model with one digest to that with the other; None if one is missing."""
+        """Return the changes that lead from one model to another, or None if one of them is missing."""
         changes: list[tuple[int, Ref]] = []
         digest = end_digest
         while digest != start_digest:
@@ -90,6 +103,6 @@ class ChangeLog(Struct):
         return ModelDelivery(end_digest, tuple(reversed(changes)))
 
     def delivery_since(self, digest: int, model: HeldModel) -> ModelDelivery:
-        """For a receiver that holds the model with this digest: the changes that lead to `model`, or all of it."""
+        """Return what a receiver at `digest` needs to reach `model`: the changes if possible, or else the full model."""
         delivery = self.delivery_between(digest, model.digest)
         return model.full_delivery if delivery is None or len(delivery.changes) > MAX_KEPT_CHANGES else delivery

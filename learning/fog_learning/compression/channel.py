@@ -1,7 +1,12 @@
-"""How models and updates travel between a server and its clients: plain, or compressed (ADR 82). Pure.
+"""How models and updates travel between a server and its clients, either plain or compressed (ADR 82).
 
-These classes are the part of a channel that all protocols share. Each protocol adds its own messages to them, as in `protocols/star/server_channel.py`.
-The plain forms have no state. A client is a number that the protocol chooses, usually its slot.
+These classes are the part of a channel that all protocols share. Each protocol adds its own messages to them, as
+`protocols/star/server_channel.py` does. They do no I/O, and return ops (named tensor computations) for the runtime to
+run. The plain channels have no state.
+
+A client is a number that the protocol chooses, usually its slot. A "call" is the message that asks a client to train
+for a round. A "reference model" is the approximation of the server's weights that the clients hold, and a "receipt"
+tells a client which of its updates were counted.
 """
 
 from __future__ import annotations
@@ -32,23 +37,27 @@ SERVER_OP_DESCRIPTIONS: Final = {
     "bound": "compressing the model",
     "rebuilt": "rebuilding the model from the checkpoint's replica",
 }
-"""The first word of the tag of each op that a server channel starts, and what the op does, for an error message."""
+"""Maps the first word of the tag of each op that a server channel starts to a description for error messages."""
 
 WeightedRef: TypeAlias = tuple[Ref, float]
 """An update or a model, and its weight."""
 CountedUpdate: TypeAlias = tuple[int, int, UpdateId | None]
-"""(client, the round for which the update was made, its stamp)"""
+"""The client, the round for which the update was made, and the update's id."""
 
 
 class PlainServerChannel:
-    """Sends whole models and takes updates as they are. Its docstrings describe the interface of every server channel."""
+    """Sends full models and takes updates as they are. Its docstrings define the interface of all server channels."""
 
     __slots__ = ()
 
     rebuilds_models: ClassVar[bool] = False
-    """Replicas lack the models, which `rebuild` makes. An op behind a Save would bring them in, so ops stand before it and a restart repeats them."""
+    """Whether checkpoint replicas leave out the models, so that `rebuild` has to make them again.
+
+    An op issued after a SaveCheckpoint would pull the models into the replica. So ops are issued before it, and a
+    restart repeats them.
+    """
     rebuilding = False
-    """The op of `rebuild` has not ended. Other ops may name its weights, but messages and checkpoints may not."""
+    """Whether the op of `rebuild` is running. Other ops may use its weights, but messages and checkpoints may not."""
 
     def first_model_op(self, tag: Tag, layers: str = "") -> RunOp:
         """Return the op that makes the first model."""
@@ -64,15 +73,25 @@ class PlainServerChannel:
     def adapt_codecs(
         self, round_number: int, loss: float, live: Collection[int], missed: Collection[int]
     ) -> list[Command]:
-        """Choose the codecs of the next round, before `publish`, and return metrics. missed: live clients that did not answer in time."""
+        """Choose the codecs of the next round, and return the commands that report them as metrics.
+
+        Call this before `publish`. `missed` are the live clients that did not answer in time.
+        """
         return []
 
     def publish(self, weights: Ref, round_number: int) -> list[Command]:
-        """Prepare a round's new weights for sending. If this returns ops, the round closes when `on_op_completed` returns weights."""
+        """Prepare a round's new weights for sending.
+
+        If this returns ops, the round closes when `on_op_completed` returns weights.
+        """
         return []
 
     def on_op_completed(self, event: OpCompleted) -> Ref | None:
-        """Take the end of one of SERVER_OP_DESCRIPTIONS. After the last op of `publish`, return the weights from which the server goes on."""
+        """Handle the completion of an op listed in SERVER_OP_DESCRIPTIONS.
+
+        Returns:
+            After the last op of `publish`, the weights from which the server continues. Otherwise None.
+        """
         return None
 
     def as_received(self, weights: Ref) -> Ref:
@@ -83,7 +102,7 @@ class PlainServerChannel:
         """Note any update, whether it counts or not."""
 
     def record_arrival(self, client: int, seconds: float, update: Ref | None, metrics: Metrics) -> None:
-        """Note that an update of the open round came so long after its call."""
+        """Record that an update of the open round arrived `seconds` after its call."""
 
     def add_update_op(
         self,
@@ -94,12 +113,12 @@ class PlainServerChannel:
         tag: Tag,
         base: HeldModel | None = None,
     ) -> tuple[RunOp, Ref | None]:
-        """Return the op that checks an update, and the client's model if the rule keeps each one.
+        """Return the op that checks an update, and the client's model if the aggregation rule keeps each one.
 
         Args:
-            like: The server's weights.
+            template: The server's weights, which the update must match.
             into: The round's sum if the rule adds updates up, and otherwise a place for the client's model.
-            base: The model from which a compressed update was made; only tcs needs it.
+            base: The model from which a compressed update was made. Only the tcs codec needs it.
         """
         return accept_update_op(aggregation, update, template, into, tag), None if aggregation.is_streaming else update[
             0
@@ -114,56 +133,75 @@ class PlainServerChannel:
         tag: Tag,
         round_number: int,
     ) -> RunOp:
-        """Return the op that makes one model of what `take` has kept or added up in round `round_number`."""
+        """Return the op that makes one model of what `add_update_op` has kept or added up in this round."""
         return merge_updates_op(aggregation, models, template, running_sum, tag)
 
     def close_round(self, round_number: int, counted: Iterable[CountedUpdate]) -> None:
         """Note the updates that a round has counted."""
 
     def rebuild(self, weights: Ref | None, layers: str = "") -> tuple[Ref | None, list[Command]]:
-        """Go on from a checkpoint or its replica: return the server's weights, and the op that makes the models which a replica lacks."""
+        """Resume from a checkpoint or its replica.
+
+        Returns:
+            The server's weights, and the op that makes the models which a replica lacks, if any.
+        """
         return weights, []
 
     @property
     def round_metrics(self) -> Metrics:
-        """Figures for the record of a round."""
+        """The metrics that the channel adds to the record of a round."""
         return {}
 
     def status_note(self, live: Iterable[int] = ()) -> str:
-        """Return a remark for the user, or ''."""
+        """Return a remark for the user, or an empty string if there is none."""
         return ""
 
 
 class CompressedServerChannel(Struct, omit_defaults=True):
-    """Sends coded changes of a reference model, decodes updates, and keeps the receipts that tell each client which of its updates count."""
+    """Sends compressed changes of a reference model, decodes updates, and keeps the clients' receipts.
+
+    It holds one reference model for each down scheme (the codec from server to client) in use. The one for
+    `down_scheme` is the main reference. A round has these phases:
+
+    1. The protocol calls the clients, with a delivery that brings each to its newest reference model.
+    2. Updates are decoded as they arrive, and then merged. `close_round` records which of them counted.
+    3. `publish` encodes the change from every reference to the new weights. This ends when the last of its ops
+       completes.
+
+    A checkpoint's replica leaves the references out. After a restore from it, `rebuild` makes them again from
+    `replica_log`, and no full model can be sent until that op has completed.
+    """
 
     rebuilds_models: ClassVar[bool] = True
     up_scheme: Scheme = field(name="up")
     down_scheme: Scheme = field(name="down")
-    """These two apply to every client without an entry in `schemes`."""
+    """`up_scheme` and `down_scheme` apply to every client without an entry in `schemes`."""
     allowed_schemes: list[Scheme] = field(name="allowed")
     """The up schemes that the server decodes."""
     receipts: ReceiptTracker
     seed: int = 0
     vote_step: float = field(default=0.0, name="step")
-    """How far a vote moves each weight; 0 for a mean."""
+    """How far a majority vote of signs moves each weight, or 0 if updates are averaged."""
     references: dict[str, ReferenceModel] = field(default_factory=dict)
-    """By the name of their scheme. Empty before `begin`, and in a replica."""
+    """The reference models by the name of their scheme. It is empty before `on_first_model`, and in a replica."""
     schemes: dict[int, tuple[Scheme, Scheme]] = field(default_factory=dict)
-    """client -> (up, down)"""
+    """The (up, down) schemes of each client that has been assigned some."""
     broadcast_digest: int = field(default=0, name="cast")
     """The digest of the first model, or of the last broadcast."""
     held_digests: dict[int, int] = field(default_factory=dict, name="told")
-    """client -> digest of the model that it is taken to hold in place of `broadcast_digest`; 0: none. The protocol keeps this up to date."""
+    """For each client that is not assumed to hold `broadcast_digest`, the digest that it holds, or 0 for no model.
+
+    The protocol keeps this up to date.
+    """
     running_encodings: int = field(default=0, name="coding")
     """The number of references whose next change is being coded."""
     first_model_is_seeded: bool = field(default=True, name="drawn")
-    """Every node draws the same first weights."""
+    """Whether every node can draw the same first weights from the job's seed."""
     replica_log: ReplicaChangeLog | None = field(default=None, name="trail")
-    """Of the main reference."""
+    """The history of the main reference, which a replica holds in place of the models."""
     rebuilding: bool = False
     chooser: SchemeChooser | None = None
-    """With `up: auto`."""
+    """Chooses each client's schemes if the job sets `up: auto`."""
     unpublished_weights: Ref | None = field(default=None, name="publishing")
     """The true weights while their changes are being coded."""
 
@@ -217,7 +255,7 @@ class CompressedServerChannel(Struct, omit_defaults=True):
             self.chooser.add_peer(peer)
 
     def assign_new_clients(self) -> None:
-        """Choose the codecs of the clients that were met since the last time. This comes before they are called."""
+        """Choose the codecs of the clients that have joined since the last time. Do this before calling them."""
         if self.chooser is not None and self.chooser.unassigned_slots and self.references:
             self.assign_schemes(
                 {client: self.chooser.schemes_for(client) for client in self.chooser.assign_new_slots()}
@@ -235,7 +273,11 @@ class CompressedServerChannel(Struct, omit_defaults=True):
     def adapt_codecs(
         self, round_number: int, loss: float, live: Collection[int], missed: Collection[int]
     ) -> list[Command]:
-        """Each down scheme goes on from the reference of its slowest live link, so that only faster ones may need a whole model."""
+        """Choose the codecs of the next round.
+
+        Each down scheme continues from the reference of its slowest live link, so that only faster links may need a
+        full model.
+        """
         if self.chooser is None:
             return []
         self.chooser.close_round(round_number, loss, live, missed)
@@ -260,7 +302,10 @@ class CompressedServerChannel(Struct, omit_defaults=True):
         )
 
     def record_call_size(self, clients: Iterable[int], model: ModelDelivery | None) -> None:
-        """Note what these clients are sent, to measure their links. model: None if their answers will wait for more than that."""
+        """Record how many bytes these clients are sent, to measure their links.
+
+        `model` is None if their answers will wait for more than this transfer, and so measure nothing.
+        """
         if self.chooser is not None:
             for client in clients:
                 self.chooser.slots[client].down_bytes = (
@@ -307,9 +352,10 @@ class CompressedServerChannel(Struct, omit_defaults=True):
         return self.main_reference.current.weights
 
     def delivery_for(self, client: int, held_digest: int | None = None) -> ModelDelivery:
-        """Return the way to the client's newest reference model from the model with the digest `holds`, by default the one it is taken to hold.
+        """Return the delivery that brings a client from `held_digest` to its newest reference model.
 
-        A model that is being rebuilt cannot travel whole, so the client has to ask again.
+        `held_digest` defaults to the model that the client is assumed to hold. A model that is being rebuilt cannot be
+        sent in full, so the client then gets an empty delivery and has to ask again.
         """
         delivery = self.reference_for(client).delivery_since(
             self.held_digests.get(client, self.broadcast_digest) if held_digest is None else held_digest
@@ -373,11 +419,14 @@ class CompressedServerChannel(Struct, omit_defaults=True):
     # -- replicas (ADR 40) -----------------------------------------------------------------
 
     def state_for_replica(self) -> Self:
-        """Return the channel for the replica of a checkpoint: without models, which `rebuild` makes from the trail."""
+        """Return the channel for a checkpoint's replica, without the models that `rebuild` makes from `replica_log`."""
         return replace(self, references={})
 
     def rebuild(self, weights: Ref | None, layers: str = "") -> tuple[Ref | None, list[Command]]:
-        """Without the true weights the server goes on from the reference model, and the distance between the two is lost."""
+        """Make the reference models again after a restore from a replica.
+
+        Without the true weights, the server continues from the reference model, and their difference is lost.
+        """
         if self.references or self.replica_log is None:
             return weights, []
         main, run = self.replica_log.rebuild(
@@ -414,7 +463,10 @@ def decode_update_op(
     allowed: Iterable[Scheme],
     vote: bool = False,
 ) -> tuple[RunOp, Ref | None]:
-    """Take a compressed update as `PlainServerChannel.add_update_op` describes, at a server or at a head that relays its models."""
+    """Return the op that decodes an update, as `PlainServerChannel.add_update_op` describes.
+
+    Servers use this, and so do cluster heads that relay a server's models.
+    """
     refs = {"add": update[0], "like": template, **({} if base is None else base.decoder_inputs)}
     params: OpParams = {"allowed": ",".join(map(str, allowed))}
     if aggregation.is_streaming:
@@ -432,7 +484,10 @@ def merge_decoded_op(
     tag: Tag,
     **vote_params: float,
 ) -> RunOp:
-    """Return the op that makes one model of what `decode_update_op` has kept or added up. Its sum holds changes, not models."""
+    """Return the op that makes one model of what `decode_update_op` has kept or added up.
+
+    `running_sum` holds changes, not models.
+    """
     if not aggregation.is_streaming:
         return merge_updates_op(aggregation, models, template, running_sum, tag)
     return RunOp(
@@ -444,22 +499,28 @@ def merge_decoded_op(
 
 
 CallModel: TypeAlias = Ref | ModelDelivery
-"""A model as a call carries it: whole, or as the way to a reference model."""
+"""A model as a call carries it: either the full weights, or a delivery that leads to a reference model."""
 
 
 class PlainClientChannel:
-    """Trains on the model of the call and sends the result as it is. Its docstrings describe the interface of every client channel."""
+    """Trains on the call's model and sends the result as it is.
+
+    Its docstrings define the interface of all client channels.
+    """
 
     __slots__ = ()
 
     def fetch(self, model: CallModel, tag: Tag, layers: str = "") -> Ref | RunOp | None:
-        """Return the weights of a call, or the next op towards them, after which `fetch` is called again. None: the server must be asked."""
+        """Return the weights of a call, or the next op towards them, after which `fetch` is called again.
+
+        None means that the client must ask the server for the model.
+        """
         return None if isinstance(model, ModelDelivery) else model
 
     def skip_training_op(
         self, round_number: int, model: CallModel, tag: Tag, up_scheme: Scheme | None = None
     ) -> RunOp | None:
-        """Return the op of `encode` if the client is to send its residual without training (Residual.should_skip_training)."""
+        """Return the op of `encode` if the residual is to be sent without training (`Residual.should_skip_training`)."""
         return None
 
     def encode(
@@ -472,16 +533,17 @@ class PlainClientChannel:
         metrics: Metrics,
         up_scheme: Scheme | None = None,
     ) -> RunOp | None:
-        """Return the op that makes the update of weights which were trained from `model`; None if they travel as they are.
+        """Return the op that makes an update of the weights trained from `model`, or None if they are sent as they are.
 
         Args:
-            examples, numbers: Of the training; they stay with the update.
-            up: The codec that the call asks for in place of the job's.
+            examples: The number of examples in the training, which is kept with the update.
+            metrics: The metrics of the training, which are kept with it too.
+            up_scheme: The codec that the call asks for in place of the job's.
         """
         return None
 
     def status_note(self) -> str:
-        """Return a remark for the user, or ''."""
+        """Return a remark for the user, or an empty string if there is none."""
         return ""
 
 
@@ -494,19 +556,19 @@ class CompressedClientChannel(Struct):
     follower: ModelFollower
     residual: Residual
     first_model_done: bool = field(default=False, name="started")
-    """The op that makes the first model has ended, or this task cannot run it."""
+    """Whether the op that makes the first model has ended, or this task cannot run it."""
     blocked: bool = False
-    """A call waits for that op, or for the server's answer."""
+    """Whether a call is waiting for that op, or for the server's answer."""
     pending_request_round: int = field(default=0, name="asked")
-    """The round of the question that is not answered yet; 0: none."""
+    """The round of the request to the server that is still unanswered, or 0 if there is none."""
     calls_received: int = field(default=0, name="calls")
-    """Calls heard so far. The protocol keeps these three, if it needs them."""
+    """The number of calls so far. The protocol maintains this field and the two above, if it needs them."""
     base: HeldModel | None = None
     examples: int = 0
     training_metrics: Metrics = field(default_factory=dict, name="measured")
-    """These three belong to the update that is being encoded."""
+    """`base`, `examples` and `training_metrics` belong to the update that is being encoded."""
     called_at: float | None = None
-    """With `up: auto`: the job time of the newest call."""
+    """The job time of the newest call. It is None unless the job sets `up: auto`."""
 
     @classmethod
     def from_job(cls, job: JobFile, slot: int) -> Self | None:
@@ -527,7 +589,10 @@ class CompressedClientChannel(Struct):
     def record_delivery(
         self, model: ModelDelivery, receipt: Receipt | RoundReceipt | None, called_at: float | None = None
     ) -> None:
-        """Note the model and the receipt of any message, also during a training. called_at: the time, if the message is a call."""
+        """Record the model and the receipt of any message, even during a training.
+
+        `called_at` is the current time if the message is a call.
+        """
         self.follower.record_delivery(model)
         if not self.follower.log.model_bytes and isinstance(
             model.full_model, Blob
@@ -541,7 +606,10 @@ class CompressedClientChannel(Struct):
             self.residual.apply_round_receipt(receipt, self.slot)
 
     def find_for_resend(self, round_number: int, model: CallModel) -> SentUpdate | None:
-        """Return the update that was made for this round and model already. A second one would take its values from the residual twice."""
+        """Return the update that was already made for this round and model, if there is one.
+
+        Encoding a second one would take its values from the residual twice.
+        """
         return self.residual.find_for_resend(round_number, _digest(model))
 
     def fetch(self, model: CallModel, tag: Tag, layers: str = "") -> Ref | RunOp | None:
@@ -552,7 +620,7 @@ class CompressedClientChannel(Struct):
         )
 
     def on_fetched(self, event: OpCompleted) -> None:
-        """Take the end of an op of `fetch`, or of `change_log.first`."""
+        """Handle the completion of an op from `fetch` or `first_reference_op`."""
         if "bytes" in event.numbers:
             self.follower.on_first_model(event.refs, event.numbers)
         else:
@@ -560,7 +628,9 @@ class CompressedClientChannel(Struct):
         self.first_model_done = True
 
     def on_fetch_failed(self, model: CallModel) -> bool:
-        """Note that such an op has failed, and return whether to `fetch` again. It is no use if the model came whole."""
+        """Record that a fetch op has failed, and return whether to try again. That is useless if the model came in
+        full.
+        """
         full_model, self.first_model_done = self.follower.full_model, True
         self.follower.on_follow_failed()
         return full_model is None or full_model.digest != _digest(model)
@@ -596,7 +666,7 @@ class CompressedClientChannel(Struct):
         )
 
     def on_encoded(self, round_number: int, event: OpCompleted, now: float) -> SentUpdate:
-        """Take the end of the op of `encode`. The machine must save before it sends the update."""
+        """Handle the completion of the op from `encode`. The caller must save a checkpoint before it sends the update."""
         assert self.base is not None
         sent = self.residual.on_encoded(round_number, self.base, event.refs, event.numbers)
         if self.called_at is not None:
@@ -608,7 +678,10 @@ class CompressedClientChannel(Struct):
         return self.residual.status_note()
 
     def _held_model(self, model: CallModel) -> HeldModel:
-        """A client that follows newer models while it trains names its own by `HeldModel.full_delivery`."""
+        """Return the model that a call refers to.
+
+        A client that follows newer models while it trains passes its base model as a `HeldModel.full_delivery`.
+        """
         if (held := self.follower.find_model(_digest(model))) is not None:
             return held
         assert isinstance(model, ModelDelivery)

@@ -1,15 +1,23 @@
-"""Parts of the descriptor of a method that compresses: the ops and the estimated bytes. `features/compression.py` has the checks.
+"""The ops and traffic estimates that a method's descriptor needs in order to support compression.
 
-| op               | inputs                                           | numbers in                          | outputs                   | numbers out         |
-|------------------|--------------------------------------------------|-------------------------------------|---------------------------|---------------------|
-| first_reference  | first?                                           | layers                              | reference                 | digest, bytes       |
-| code_change      | weights, reference, known?                       | scheme, seed, remember              | coded?, reference, known? | digest, bytes, left |
-| follow_changes   | reference?, known?, page0 …, change0 …           | digest, remember, layers            | reference, known?         | digest              |
-| bind_changes     | change0 …                                        |                                     | page                      |                     |
-| code_update      | weights, reference, known?, rest?, back0 …       | scheme, seed, feedback, sign0 …     | coded, rest?              | mark, bytes, left   |
-| accumulate_coded | sum?, add, like, known?                          | n, allowed, vote                    | sum                       | n                   |
-| apply_sum        | weights, sum                                     | step, seed                          | weights                   | n                   |
-| expand_update    | add, like, known?                                | allowed                             | weights                   |                     |
+A descriptor declares a method's roles, messages and ops. `features/compression.py` checks the job's keys, and `ops.py`
+implements these ops. A question mark marks an optional value.
+
+- `first_reference` takes first? and the param layers. It gives reference and the metrics digest and bytes.
+- `code_change` takes weights, reference, known? and the params scheme, seed and remember. It gives coded?, reference,
+  known? and the metrics digest, bytes and left.
+- `follow_changes` takes reference?, known?, page0 …, change0 … and the params digest, remember and layers. It gives
+  reference, known? and the metric digest.
+- `bind_changes` takes change0 … and gives page.
+- `code_update` takes weights, reference, known?, rest?, back0 … and the params scheme, seed, feedback and sign0 …. It
+  gives coded, rest? and the metrics mark, bytes and left.
+- `accumulate_coded` takes sum?, add, like, known? and the params n, allowed and vote. It gives sum and the metric n.
+- `apply_sum` takes weights, sum and the params step and seed. It gives weights and the metric n.
+- `expand_update` takes add, like, known? and the param allowed. It gives weights.
+
+`reference` is the model that sender and receivers share, `known` its last change, and `page` a bundle of changes.
+`rest` is the error-feedback residual, `left` its norm, and `back0` an earlier update that returns to it. `mark` is an
+update's fingerprint, and `like` the model that the update `add` must match.
 """
 
 from __future__ import annotations
@@ -39,23 +47,30 @@ OPS: Final = ops_named(
     "expand_update",
 )
 COMPRESSION_MODEL_COPIES: Final = 8
-"""Models that compression adds to a task's memory: references, the residual, the changes that are kept, the codec's work."""
+"""The memory that compression adds to a task, in models: references, residual, kept changes and the codec's work."""
 
 
 def is_first_model_seeded(job: JobFile) -> bool:
-    """Whether any node can draw the same first weights from the seed. A user's code may give others elsewhere, or not be there at all."""
+    """Whether every node can draw the same first weights from the seed.
+
+    A user's code may give other weights on another node, or not be installed there at all.
+    """
     return job.learner is UNSET and not is_custom_model(job.model)
 
 
 def codec_seed(job_seed: int, slot: int, round_number: int) -> int:
-    """For a codec: another for each sender and round. slot: -1 for the root."""
+    """Return a seed for a codec that differs for each sender and round. The root passes -1 as its slot."""
     return ((job_seed * 1_000_003 + round_number) * 10_007 + slot + 1) % (1 << 53)
 
 
 def link_bytes(job: JobFile, spec: ModelSpec, updates: int, layers: Sequence[str] = ()) -> tuple[float, float] | None:
-    """(up, down) of one node in a round of so many updates; None if the job names no codecs. layers: blocks that travel; empty: all.
+    """Estimate the (up, down) bytes of one node in a round, or return None if the job names no codecs.
 
-    A union counts the positions that each sender chooses as independent, which overstates it.
+    The estimate for the `union` codec is too high, because it treats the senders' positions as independent.
+
+    Args:
+        updates: The number of updates in the round.
+        layers: The blocks of the model that are sent. If it is empty, all of them are.
     """
     up, down = (None, None) if job.compression is None else (job.compression.up_scheme, job.compression.down_scheme)
     if up is None or down is None:

@@ -1,9 +1,7 @@
 """The sender's side of compressed updates, with error feedback (Seide et al. 2014; Stich et al. 2018).
 
-An update is C(w_i − w̃ + e), and the residual e becomes what the codec has left out. An update that does not count returns to e. The sender
-keeps its last updates, because a root that has fallen back may tell otherwise of them: the next `encode` adds or takes out the difference.
-So at all times: all that was computed = `values` + the updates that are not `in_residual`. The machine must save before it sends.
-After MISSED returned updates in a row, a trainer offers its residual without training further.
+An update is C(w_i − w̃ + e), where C is the codec, w_i the trained weights, w̃ the model that training began with, and
+e the residual. The new residual is whatever the codec has left out.
 """
 
 from __future__ import annotations
@@ -20,15 +18,21 @@ from fog_learning.compression.messages import Receipt, RoundReceipt, UpdateId
 from fog_learning.job.compression_scheme import Scheme
 
 MAX_REMEMBERED_UPDATES: Final = 8
-"""Updates that a sender keeps beside those that may still count late."""
+"""The number of updates that a sender keeps, in addition to those that may still count late."""
 MAX_RETURNED_IN_A_ROW: Final = 2
-"""Updates in a row that may return to the residual before the sender stops adding to it."""
+"""The number of consecutive updates that may return to the residual before the sender pauses its training."""
 
 
 class SentUpdate(Struct):
+    """An update that the sender keeps, to send it again or to add it back to the residual.
+
+    Its `status` is "open" until a receipt says that the root has "counted" it, or that it can no longer count and is
+    "returned" to the residual.
+    """
+
     round: int
     base_digest: int = field(name="base")
-    """Digest of the model from which it was made."""
+    """The digest of the model from which the update was made."""
     coded: Ref
     update_id: UpdateId = field(name="stamp")
     last_change: Ref | None = field(default=None, name="known")
@@ -37,41 +41,57 @@ class SentUpdate(Struct):
     evaluation: Metrics = field(default={}, name="rating")
     status: Literal["open", "counted", "returned"] = field(default="open", name="verdict")
     in_residual: bool = field(default=False, name="inside")
-    """The values of the update are in `values`."""
+    """Whether the update's values have been added back to `Residual.values`."""
 
 
 class Residual(Struct):
+    """What a sender has computed but the root has not counted, together with the sender's latest updates.
+
+    `encode` and `on_encoded` make an update. The root's receipts then say whether it counted, and one that did not
+    count returns to the residual. A root that rolls back to an older checkpoint may reverse its verdict, so the latest
+    updates are kept, and the next `encode` adds or subtracts those whose status has changed.
+
+    At all times, everything computed = `values` + the updates that are not `in_residual`. For this to hold after a
+    crash, the task must save a checkpoint before it sends an update.
+    """
+
     feedback: bool = True
-    """False: updates are only kept to be sent again."""
+    """Whether error feedback is on. If not, updates are kept only so that they can be sent again."""
     late_rounds: int = 0
     values: Ref | None = field(default=None, name="rest")
-    """None: zeros."""
+    """The residual itself. None stands for all zeros."""
     sent_updates: list[SentUpdate] = field(default_factory=list, name="sent")
-    """The oldest first."""
+    """The latest updates, oldest first."""
     start_round: int = field(default=0, name="life")
     """The round of the first update."""
     history_hash: int = field(default=0, name="line")
-    """Of the last receipt; 0: unknown."""
+    """The history hash of the last receipt, or 0 if it is unknown."""
     oldest_open_round: int = field(default=0, name="open_from")
     is_unambiguous: bool = field(default=False, name="sure")
-    """No update of this sender's lost disk can count in place of one of `sent`."""
+    """Whether no update that this sender made before losing its disk can be mistaken for one in `sent_updates`."""
     has_fresh_receipt: bool = field(default=True, name="informed")
-    """A receipt has come since the last update left. The machine asks for one before the next, because the root remembers few updates."""
+    """Whether a receipt has come since the last update was sent.
+
+    The task asks for one before its next update, because the root remembers only a few.
+    """
     toggled_indices: list[int] = field(default_factory=list, name="moving")
-    """Places in `sent` of the updates that the running op adds to `values`, or takes out."""
+    """The indices in `sent_updates` of the updates that the running op adds to `values` or subtracts from it."""
     last_forgotten_round: int = field(default=0, name="forgotten")
-    """The round of the newest counted update that has left `sent`."""
+    """The round of the newest counted update that has been dropped from `sent_updates`."""
     lost_up_to_round: int = field(default=0, name="stranded")
-    """The root has fallen back beyond `sent`: updates up to this round that count no more are lost."""
+    """Set if the root has rolled back further than `sent_updates` reaches. Undone updates up to this round are lost."""
 
     @property
     def should_skip_training(self) -> bool:
-        """Whether the sender is to offer its residual without training: the sum of many missed rounds would wreck the model once it counts."""
+        """Whether the sender should send its residual without training further.
+
+        The sum of many missed rounds would wreck the model once it counted.
+        """
         statuses = [sent.status for sent in self.sent_updates if sent.status != "open"]
         return self.feedback and statuses[-MAX_RETURNED_IN_A_ROW:] == ["returned"] * MAX_RETURNED_IN_A_ROW
 
     def find_for_resend(self, round_number: int, digest: int) -> SentUpdate | None:
-        """The update for a round that is called again with the same model; it is to be sent once more."""
+        """Return the update to send again when a round is repeated with the same model, or None if there is none."""
         existing = next(
             (sent for sent in self.sent_updates if (sent.round, sent.base_digest) == (round_number, digest)), None
         )
@@ -80,16 +100,19 @@ class Residual(Struct):
         return existing
 
     def discard(self, round_number: int) -> None:
-        """Forget the updates that did not count, and those from round `round_number` on, for a sender whose work must not come back later.
+        """Forget the updates that did not count, and those from `round_number` on, so that this work never comes back.
 
-        The residual holds a part of each of them, so it goes too.
+        The residual holds a part of each of them, so it is cleared too.
         """
         valid = [sent for sent in self.sent_updates if sent.round < round_number and sent.status != "returned"]
         if len(valid) < len(self.sent_updates):
             self.sent_updates, self.values = valid, None
 
     def encode(self, weights: Ref, base: HeldModel, scheme: Scheme, round_number: int, seed: int, tag: Tag) -> RunOp:
-        """Codes the way from `base` to the trained `weights`; `on_encoded` takes the outputs. seed: another for each sender and round."""
+        """Return the op that compresses the step from `base` to the trained `weights`.
+
+        Pass its outputs to `on_encoded`. `seed` must differ for each sender and round.
+        """
         refs = {"weights": weights, **base.op_inputs, **({} if self.values is None else {"rest": self.values})}
         params: dict[str, float | int | str] = {
             "scheme": str(scheme),
@@ -111,7 +134,7 @@ class Residual(Struct):
         return RunOp("code_update", refs, tag, {**params, "base": base.digest})
 
     def on_encoded(self, round_number: int, base: HeldModel, refs: Mapping[str, Ref], metrics: Metrics) -> SentUpdate:
-        """The new update; the machine adds what else it needs to send it again."""
+        """Record and return the new update. The caller adds whatever else it needs to send the update again."""
         for position in self.toggled_indices:
             self.sent_updates[position].in_residual = not self.sent_updates[position].in_residual
         self.is_unambiguous = (
@@ -135,7 +158,7 @@ class Residual(Struct):
         return sent
 
     def _trim_sent_updates(self) -> None:
-        """Drop the oldest updates with which nothing is left to do; at twice the number, any."""
+        """Drop the oldest settled updates beyond the limit. Beyond twice the limit, drop unsettled ones too."""
         max_kept = MAX_REMEMBERED_UPDATES + self.late_rounds
         for sent in self.sent_updates[:-max_kept]:
             is_settled = sent.status != "open" and sent.in_residual == (sent.status == "returned")
@@ -146,7 +169,7 @@ class Residual(Struct):
                 )
 
     def status_note(self) -> str:
-        """For a person; '' unless updates are stranded."""
+        """Return a remark for the user if a rollback has lost updates, and otherwise an empty string."""
         return (
             f"the root resumed from so old a checkpoint that the updates up to round {self.lost_up_to_round} cannot be added back to the residual"
             if self.lost_up_to_round
@@ -154,6 +177,7 @@ class Residual(Struct):
         )
 
     def apply_receipt(self, receipt: Receipt) -> None:
+        """Set the status of each kept update from a receipt that is addressed to this sender."""
         if self.last_forgotten_round >= max(1, receipt.complete_from_round) and all(
             round_number != self.last_forgotten_round for round_number, _ in receipt.counted
         ):
@@ -174,7 +198,7 @@ class Residual(Struct):
                 sent.status = "open"
 
     def apply_round_receipt(self, receipt: RoundReceipt, slot: int) -> None:
-        """Take a receipt for all, if it leaves no doubt."""
+        """Apply a broadcast receipt if it is unambiguous. Otherwise note that this sender needs a `Receipt` of its own."""
         if receipt.history_hash == self.history_hash:
             return
         counted_rounds = {

@@ -1,4 +1,4 @@
-"""The receiver's side of compressed models. A change is added only to the model whose digest it names, and the result's digest is checked."""
+"""The receiver's side of compressed models."""
 
 from __future__ import annotations
 
@@ -12,27 +12,32 @@ from fog_learning.compression.messages import ModelDelivery
 
 
 class ModelFollower(Struct):
+    """Tracks a sender's reference model (the version that receivers share) by applying its compressed changes.
+
+    A change is added only to the model whose digest it names, and the digest of the result is checked.
+    """
+
     keeps_last_change: bool = field(default=False, name="remembers")
-    """As of ReferenceModel."""
+    """Whether a codec of the job (tcs) needs the model's last change."""
     relays_changes: bool = field(default=False, name="relays")
-    """Changes stay after they are added, for the members below."""
+    """Whether changes are kept after they are applied, so that a cluster head can pass them on to its members."""
     models: list[HeldModel] = field(default_factory=list)
-    """The newest model and the one before, from which a sender goes on that has fallen back by a round."""
+    """The newest model and the one before it, from which a sender continues if it rolls back by one round."""
     full_model: HeldModel | None = field(default=None, name="whole")
-    """The last model that came whole, until the next `on_followed`."""
+    """The last model that arrived in full. It is kept until the next `on_followed`."""
     log: ChangeLog = field(default_factory=ChangeLog)
 
     @property
     def digest(self) -> int:
-        """Of the newest model, by which the sender knows what is missing; 0 without one."""
+        """The digest of the newest model, or 0 if there is none. It tells the sender which changes are missing."""
         return self.full_model.digest if self.full_model else self.models[0].digest if self.models else 0
 
     def on_first_model(self, refs: Mapping[str, Ref], metrics: Metrics) -> None:
-        """Takes the outputs of `change_log.first`."""
+        """Take the outputs of `first_reference_op`."""
         self.models, self.log.model_bytes = [HeldModel.from_op_outputs(refs, metrics)], int(metrics["bytes"])
 
     def record_delivery(self, delivery: ModelDelivery) -> None:
-        """Note a delivery; their order does not matter."""
+        """Store a delivery without applying it. Deliveries may be recorded in any order."""
         if delivery.full_model is not None:
             self.full_model = HeldModel(delivery.digest, delivery.full_model, delivery.last_change)
         self.log.trim(2)
@@ -48,7 +53,10 @@ class ModelFollower(Struct):
         return self.follow_op(digest, ()) is not None
 
     def follow_op(self, digest: int, tag: Tag) -> RunOp | None:
-        """Makes the model with this digest; `on_followed` or `on_follow_failed` comes next. None: the sender must be asked."""
+        """Return the op that makes the model with this digest, or None if the sender must be asked for it.
+
+        Call `on_followed` or `on_follow_failed` when the op ends.
+        """
         for model in [*([self.full_model] if self.full_model else []), *self.models]:
             if (delivery := self.log.delivery_between(model.digest, digest)) is not None:
                 changes = {f"change{index}": coded for index, (_, coded) in enumerate(delivery.changes)}
@@ -71,5 +79,5 @@ class ModelFollower(Struct):
         return model
 
     def on_follow_failed(self) -> None:
-        """The changes did not lead to the digest, so that only a whole model helps."""
+        """Forget everything. The changes did not lead to the expected digest, so only a full model helps."""
         self.models, self.full_model, self.log.changes = [], None, {}

@@ -1,4 +1,7 @@
-"""Parts of the messages of methods that compress. They are lists on the wire, because a coded model may have only a few hundred bytes."""
+"""The parts that compression adds to a method's messages.
+
+They are encoded as lists, without field names, because a compressed model may be only a few hundred bytes long.
+"""
 
 from __future__ import annotations
 
@@ -10,48 +13,54 @@ from fog_common.runtime.machine import Ref
 from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, NonNegativeFloat, NonNegativeInt, Round
 
 MAX_KEPT_CHANGES: Final = 32
-"""Changes that a sender keeps for receivers that have missed some."""
+"""The number of changes that a sender keeps for receivers that have missed some."""
 
 ShortHash = Annotated[int, Meta(ge=0, lt=1 << 32)]
-"""As a mark it tells an update from others of the same sender and round."""
+"""A 32-bit hash. As a fingerprint, it tells an update from others of the same sender and round."""
 
 
 class ModelDelivery(Struct, frozen=True, array_like=True, omit_defaults=True):
-    """A way to the reference model with this digest. It may arrive twice, late or never: a Follower only notes it."""
+    """What a receiver needs to reach the model with this digest: compressed changes, or the full model.
+
+    It may arrive twice, late or never, because a `ModelFollower` only records it.
+    """
 
     digest: NonNegativeInt
     changes: Annotated[tuple[tuple[NonNegativeInt, Ref], ...], Meta(max_length=MAX_KEPT_CHANGES)] = ()
-    """(digest of the model to which it is added, coded change), the oldest first."""
+    """Pairs of a base model's digest and the compressed change to add to it, oldest first."""
     full_model: Ref | None = None
-    """The model itself, in place of steps."""
+    """The model itself, sent in place of changes."""
     last_change: Ref | None = None
-    """With `full_model`: as in HeldModel."""
+    """The change that produced `full_model`, which the tcs codec needs."""
 
 
 class UpdateId(Struct, frozen=True, array_like=True):
-    """Goes with a coded update."""
+    """Identifies a compressed update, and describes its sender's error-feedback residual."""
 
     fingerprint: ShortHash
     residual_start_round: Round
-    """The round in which the sender's residual began; another one shows that the sender has lost its disk."""
+    """The round in which the sender's residual began. A new value shows that the sender has lost its disk."""
     residual_norm: NonNegativeFloat
     """Euclidean norm of the residual behind this update."""
 
 
 class Receipt(Struct, frozen=True, array_like=True):
-    """Tells one sender which of its updates count. A newer one may tell otherwise, if the root has fallen back."""
+    """Tells one sender which of its updates count. A newer receipt may contradict it if the root has rolled back."""
 
     history_hash: ShortHash
-    """Names all that the root has counted so far."""
+    """A hash of everything that the root has counted so far."""
     oldest_open_round: Round
-    """Updates of earlier rounds can count no more."""
+    """Updates of earlier rounds can no longer count."""
     counted: Annotated[tuple[tuple[Round, ShortHash], ...], Meta(max_length=MAX_ITEMS)] = ()
     complete_from_round: Round = 0
     """`counted` may lack updates of earlier rounds."""
 
 
 class RoundReceipt(Struct, frozen=True, array_like=True):
-    """Tells all senders what one round has counted. Only a sender that knows the line `previous_history_hash` can read it; any other asks for its Receipt."""
+    """Tells all senders at once which updates one round has counted.
+
+    Only a sender whose last receipt had `previous_history_hash` can interpret it. Any other asks for its `Receipt`.
+    """
 
     previous_history_hash: ShortHash
     history_hash: ShortHash
@@ -60,4 +69,5 @@ class RoundReceipt(Struct, frozen=True, array_like=True):
     counted_slots_by_age: Annotated[
         tuple[Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)], ...], Meta(max_length=MAX_ITEMS)
     ] = ()
-    """Slots.bits of the counted updates of `round`, of the round before, and so on."""
+    """Bitmaps (`Slots.bits`) of the slots whose counted update was made for `round`, for the round before, and so on.
+    """

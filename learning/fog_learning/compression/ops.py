@@ -1,6 +1,10 @@
-"""The ops of compression; fog_learning.compression.descriptor has their table.
+"""The ops (named tensor computations) of compression. `descriptor.py` lists their inputs and outputs.
 
-A decoded update lies on the grid of `strategies.fedavg`, so that sums do not depend on the order. The sender's residual takes that rounding too.
+In the formulas, C is the codec. `reference` is the model that a sender and its receivers share, and `known` is its last
+change, which the tcs codec needs. `like` is the model that the update `add` must match.
+
+A decoded update is rounded to the fixed-point grid of `strategies.fedavg`, so that sums do not depend on the order of
+arrival. That rounding error goes into the sender's residual too.
 """
 
 from __future__ import annotations
@@ -24,20 +28,22 @@ from fog_learning.strategies.fedavg import EXAMPLE_COUNT_KEY, accumulate, round_
 from fog_learning.strategies.update_checks import is_finite
 
 RESIDUAL_KEY: Final = "rest"
-"""The only tensor of a residual."""
+"""The name of the only tensor in an error-feedback residual."""
 UNION: Final = Scheme("union")
 
 
 def first_reference(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """reference: as the weights of `init`."""
+    """Make the first weights as the op `init` does, and return them as `reference` with their digest."""
     outputs, metrics = init(backend, task, inputs, params)
     return {"reference": outputs["weights"]}, {**metrics, "digest": float(digest_of(outputs["weights"]))}
 
 
 def code_change(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """coded: C(weights − reference); reference: the next one, as `follow_changes` makes it; left: the norm of its distance from `weights`.
+    """Compress the change of the model: `coded` = C(weights − reference).
 
-    The scheme `none` has no `coded`: the weights are the next reference.
+    The output `reference` is the next reference model, exactly as `follow_changes` makes it at a receiver. The metric
+    `left` is its distance from `weights`. With the scheme `none` there is no `coded`, and the weights themselves are
+    the next reference.
     """
     weights, scheme = inputs["weights"], Scheme.parse(str(params["scheme"]))
     if scheme.codec == "none":
@@ -61,9 +67,10 @@ def code_change(backend: ArrayBackend, task: str, inputs: dict[str, Any], params
 
 
 def follow_changes(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """reference: with change0, change1 … added. remember = 1: known is the last change. OpError unless the result has the digest.
+    """Add the changes in page0, page1 … and then change0, change1 … to `reference`.
 
-    page0, page1 …: changes that come before these. Without a reference they begin at the first weights.
+    Without a `reference`, start from the first weights. If `remember` is 1, also output the last change as `known`.
+    Raise OpError unless the result has the expected digest.
     """
     if "reference" not in inputs:
         inputs["reference"] = init(backend, task, {}, params)[0]["weights"]
@@ -81,7 +88,7 @@ def follow_changes(backend: ArrayBackend, task: str, inputs: dict[str, Any], par
 
 
 def bind_changes(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """page: change0, change1 … as one value."""
+    """Pack change0, change1 … into one value, which is called a page."""
     page = {
         f"{index}/{name}": tensor
         for index, change in enumerate(_numbered_inputs(inputs, "change"))
@@ -101,7 +108,7 @@ def _unpack_page(page: Arrays) -> list[Arrays]:
 def _apply_changes(
     layout: VectorLayout, vector: Array, last_change: Arrays | None, changes: list[Arrays], params: Arguments
 ) -> dict[str, Arrays]:
-    """The outputs reference and known; the changes are added to `vector` in place."""
+    """Add the changes to `vector` in place, and return the outputs `reference` and `known`."""
     latest_vector, buffers = _decode_last_change(layout, last_change), Arrays()
     for coded in changes:
         latest_vector, changed = layout.unpack(coded, None, latest_vector)
@@ -114,9 +121,11 @@ def _apply_changes(
 
 
 def code_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """coded: C(weights − reference + scale · rest + Σ sign{i} · back{i}); rest: what the code leaves out; left: its norm.
+    """Compress an update: `coded` = C(weights − reference + scale · rest + Σ sign{i} · back{i}).
 
-    back{i}: an earlier coded update, made with known{i}. feedback = 0: there is no rest. mark: as in Stamp, from the code and `base`.
+    `rest` is the residual, and `back{i}` an earlier compressed update that was made with `known{i}`. The output `rest`
+    is what the codec left out, and the metric `left` is its norm. There is no such output if `feedback` is 0. The
+    metric `mark` is the update's fingerprint, which is computed from `coded` and the digest `base`.
     """
     layout = VectorLayout(inputs["reference"], backend.untrained_tensors)
     last_change, total = (
@@ -154,16 +163,21 @@ def code_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], params
 def decode_update(
     layout: VectorLayout, coded: Mapping[str, Array], last_change: Array | None = None, allowed: str = ""
 ) -> tuple[Array, Arrays]:
-    """(vector, buffers) of an update, as the root counts it. allowed: schemes with commas; '': any. OpError as of VectorLayout.unpack."""
+    """Return the vector and the buffers of an update, exactly as the root counts it.
+
+    `allowed` lists the accepted schemes with commas, and accepts any if it is empty. Raise OpError as
+    `VectorLayout.unpack` does.
+    """
     vector, buffers = layout.unpack(coded, _parse_schemes(allowed) if allowed else None, last_change)
     round_to_grid(Arrays({RESIDUAL_KEY: vector}))
     return vector, buffers
 
 
 def accumulate_coded(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """As `accumulate`, in place, for a coded update: the sum holds n times the changes of trained tensors, and n times the buffers.
+    """Decode an update and add it to `sum` in place, as `accumulate` does.
 
-    vote = 1: the signs of the changes, and each update counts once. OpError for an update that is refused; the sum is unchanged then.
+    The sum grows by n times the change of each trained tensor, and n times each buffer. If `vote` is 1, only the signs
+    of the changes are added, and each update counts once. A refused update raises OpError and leaves the sum as it was.
     """
     layout, vote = VectorLayout(inputs["like"], backend.untrained_tensors), int(params.get("vote", 0))
     vector, buffers = decode_update(
@@ -174,9 +188,10 @@ def accumulate_coded(backend: ArrayBackend, task: str, inputs: dict[str, Any], p
 
 
 def apply_sum(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights: the given ones + the mean change in `sum`, with the mean buffers. OpError without an update, or if the result is not finite.
+    """Add the mean change in `sum` to `weights`, and take the mean of the buffers.
 
-    step: each weight moves by so much with the majority (signSGD, Bernstein et al. 2018); a coin from `seed` decides a tie.
+    With `step`, each weight moves by that amount in the direction of the majority (signSGD, Bernstein et al. 2018), and
+    a coin drawn from `seed` breaks ties. Raise OpError if there is no update or the result is not finite.
     """
     total, layout = inputs.get("sum"), VectorLayout(inputs["weights"], backend.untrained_tensors)
     if total is None or not (n := float(total[EXAMPLE_COUNT_KEY])):
@@ -196,7 +211,10 @@ def apply_sum(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
 
 
 def expand_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights: `template` + the coded update `add`, for a rule that compares whole models. OpError for an update that is refused."""
+    """Add the compressed update `add` to the model `like`, for an aggregation rule that compares full models.
+
+    Raise OpError if the update is refused.
+    """
     layout = VectorLayout(inputs["like"], backend.untrained_tensors)
     vector, buffers = decode_update(
         layout, inputs["add"], _decode_last_change(layout, inputs.get("known")), str(params["allowed"])
@@ -205,7 +223,7 @@ def expand_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], para
 
 
 def _buffer_mean(total: Array, n: float, previous: Array) -> Array:
-    """Of a buffer; one that no update has changed stays the same bit for bit, so that it need not travel."""
+    """Return the mean of a buffer. One that no update has changed stays the same bit for bit, so it need not be sent."""
     mean = cast_to(total / n, previous.dtype)
     return mean if has_changed(mean, previous) else previous
 

@@ -1,4 +1,7 @@
-"""The root's account of compressed updates: which it has counted, and which residuals are lost."""
+"""The root's record of which compressed updates it has counted, and which error-feedback residuals are lost.
+
+A sender adds an update that did not count back to its residual, so the root has to tell it, in a receipt.
+"""
 
 from __future__ import annotations
 
@@ -13,27 +16,34 @@ from fog_common.wire.control.slots import Slots
 from fog_learning.compression.messages import Receipt, RoundReceipt, UpdateId
 
 MAX_REMEMBERED_UPDATES: Final = 3
-"""Counted updates of a sender that the root remembers beside late ones; a sender takes a receipt before each update."""
+"""The number of a sender's counted updates that the root remembers, in addition to late ones.
+
+A few are enough, because a sender gets a receipt before each update.
+"""
 
 
 class SenderAccount(Struct, array_like=True):
+    """What the root remembers about one sender."""
+
     residual_start_round: int = 0
     residual_norm: float = 0.0
-    """These two of the last Stamp."""
+    """This field and the one above come from the sender's last `UpdateId`."""
     counted: list[tuple[int, int]] = field(default_factory=list)
-    """(round, mark), sorted."""
+    """The (round, fingerprint) of its latest counted updates, sorted."""
     complete_from_round: int = 0
 
 
 class ReceiptTracker(Struct):
+    """Records the updates that each round has counted, and writes the senders' receipts."""
+
     late_rounds: int = 0
     newest: RoundReceipt = RoundReceipt(0, 1, 0, 0)
     accounts: dict[int, SenderAccount] = field(default_factory=dict)
-    """By slot."""
+    """The account of each sender, by slot."""
     lost_residual_count: int = field(default=0, name="losses")
-    """Residuals that were lost with a disk."""
+    """The number of residuals that were lost with a disk."""
     lost_norm: float = field(default=0.0, name="lost")
-    """Sum of their norms, as last told."""
+    """The sum of their norms, as last reported."""
 
     def record_update(self, slot: int, update_id: UpdateId) -> None:
         """Note any update of a sender, whether it counts or not."""
@@ -47,14 +57,19 @@ class ReceiptTracker(Struct):
             self.lost_residual_count, self.lost_norm = self.lost_residual_count + 1, self.lost_norm + norm
 
     def count_update(self, slot: int, update_round: int, fingerprint: int) -> None:
-        """The sender's update of round `update_round` counts."""
+        """Record that the sender's update of round `update_round` has counted."""
         account = self.accounts.setdefault(slot, SenderAccount())
         account.counted = sorted([*account.counted, (update_round, fingerprint)])
         if len(account.counted) > MAX_REMEMBERED_UPDATES + self.late_rounds:
             account.complete_from_round = max(account.complete_from_round, account.counted.pop(0)[0] + 1)
 
     def close_round(self, round_number: int, updates: Iterable[tuple[int, int, int]], oldest_open_round: int) -> None:
-        """Round `round_number` has counted these updates, (slot, round, mark), none of them from a later round. open_from: as in Receipt."""
+        """Record the updates that a round has counted, and make its `RoundReceipt`.
+
+        Args:
+            updates: The (slot, round, fingerprint) of each update. None of them may be from a later round.
+            oldest_open_round: The oldest round whose updates may still count.
+        """
         counted = sorted(updates)
         slots_by_age: dict[int, list[int]] = {}
         for slot, update_round, fingerprint in counted:
@@ -79,11 +94,11 @@ class ReceiptTracker(Struct):
 
     @property
     def round_metrics(self) -> Metrics:
-        """For the record of a round, so that a loss is known after the job's end."""
+        """The metrics for a round's record, so that a lost residual is still known after the job has ended."""
         return {"lost_norm": self.lost_norm} if self.lost_residual_count else {}
 
     def status_note(self) -> str:
-        """For a person; '' if no residual is lost."""
+        """Return a remark for the user if a residual is lost, and otherwise an empty string."""
         if not self.lost_residual_count:
             return ""
         return f"{'1 residual was' if self.lost_residual_count == 1 else f'{self.lost_residual_count} residuals were'} lost with a disk or a node (total norm {self.lost_norm:.3g})"

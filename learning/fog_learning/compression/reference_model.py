@@ -1,4 +1,8 @@
-"""The sender's side of compressed models: D = C(w − w̃) travels, and w̃ += D. What the codec leaves out stays in w − w̃."""
+"""The sender's side of compressed models.
+
+The sender has the true weights w, and shares a reference model w̃ with its receivers. It sends the compressed change D
+= C(w − w̃), and everyone sets w̃ += D. Whatever the codec C leaves out stays in w − w̃ for later rounds.
+"""
 
 from __future__ import annotations
 
@@ -13,19 +17,19 @@ from fog_learning.compression.messages import MAX_KEPT_CHANGES, ModelDelivery
 from fog_learning.job.compression_scheme import Scheme
 
 MAX_TRAIL_MODELS: Final = 4
-"""A new snapshot replaces the changes once they have as many bytes as so many models."""
+"""A `ReplicaChangeLog` takes a new snapshot once its changes are as large as this many models."""
 MAX_TRAIL_PAGES: Final = 64
-"""… or fill so many pages."""
+"""It also takes a new snapshot once its changes fill this many pages."""
 
 
 class ReferenceModel(Struct):
-    """One for each down scheme in use, however many receivers it has."""
+    """The reference model w̃ and its recent changes. All receivers with the same download scheme share one."""
 
     scheme: Scheme
     current: HeldModel = field(name="held")
     log: ChangeLog
     keeps_last_change: bool = field(default=False, name="remembers")
-    """A codec of the job reads the last change (tcs)."""
+    """Whether a codec of the job (tcs) needs the model's last change."""
     previous_digest: int = field(default=0, name="before")
     """Digest of the previous model."""
     residual_norm: float = field(default=0.0, name="left")
@@ -35,12 +39,12 @@ class ReferenceModel(Struct):
     def begin(
         cls, scheme: Scheme, refs: Mapping[str, Ref], metrics: Metrics, keeps_last_change: bool = False
     ) -> ReferenceModel:
-        """From the outputs of `change_log.first`."""
+        """Return the first reference model, from the outputs of `first_reference_op`."""
         current = HeldModel.from_op_outputs(refs, metrics)
         return cls(scheme, current, ChangeLog(int(metrics["bytes"])), keeps_last_change, current.digest)
 
     def fork(self, scheme: Scheme) -> ReferenceModel:
-        """The reference of another scheme, to which the receivers of this one can change without a whole model."""
+        """Return a copy with another scheme, to which this one's receivers can switch without a full model."""
         return ReferenceModel(
             scheme,
             self.current,
@@ -52,11 +56,11 @@ class ReferenceModel(Struct):
 
     @property
     def is_exact(self) -> bool:
-        """Whether w̃ is w but for rounding; the sender then goes on from w̃, so that no rounding errors are sent."""
+        """Whether w̃ equals w except for rounding. The sender then continues from w̃, so it sends no rounding errors."""
         return self.scheme.codec in ("none", "union", "sign")
 
     def advance(self, weights: Ref, tag: Tag, seed: int) -> RunOp:
-        """Codes the change towards the true `weights`; `on_advanced` takes the outputs."""
+        """Return the op that compresses the change towards the true `weights`. Pass its outputs to `on_advanced`."""
         params: dict[str, float | int | str] = {
             "scheme": str(self.scheme),
             "seed": seed,
@@ -75,37 +79,43 @@ class ReferenceModel(Struct):
             self.log.trim()
 
     def latest_delivery(self) -> ModelDelivery:
-        """For receivers of the previous model."""
+        """Return the delivery for receivers that hold the previous model."""
         return self.delivery_since(self.previous_digest)
 
     def delivery_since(self, digest: int) -> ModelDelivery:
-        """For a receiver that holds this model: the changes that it lacks, or the whole model."""
+        """Return the changes that a receiver at `digest` lacks, or else the full model."""
         return self.log.delivery_since(digest, self.current)
 
 
 class ReplicaChangeLog(Struct):
-    """Stands for a root's models in the replica of its checkpoint: a snapshot of w̃, and the coded changes since then (ADR 40)."""
+    """A snapshot of w̃ and the compressed changes since then (ADR 40).
+
+    The replica of the root's checkpoint holds this in place of the models, which keeps replication small.
+    """
 
     model_bytes: int
     digest: int
-    """Of the model at its end."""
+    """The digest of the model after the last change."""
     snapshot: HeldModel | None = field(default=None, name="start")
-    """None: the first model, which any node draws from the seed."""
+    """The model before the first change. None stands for the first model, which any node draws from the seed."""
     pages: list[Ref] = field(default_factory=list)
-    """Each holds CHANGES changes, so that a Save names few blobs."""
+    """Older changes, packed MAX_KEPT_CHANGES to a page so that a checkpoint refers to few blobs."""
     changes: list[CodedChange] = field(default_factory=list)
     size_bytes: int = 0
-    """Of all changes."""
+    """The total size of all changes, including those in pages."""
     residual_norm: float = field(default=0.0, name="left")
-    """As of the reference."""
+    """The norm of w − w̃, which is lost if the root resumes from the replica."""
 
     @classmethod
     def begin(cls, reference: ReferenceModel, is_seeded: bool) -> ReplicaChangeLog:
-        """drawn: the reference's model is the first one, and is the same on every node."""
+        """Start a log. `is_seeded` says that the reference is the first model, and that every node can draw it."""
         return cls(reference.log.model_bytes, reference.current.digest, None if is_seeded else reference.current)
 
     def pack_page_ops(self, tag: Tag) -> list[Command]:
-        """Comes before each `advance` of the reference: the op that makes a page, if one is due. `on_page_packed` takes its outputs."""
+        """Return the op that packs a page, if one is due. Pass its outputs to `on_page_packed`.
+
+        Call this before each `advance` of the reference.
+        """
         if len(self.changes) < MAX_KEPT_CHANGES:
             return []
         return [
@@ -116,7 +126,7 @@ class ReplicaChangeLog(Struct):
         self.pages, self.changes = [*self.pages, refs["page"]], []
 
     def add(self, reference: ReferenceModel) -> None:
-        """The reference has advanced."""
+        """Append the reference's latest change, or take a new snapshot if that is impossible or the log is full."""
         self.residual_norm = 0.0 if reference.is_exact else reference.residual_norm
         if reference.current.digest == self.digest:
             return
@@ -137,7 +147,10 @@ class ReplicaChangeLog(Struct):
     def rebuild(
         self, scheme: Scheme, keeps_last_change: bool, tag: Tag, layers: str = ""
     ) -> tuple[ReferenceModel, RunOp]:
-        """The reference, and the op that gives its handles their values: ops may name them at once, messages and Saves only after its end."""
+        """Return the reference model, and the op that computes its values.
+
+        Other ops may use the model at once, but messages and checkpoints may do so only after that op has completed.
+        """
         has_last_change = keeps_last_change and bool(
             self.pages or self.changes or (self.snapshot and self.snapshot.last_change)
         )

@@ -1,7 +1,7 @@
-"""A model's trained tensors as one vector, and a coded vector as a value that travels.
+"""Flattens a model's trained tensors into one vector, and packs a compressed vector into a value that can be sent.
 
-Tensors that no optimiser changes (running statistics, counters, frozen parameters) are not coded: those that have changed travel whole
-beside the code.
+Buffers are the tensors that no optimiser changes, such as running statistics, counters and frozen parameters. They are
+not compressed. Those that have changed are sent in full beside the compressed vector.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from fog_learning.strategies.update_checks import require_matching_tensors
 
 
 class VectorLayout:
-    """Where the trained tensors of models like `template` lie in their vector: in the order of their names."""
+    """The position of each trained tensor of `template` in the flat vector. They lie in the order of their names."""
 
     def __init__(self, template: Mapping[str, Array], untrained: Collection[str]) -> None:
         self.template = template
@@ -31,13 +31,13 @@ class VectorLayout:
         self.dtype = np.result_type(np.float32, *(template[name].dtype for name in self.trained_names))
 
     def flatten(self, model: Mapping[str, Array]) -> Array:
-        """A new 1-d array."""
+        """Return the model's trained tensors as a new 1-d array."""
         return np.concatenate(
             [np.empty(0, self.dtype), *(model[name].reshape(-1) for name in self.trained_names)], dtype=self.dtype
         )
 
     def unflatten(self, vector: Array, buffers: Mapping[str, Array]) -> Arrays:
-        """Tensors that lie in the vector, with these buffers; the buffers that are missing are those of `template`."""
+        """Return a model made of the vector and these buffers. Missing buffers are taken from `template`."""
         tensors, offset = {}, 0
         for name in self.trained_names:
             template_tensor = self.template[name]
@@ -63,7 +63,10 @@ class VectorLayout:
         last_change: Array | None = None,
         model: Mapping[str, Array] | None = None,
     ) -> Arrays:
-        """The coded value, with the buffers in which `model` differs from `template`. OpError if the vector is not finite."""
+        """Compress the vector, and add the buffers in which `model` differs from `template`.
+
+        Raise OpError if the vector is not finite.
+        """
         code = np.frombuffer(coding.encode(vector, self.shapes, scheme, seed, last_change), np.uint8)
         changed = (
             {name: model[name] for name in self.buffer_names if has_changed(model[name], self.template[name])}
@@ -75,7 +78,10 @@ class VectorLayout:
     def unpack(
         self, coded: Mapping[str, Array], allowed: Collection[Scheme] | None = None, last_change: Array | None = None
     ) -> tuple[Array, Arrays]:
-        """(vector, buffers) of a value from another node. OpError unless it fits the model, is finite and has an `allowed` scheme."""
+        """Return the vector and the buffers of a compressed value from another node.
+
+        Raise OpError unless the value fits the model, is finite and has an `allowed` scheme.
+        """
         code, buffers = (
             coded.get(PAYLOAD_TENSOR),
             Arrays({name: tensor for name, tensor in coded.items() if name != PAYLOAD_TENSOR}),
@@ -93,14 +99,14 @@ class VectorLayout:
 
 
 def has_changed(tensor: Array, before: Array) -> bool:
-    """Whether an untrained tensor differs by more than the rounding of training and averaging (the grid of `strategies.fedavg`, and float64's own)."""
+    """Whether a buffer has changed by more than the rounding of float64 and of the grid in `strategies.fedavg`."""
     if tensor.tobytes() == before.tobytes():
         return False
     return tensor.dtype.kind != "f" or not np.allclose(tensor, before, rtol=2.0**-45, atol=2.0**-31, equal_nan=True)
 
 
 def digest_of(*values: Mapping[str, Array] | None) -> int:
-    """48 bits of the hash of names and values, so that the number fits into a float; never 0."""
+    """Return a hash of the tensors' names and values. It has 48 bits, so that it fits into a float, and is never 0."""
     hasher = blake3()
     for value in values:
         for name, tensor in sorted((value or {}).items()):

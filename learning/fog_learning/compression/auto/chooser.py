@@ -1,4 +1,9 @@
-"""The root's state of `compression.up: auto`: what it has measured, the rung of each slot, and when that changes. Pure."""
+"""Chooses a compression scheme for each node's link when a job sets `compression.up: auto`.
+
+The schemes are ordered in levels, from no compression (level 0) to the strongest. The root measures the links and the
+training loss, and `CostModel` finds the cheapest level for each slot (one node's share of the data). A "call" is the
+message that asks a node to train, and its "answer" is the update. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -25,58 +30,65 @@ from fog_learning.job.participation import Participation
 from fog_learning.job.sections import JobFile, PlacementSection
 
 DEFAULT_BANDWIDTH_BYTES_S: Final = 125_000.0
-"""Of a link that announces no rate. A low guess costs a part of one round's progress, a high one may cost minutes."""
+"""The bandwidth assumed for a link that announces none.
+
+It is low because guessing too low costs a part of one round's progress, whereas guessing too high may cost minutes.
+"""
 HANDLING_S: Final = 0.02
-"""The first guess of the base, beside the round trip."""
+"""The first guess of an answer's fixed overhead, apart from the round trip."""
 MAX_HANDLING_S: Final = 0.15
-"""The largest such part, as long as the base is not measured."""
+"""The upper bound of that overhead until it has been measured."""
 MIN_BYTE_S: Final = 1e-10
 RELATIVE_NOISE: Final = 0.1
-"""Of an answer's whole time, but at least MIN_NOISE_S."""
+"""The timing noise as a fraction of an answer's total time. The noise is at least MIN_NOISE_S."""
 MIN_NOISE_S: Final = 0.02
 UNMEASURED_SPEED_FACTOR: Final = 8.0
-"""A link whose bytes take no measurable time counts as so many times faster than can be told from the noise, or as announced."""
+"""Caps the estimate for a link whose transfers take no measurable time.
+
+Such a link counts as up to this many times faster than the noise can resolve, or as fast as it announced.
+"""
 UNMEASURED_SPEED_GROWTH: Final = 1.5
-"""Such a rate grows by this factor with each answer, until a richer scheme measures it."""
+"""The factor by which that estimate grows with each answer, until a larger payload measures the link."""
 DISTINCT_SIZE_RATIO: Final = 1.5
-"""Sizes that differ by this factor count as two."""
+"""Two payload sizes count as different if they differ by this factor."""
 RECENT_ANSWERS: Final = 3
-"""Answers whose median counts, so that a single delay changes nothing."""
+"""The number of answers whose median is used, so that a single delay changes nothing."""
 
 
 class LinkEstimator(Struct, array_like=True):
-    """A node's time from call to answer as a function of the round's bytes, learned from its answers.
+    """Learns from a node's answers how its response time depends on the bytes of a round.
 
-    The time is computing + a base (round trip, checkpoints, handling) + bytes x seconds a byte. Answers of one size cannot tell the base from the
-    rate, so the base explains as much as it may, and the rate changes only if it must. Answers of two sizes measure both.
+    The time is modelled as compute time + `base_s` + bytes x `byte_s`, where the base covers the round trip,
+    checkpoints and handling. Answers of one size cannot separate the base from the rate. So the base explains as much
+    as it may, up to `max_base_s`, and the rate changes only if it must. Answers of two sizes measure both.
     """
 
     byte_s: float
     base_s: float
     max_base_s: float
     announced_byte_s: float
-    """The first `byte_s`."""
+    """The initial value of `byte_s`, in seconds per byte."""
     is_guess: bool
-    """The rate is neither announced nor measured."""
+    """Whether the rate has been neither announced nor measured."""
     recent_compute_s: list[float] = field(default_factory=list)
-    """Seconds of the last computations."""
+    """The compute times of the latest answers."""
     size_bytes: float = 0.0
-    """Up and down, of the last answer."""
+    """The bytes sent down and up for the latest answer."""
     recent_transfer_s: list[float] = field(default_factory=list)
-    """Seconds beside the computation, of the last answers of about that size."""
+    """The times, less the compute time, of the latest answers of about that size."""
 
     @classmethod
     def from_link(cls, link: NodeLink) -> LinkEstimator:
-        """From the figures that a node announces."""
+        """Return a first estimate from the bandwidth and round-trip time that a node announces."""
         byte_s, rtt_s = 1 / max(1.0, link.bandwidth_bytes_s or DEFAULT_BANDWIDTH_BYTES_S), link.rtt_s or 0.0
         return cls(byte_s, rtt_s + HANDLING_S, rtt_s + MAX_HANDLING_S, byte_s, not link.bandwidth_bytes_s)
 
     def fixed_s(self, busy_s: float) -> float:
-        """Seconds of an answer without bytes. busy_s: of the computation, as long as none is measured."""
+        """Return the response time without any payload. `busy_s` is the compute time to assume if none is measured."""
         return self.base_s + (median_low(self.recent_compute_s) if self.recent_compute_s else busy_s)
 
     def record_answer(self, seconds: float, busy_s: float, size_bytes: int) -> None:
-        """An answer came so long after its call. busy_s: the part of it on the node, from 0 to `seconds`."""
+        """Learn from an answer that came `seconds` after its call, of which the node computed for `busy_s`."""
         transfer_s, size, noise = (
             seconds - busy_s,
             float(max(1, size_bytes)),
@@ -97,7 +109,7 @@ class LinkEstimator(Struct, array_like=True):
         self.base_s = max(0.0, transfer_s - size * self.byte_s)
 
     def _update_rate(self, byte_s: float, error: float) -> None:
-        """Take a measured figure, unless the present one is not a guess and lies within its error."""
+        """Adopt a measured rate, unless the current rate is no guess and lies within `error` of it."""
         if self.is_guess or abs(self.byte_s - byte_s) > error:
             floor_byte_s = min(
                 error / UNMEASURED_SPEED_FACTOR, self.announced_byte_s, self.byte_s / UNMEASURED_SPEED_GROWTH
@@ -106,31 +118,42 @@ class LinkEstimator(Struct, array_like=True):
 
 
 TREND_WINDOW_ROUNDS: Final = 6
-"""Rounds with one choice over which a fall is measured."""
+"""The number of rounds under one choice of levels over which the drop of the loss is measured."""
 MIN_PENALTY_EXPONENT: Final = 0.5
 MAX_PENALTY_EXPONENT: Final = 2.0
 EVIDENCE_WEIGHT: Final = 0.25
-"""Weight of a new piece of evidence."""
+"""The weight of a new observation in the moving average of the penalty exponent."""
 MIN_COMPARABLE_RATIO: Final = 1.25
-"""Two choices are compared if the table's rounds differ by this factor; a rise of the loss is blamed on a choice that costs as many."""
+"""Two choices count as different if their round multiples differ by this factor.
+
+A rising loss is blamed on compression only if the choice's round multiple is at least this large.
+"""
 LOG_LOSS_NOISE: Final = 0.05
-"""A smaller change of the loss's logarithm within a window is noise."""
+"""Within a window, a smaller change of the logarithm of the loss counts as noise."""
 
 
 class LossTrend(Struct, omit_defaults=True):
-    """The job's own evidence on how many rounds compression costs: the fall of its training loss."""
+    """Learns from the job's training loss how many extra rounds compression costs.
+
+    A "round multiple" is the number of rounds that a choice of levels needs, divided by the number needed without
+    compression. ROUNDS_BY_SCHEME predicts it. This class corrects the prediction by comparing how fast the loss falls
+    in consecutive windows of rounds with different choices.
+    """
 
     penalty_exponent: float = field(default=1.0, name="harshness")
-    """The power to which the table's multiples of rounds are raised."""
+    """The power to which the predicted round multiples are raised."""
     round_multiple: float = field(default=1.0, name="rounds")
-    """The table's multiple for the choice of the open window."""
+    """The predicted round multiple of the choice in the current window."""
     log_losses: list[float] = field(default_factory=list, name="losses")
-    """Logarithms, of that window."""
+    """The logarithms of the losses in the current window."""
     previous_window: tuple[float, float] | None = field(default=None, name="before")
-    """(multiple, fall x round) of the last window, if the loss fell. The factor takes out the slowing of a loss that follows a power law."""
+    """The previous window's (round multiple, drop of the log loss x round number), if the loss fell.
+
+    Multiplying by the round number cancels the natural slowing of a loss that follows a power law.
+    """
 
     def record_loss(self, round_number: int, loss: float, round_multiple: float) -> None:
-        """Round `round_number` had this loss, under a choice with this multiple."""
+        """Record the loss of a round that ran under a choice with this round multiple."""
         if max(round_multiple / self.round_multiple, self.round_multiple / round_multiple) >= MIN_COMPARABLE_RATIO:
             self.round_multiple, self.log_losses = round_multiple, []
         elif isfinite(loss) and loss > 0:  # the round of a change also carries the old residuals
@@ -163,21 +186,21 @@ class LossTrend(Struct, omit_defaults=True):
 
 
 UNIT_COSTS: Final = (Cost(1.0, 0.0, 0.0), Cost(0.0, 1.0, 0.0), Cost(0.0, 0.0, 1e6))
-"""An objective is linear, so that its prices of these are those of Prices."""
+"""One second, one joule and one megabyte. Objectives are linear, so pricing these three gives their `Prices`."""
 DEFAULT_STEP_S: Final = 0.01
-"""The guess of a local step until a node has answered."""
+"""The assumed duration of a local training step until a node has answered."""
 HEADER_BYTES: Final = 700
-"""Of a call, its update and their acknowledgements, beside the tensors."""
+"""The bytes of a call, its update and their acknowledgements, apart from the tensors."""
 MIN_SAVING: Final = 0.05
-"""Part of the cost that a change must save."""
+"""The fraction of the cost that a change of levels must save."""
 MIN_ROUNDS_BETWEEN_CHANGES: Final = 4
-"""Rounds between two changes, unless the second one halves the cost."""
+"""The minimum number of rounds between two changes, unless the second one halves the cost."""
 PAYBACK_ROUNDS: Final = 20
-"""Rounds within which a change must pay for the whole models that it takes."""
+"""The number of rounds within which a change must pay for the full models that have to be sent because of it."""
 MAX_MISSED_ROUNDS: Final = 2
-"""A node that misses so many rounds in a row gets the last rung, and rounds are planned without it until it answers."""
+"""A node that misses this many rounds in a row gets the strongest level, and is not planned for until it answers."""
 MAX_NAMED_NODES: Final = 4
-"""Nodes that a note names for each scheme."""
+"""The maximum number of nodes that the status names for each scheme."""
 REASON_TEXTS: Final[dict[CodecReason, str]] = {
     "free": "costs no time",
     "time": "sending more would lengthen the round",
@@ -188,51 +211,57 @@ REASON_TEXTS: Final[dict[CodecReason, str]] = {
 
 
 class SlotState(Struct, array_like=True):
-    """A slot as the chooser knows it."""
+    """What the chooser knows about one slot and the node that holds it."""
 
     node: str
     link: LinkEstimator
     rows: int
     watts: tuple[float, float]
-    """At rest, and of a busy core."""
+    """The power of the idle node, and of one busy core."""
     byte_j: float
     level: int = -1
-    """-1: none yet."""
+    """The index of the slot's scheme in `SchemeChooser.level_schemes`, or -1 if it has none yet."""
     reason: CodecReason = "free"
     down_bytes: int | None = None
-    """Of its call in the open round; None: the time of its answer says nothing of its link."""
+    """The size of its call in the open round, or None if the time of its answer will say nothing about its link."""
     misses: int = 0
-    """Rounds in a row that have closed without its answer."""
+    """The number of consecutive rounds that have closed without its answer."""
 
 
 class SchemeChooser(Struct, omit_defaults=True):
+    """Keeps a compression level for each slot, and revises the levels after every round.
+
+    A new slot gets a level from the link that its node announces. Each answer then refines the estimate of that link.
+    When a round closes, the cheapest choice replaces the current one if the saving is worth the change.
+    """
+
     level_schemes: list[Scheme] = field(name="ladder")
     prices: Prices
     rounds: int
-    """Of the job."""
+    """The total number of rounds of the job."""
     busy_s: float
-    """Seconds of a round's computation on a node that has not answered yet."""
+    """The compute time of a round that is assumed for a node which has not answered yet."""
     down_scheme: Scheme | None = field(default=None, name="down")
-    """None: as up."""
+    """The scheme of the models sent down, or None if each slot uses its upload scheme both ways."""
     value_bytes: int = 4
     participation: Participation | None = None
     value_count: int = field(default=0, name="values")
-    """Of the model."""
+    """The number of values in the model."""
     slots: dict[int, SlotState] = field(default_factory=dict)
     unassigned_slots: list[int] = field(default_factory=list, name="waiting")
-    """Slots that need a rung."""
+    """The slots that still need a level."""
     trend: LossTrend = field(default_factory=LossTrend)
     last_change_round: int = field(default=0, name="changed")
     """The round after which the choice last changed."""
     round_s: float = 0.0
     round_multiple: float = field(default=1.0, name="multiple")
-    """These two as modelled for the present choice."""
+    """The modelled round multiple (see `LossTrend`) of the current choice. `round_s` is its modelled round time."""
     reported_gauges: list[str] = field(default_factory=list, name="shown")
-    """The gauges of `metric_commands` so far."""
+    """The names of all gauges that `metric_commands` has reported so far."""
 
     @classmethod
     def from_job(cls, job: JobFile, local_steps: int = 1) -> SchemeChooser | None:
-        """None unless the job says `up: auto`."""
+        """Return the job's chooser, or None unless the job sets `up: auto`."""
         if job.compression is None or job.compression.up != "auto":
             return None
         placement = job.placement or PlacementSection()
@@ -253,7 +282,7 @@ class SchemeChooser(Struct, omit_defaults=True):
         )
 
     def add_peer(self, peer: Peer) -> None:
-        """Note a live task with data. A slot keeps its measurements while it stays on its node."""
+        """Register a live task that has data. A slot keeps its measurements for as long as it stays on its node."""
         existing = self.slots.get(peer.slot)
         if existing is None or existing.node != peer.node:
             board, link = resolve_board(None, peer.tier, core_w=peer.link.core_w), peer.link
@@ -264,12 +293,12 @@ class SchemeChooser(Struct, omit_defaults=True):
             self.unassigned_slots += [peer.slot] if existing is None or existing.level >= 0 else []
 
     def schemes_for(self, slot: int) -> tuple[Scheme, Scheme]:
-        """(up, down) of a slot that has a rung."""
+        """Return the (up, down) schemes of a slot that has a level."""
         up = self.level_schemes[self.slots[slot].level]
         return up, self.down_scheme or up
 
     def assign_new_slots(self) -> list[int]:
-        """Give a rung to the slots that wait for one, and leave the others as they are; returns those slots, the slowest first."""
+        """Give a level to the slots that have none, and return them, slowest first. Other slots keep theirs."""
         slots, self.unassigned_slots = self.slowest_first(self.unassigned_slots), []
         cost_model = self._cost_model(slots)
         choice = cost_model.best_choice()
@@ -282,7 +311,7 @@ class SchemeChooser(Struct, omit_defaults=True):
         return slots
 
     def record_arrival(self, slot: int, seconds: float, busy_s: float | None, up_bytes: int) -> None:
-        """An update came so long after the opening of its round. busy_s: as the node claims."""
+        """Record an update that came `seconds` after its round opened. `busy_s` is the compute time that it claims."""
         slot_state = self.slots[slot]
         slot_state.misses = 0
         if slot_state.down_bytes is not None:
@@ -293,7 +322,7 @@ class SchemeChooser(Struct, omit_defaults=True):
             )
 
     def close_round(self, round_number: int, loss: float, live: Collection[int], missed: Collection[int]) -> None:
-        """Choose for the next round. missed: live slots that were called and did not answer in time."""
+        """Choose the next round's levels. `missed` are the live slots that were called and did not answer in time."""
         for slot_state in map(self.slots.__getitem__, missed):
             slot_state.misses += 1
             if slot_state.misses >= MAX_MISSED_ROUNDS:
@@ -317,7 +346,10 @@ class SchemeChooser(Struct, omit_defaults=True):
         )
 
     def slowest_first(self, slots: Iterable[int]) -> list[int]:
-        """The slowest link first. Of the slots with one down scheme, the first keeps its reference."""
+        """Return the slots by the speed of their links, slowest first.
+
+        The order matters because, among the slots that share a down scheme, the first keeps its reference model.
+        """
         return sorted(slots, key=lambda slot: (-self.slots[slot].link.byte_s, slot))
 
     def _is_change_worthwhile(
@@ -328,7 +360,10 @@ class SchemeChooser(Struct, omit_defaults=True):
         current_choice: list[int],
         best_choice: list[int],
     ) -> bool:
-        """After the first round all hold the same model, and the choice so far was a guess."""
+        """Whether switching to `best_choice` saves enough to pay for the full models that must then be sent.
+
+        After the first round it always does: all nodes hold the same model, and the choice so far was a guess.
+        """
         current_cost, best_cost = cost_model.cost(current_choice), cost_model.cost(best_choice)
         if round_number == 1:
             return True
@@ -362,7 +397,10 @@ class SchemeChooser(Struct, omit_defaults=True):
             self.slots[slot].level, self.slots[slot].reason = level, reason
 
     def _cost_model(self, slots: Sequence[int], penalty_exponent: float | None = None) -> CostModel:
-        """With `participation` a node gets the changes of the rounds that it was left out of, too."""
+        """Build the cost model for these slots.
+
+        With `participation`, a node also downloads the changes of the rounds in which it was not sampled.
+        """
 
         def size(scheme: Scheme) -> int:
             return payload_bytes(scheme, [(self.value_count,)], self.value_bytes)
@@ -394,10 +432,10 @@ class SchemeChooser(Struct, omit_defaults=True):
             for slot_state in map(self.slots.__getitem__, slots)
         ]
 
-    # -- for people ------------------------------------------------------------------------
+    # -- reporting -------------------------------------------------------------------------
 
     def metric_commands(self, live: Iterable[int]) -> list[ReportMetric]:
-        """Nodes by scheme and reason; 0 for a pair that has none any more."""
+        """Report the number of nodes for each scheme and reason, with 0 for a pair that no longer has any."""
         counts = Counter(
             codec_gauge(str(self.level_schemes[level]), reason)
             for (level, reason), group in self._group_by_level(live).items()
@@ -407,7 +445,7 @@ class SchemeChooser(Struct, omit_defaults=True):
         return [ReportMetric(name, float(counts[name])) for name in self.reported_gauges]
 
     def status_lines(self, live: Iterable[int]) -> list[str]:
-        """'ternary 0.01 for pi-3 (100 kB/s): more would lengthen the round' for each scheme and reason, then the modelled round."""
+        """Return a line for the user about each scheme and reason, followed by one about the modelled round."""
         lines = []
         for (level, reason), group in sorted(self._group_by_level(live).items()):
             names = format_list([slot_state.node for slot_state in group], MAX_NAMED_NODES)

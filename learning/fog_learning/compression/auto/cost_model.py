@@ -1,7 +1,8 @@
-"""The schemes among which `up: auto` chooses, and the cheapest choice for a round's links. Pure (docs/how-to/compress.md).
+"""The schemes among which `up: auto` chooses, and the search for the cheapest choice (docs/how-to/compress.md).
 
-The cost of a choice is rounds x the price of a round. A round lasts as long as its slowest node, and the rounds are the geometric mean, by rows, of
-those of the nodes' schemes.
+Stronger compression makes a round cheaper, but training needs more rounds. So the cost of a choice is the number of
+rounds times the price of a round. A round lasts as long as its slowest node. The number of rounds is the geometric mean
+over the nodes' schemes, weighted by the nodes' rows. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -24,31 +25,36 @@ ROUNDS_BY_SCHEME: Final = {
     Scheme("ternary", 0.01): 26.3,
     Scheme("ternary", 0.0025): 65.7,
 }
-"""Scheme, both ways -> rounds to 0.95 in the setting of the experiment `compression-auto`, as means of seeds 100 to 102; the richest first.
-8 bits took 10.7, and count as dense."""
+"""The rounds needed to reach 0.95 with each scheme used both ways, least compressed first.
+
+They are means over seeds 100 to 102 of the experiment `compression-auto`. 8 bits took 10.7 rounds, and are entered as
+equal to no compression.
+"""
 COST_TOLERANCE: Final = 1.03
-"""Costs within this factor count as equal, because the table is not more exact. The richer choice is taken then."""
+"""Costs within this factor count as equal, because the table is no more exact. The less compressed choice then wins."""
 MAX_TRIED_DURATIONS: Final = 12
-"""Lengths of a round that are tried, beside one for each rung."""
+"""The maximum number of round durations that are tried, in addition to one for each level."""
 
 
 class CompressionLevel(Struct, frozen=True, array_like=True):
+    """A scheme that a node can be given, with what it costs in bytes and in rounds."""
+
     scheme: Scheme
     size_bytes: float
-    """Of a node in a round, up and down."""
+    """The bytes that one node sends and receives in a round."""
     round_multiple: float
-    """As a multiple of those without compression."""
+    """The rounds needed with this scheme, as a multiple of those needed without compression."""
 
 
 class NodeCosts(Struct, frozen=True):
-    """A node answers after fixed_s + bytes x byte_s."""
+    """The time and energy that a node needs for a round. It answers after `fixed_s` + bytes x `byte_s` seconds."""
 
     fixed_s: float
     byte_s: float
     rows: float = 1.0
     idle_w: float = 0.0
     work_j: float = 0.0
-    """Of a round's computation."""
+    """The energy of one round's computation, in joules."""
     byte_j: float = 0.0
 
     def response_s(self, level: CompressionLevel) -> float:
@@ -56,14 +62,17 @@ class NodeCosts(Struct, frozen=True):
 
 
 class CostModel(Struct, frozen=True):
-    """A choice is the index of a rung for each of the nodes, of which there is at least one."""
+    """Prices choices and finds the cheapest one.
+
+    A "choice" holds an index into `levels` for each of the nodes. There must be at least one node.
+    """
 
     levels: Sequence[CompressionLevel]
     nodes: Sequence[NodeCosts]
     prices: Prices = Prices()
 
     def round_s(self, choice: Sequence[int]) -> float:
-        """Of a round."""
+        """Return the duration of a round, which is the response time of its slowest node."""
         return max(
             node.response_s(self.levels[level_index]) for node, level_index in zip(self.nodes, choice, strict=True)
         )
@@ -80,11 +89,11 @@ class CostModel(Struct, frozen=True):
         return self.prices.latency + self.prices.energy * sum(node.idle_w for node in self.nodes)
 
     def cost(self, choice: Sequence[int]) -> float:
-        """Of the progress that one round without compression makes."""
+        """Return the cost of making as much progress as one round without compression makes."""
         return self.round_multiple(choice) * self._round_price(choice, self.round_s(choice))
 
     def best_choice(self) -> list[int]:
-        """The cheapest choice; without a price of bytes it is exact for the lengths of a round that are tried."""
+        """Return the cheapest choice. If bytes have no price, it is exact for the round durations that are tried."""
         priced = [(self.cost(choice), choice) for choice in map(self.best_choice_within, self._candidate_durations())]
         min_cost = min(cost for cost, _ in priced)
         return min(
@@ -93,7 +102,7 @@ class CostModel(Struct, frozen=True):
         )
 
     def best_choice_within(self, seconds: float) -> list[int]:
-        """The cheapest choice for a round of this length. A node that is too slow for it gets the last rung."""
+        """Return the cheapest choice for a round of this duration. A node that is too slow gets the strongest level."""
         last_level = len(self.levels) - 1
         least_compressed = [
             next(
@@ -108,7 +117,7 @@ class CostModel(Struct, frozen=True):
         return min((self._refine_choice(start, least_compressed, seconds) for start in starts), key=self.cost)
 
     def reasons(self, choice: Sequence[int]) -> list[CodecReason]:
-        """For each node the reason for which it sends no more."""
+        """Return, for each node, the reason why it does not use a less compressed level."""
         seconds = self.round_s(choice)
 
         def reason(node: NodeCosts, level_index: int, cheapest: int) -> CodecReason:
@@ -135,7 +144,7 @@ class CostModel(Struct, frozen=True):
         )
 
     def _refine_choice(self, choice: list[int], least_compressed: Sequence[int], seconds: float) -> list[int]:
-        """Each pass minimises the tangent of the cost's logarithm at the last choice, node by node."""
+        """Improve a choice in three passes. Each linearises the log of the cost and minimises it node by node."""
         rows = sum(node.rows for node in self.nodes)
         for _ in range(3):
             price, choice = self._round_price(choice, seconds), []
@@ -151,7 +160,7 @@ class CostModel(Struct, frozen=True):
         return choice
 
     def _candidate_durations(self) -> list[float]:
-        """Lengths of a round at which some node can take a richer rung."""
+        """Return round durations at which some node can move to a less compressed level."""
         uniform_durations = [max(node.response_s(level) for node in self.nodes) for level in self.levels]
         longest = min(uniform_durations) * max(level.round_multiple for level in self.levels)
         between = sorted(

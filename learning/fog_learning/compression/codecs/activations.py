@@ -1,7 +1,8 @@
-"""Rows that cross a cut of a model, to bytes and back. R rows of N values.
+"""Compresses the activations and gradients that cross the cut point of a split model.
 
-Each row is coded by itself, so that no result depends on the other rows of its batch, and all rows have the length of `cuts.coded_row_bytes`.
-Any bytes of that length decode: a row that no encoder writes becomes NaN, which a sender could as well send as float32.
+A batch has R rows of N values. Each row is encoded by itself, so that no result depends on the other rows of its batch,
+and all encoded rows have the same length. Any bytes of that length can be decoded: a row that no encoder would write
+becomes NaN, which a sender could equally have sent as float32.
 """
 
 from __future__ import annotations
@@ -28,13 +29,19 @@ from fog_learning.job.compression_scheme import Scheme
 TINY: Final = np.finfo(np.float32).tiny
 MAX_FLOAT16: Final = 65504.0
 UNSIGNED_FLAG: Final = 0x80
-"""The sign bit of a quantized row's first scale says that no value is negative, as behind a ReLU; the codes then spend no bit on signs."""
+"""The sign bit of a quantized row's first scale. It says that no value is negative, as after a ReLU.
+
+The codes of such a row spend no bit on signs.
+"""
 CLIPPED_STEP_FACTOR: Final = 0.6
-"""Times sum(x²) / sum(x): near the best step of four levels, for exponential and for half-normal values."""
+"""This times sum(x²) / sum(x) is near the best step for four levels, for exponential and half-normal values."""
 
 
 def encode_rows(rows: Array, scheme: Scheme) -> Array | None:
-    """(R, N) floats -> (R, bytes of a row) uint8. None if a value is not finite or too large: such rows travel as they are."""
+    """Encode (R, N) floats as (R, bytes per row) uint8.
+
+    Return None if a value is not finite or too large. Such rows are sent uncompressed.
+    """
     if not rows.size or not is_encodable(rows):
         return None
     rows = rows.astype(np.float32, copy=False)
@@ -44,7 +51,7 @@ def encode_rows(rows: Array, scheme: Scheme) -> Array | None:
 
 
 def decode_rows(content: Array, size: int, scheme: Scheme) -> Array:
-    """(R, bytes of a row) uint8 -> (R, size) float32. The caller has checked the length of a row, and bounded R x size."""
+    """Decode (R, bytes per row) uint8 to (R, size) float32. The caller must check the row length and bound R x size."""
     header, body = content[:, :SCALE_BYTES].copy(), content[:, SCALE_BYTES:]
     with np.errstate(all="ignore"):
         rows, valid = (
@@ -60,9 +67,10 @@ def decode_rows(content: Array, size: int, scheme: Scheme) -> Array:
 
 
 def normalise_rows(rows: Array, as_int8: bool = False) -> tuple[Array, Array]:
-    """(R, N) -> values within ±1, or `as_int8` as int8 within ±127, and a scale (R,) float32 for each row: rows = values x scale.
+    """Split (R, N) rows into values and one float32 scale per row, so that rows = values x scale.
 
-    Without the scale a float16 holds nothing below 6e-8, and dl/dz of a mean over many rows is smaller.
+    The values lie within ±1, or with `as_int8` are integers within ±127. The scale is needed because float16 holds
+    nothing below 6e-8, and the gradient of a mean over many rows can be smaller.
     """
     with np.errstate(all="ignore"):
         scale = np.maximum(np.maximum(rows.max(1), -rows.min(1)) / (127 if as_int8 else 1), TINY)
@@ -71,12 +79,15 @@ def normalise_rows(rows: Array, as_int8: bool = False) -> tuple[Array, Array]:
 
 
 def encode_float16_rows(rows: Array) -> bytes | None:
-    """float16 without a scale; None if a value does not fit."""
+    """Encode the rows as float16 without a scale, or return None if a value does not fit."""
     return rows.astype("<f2").tobytes() if rows.min() >= -MAX_FLOAT16 and rows.max() <= MAX_FLOAT16 else None
 
 
 def encode_min_max_rows(rows: Array) -> bytes | None:
-    """The lowest value of each row, then the step of each, as float32; then a byte a value. None if a range is not finite."""
+    """Encode each row's minimum and then each row's step as float32, followed by one byte per value.
+
+    Return None if the range of a row is not finite.
+    """
     with np.errstate(all="ignore"):
         low = rows.min(axis=1, keepdims=True)
         step = np.maximum((rows.max(axis=1, keepdims=True) - low) / 255, TINY)
@@ -159,7 +170,7 @@ def _encode_sparse(rows: Array, scheme: Scheme) -> list[Array]:
 
 
 def _largest_positions(magnitudes: Array, count: int) -> Array:
-    """(R, count) ascending positions of the largest magnitudes; a row with too few that are not 0 is filled up with N."""
+    """Return the ascending positions of each row's `count` largest magnitudes. Too few non-zeros are padded with N."""
     # numpy sorts faster than it partitions where many values are equal, as zeros behind a ReLU are.
     threshold = np.maximum(np.sort(magnitudes, axis=1)[:, -count, None], TINY)
     chosen = magnitudes >= threshold
@@ -173,13 +184,16 @@ def _largest_positions(magnitudes: Array, count: int) -> Array:
 
 
 def _locate_set_bits(bits: Array) -> tuple[Array, Array, Array]:
-    """For each true value of (R, N): its row, how many precede it in the row, and its position."""
+    """Return the row, the rank within the row, and the position of each true value in an (R, N) array."""
     row, position = np.divmod(np.flatnonzero(bits), bits.shape[1])
     return row, np.arange(len(row)) - np.searchsorted(row, np.arange(len(bits)))[row], position
 
 
 def _encode_positions(positions: Array, size: int) -> Array:
-    """A bitmap, or the Elias-Fano code: the low bits of each position, then for the i-th position a set bit at i plus its high bits."""
+    """Encode the positions as a bitmap or in the Elias-Fano code.
+
+    That code has the low bits of each position, and then, for the i-th position, a set bit at i plus its high bits.
+    """
     count = positions.shape[1]
     low_bits, length = position_encoding(count, size)
     bits = np.zeros((len(positions), length + 1), np.uint8)

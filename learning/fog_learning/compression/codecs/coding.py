@@ -1,6 +1,7 @@
-"""The trained tensors of a model, as one vector, to bytes and back. docs/reference/codecs.md has the formats.
+"""Encodes a model's trained tensors, flattened into one vector, as bytes, and decodes them again.
 
-The bytes begin with the codec's number and its parameter. Decoding gives the same bits on every machine; encoding need not.
+docs/reference/codecs.md has the formats. The bytes begin with the codec's number and its parameter. Decoding gives the
+same bits on every machine, but encoding need not.
 """
 
 from __future__ import annotations
@@ -33,17 +34,24 @@ CODECS_BY_NUMBER: Final[tuple[CodecName, ...]] = (
     "tcs",
     "union",
 )
-"""A codec's place is its number on the wire; a new one goes to the end."""
+"""A codec's index here is its number on the wire, so add new codecs at the end."""
 LOSSLESS: Final = ("none", "union")
 SPARSE_CODECS: Final = ("topk", "ternary", "tcs")
 MAX_RANK: Final = 256
 
 
 def encode(values: Array, shapes: Shapes, scheme: Scheme, seed: int = 0, last_change: Array | None = None) -> bytes:
-    """values: 1-d floats, the tensors of `shapes` one after the other. Raises OpError if one is not finite or beyond 2**50.
+    """Compress a vector with this scheme.
 
-    seed: of stochastic rounding, of the signs of zeros and of lowrank's first factor; give each sender and round its own.
-    known: for tcs, a vector like `values` that the receiver has too, bit for bit, such as the last change of the global model.
+    Args:
+        values: The tensors of `shapes`, one after the other, as a 1-d array of floats.
+        seed: Seeds stochastic rounding, the signs of zeros and lowrank's first factor. Give each sender and round a
+            different one.
+        last_change: For tcs, a vector like `values` that the receiver has too, bit for bit, such as the last change of
+            the global model.
+
+    Raises:
+        OpError: A value is not finite or exceeds 2**50.
     """
     if values.shape != (total_values(shapes),):
         raise OpError(f"{values.shape} values cannot be encoded as tensors with {total_values(shapes)}")
@@ -66,9 +74,12 @@ def decode(
     allowed: Collection[Scheme] | None = None,
     last_change: Array | None = None,
 ) -> Array:
-    """A new 1-d array of finite values, as many as `shapes` has. Raises WireError, also for a codec or parameter that is not `allowed` (None: any).
+    """Decode the bytes into a new 1-d array of finite values, as many as `shapes` has.
 
-    The sender decides no size: memory and time are bounded by `shapes`.
+    Memory and time are bounded by `shapes`, whatever the sender wrote.
+
+    Raises:
+        WireError: The content is malformed, or its codec or parameter is not `allowed`. None allows any.
     """
     reader, size = FieldReader(content), total_values(shapes)
     codec, parameter = _read_header(reader, size)
@@ -82,7 +93,10 @@ def decode(
 
 
 def scheme_of(content: Buffer, shapes: Shapes, allowed: Collection[Scheme]) -> Scheme:
-    """The first of `allowed` that the content's header fits; WireError if none does. The header does not tell how values were rounded."""
+    """Return the first allowed scheme that matches the content's header, or raise WireError.
+
+    The header does not say how the values were rounded.
+    """
     size = total_values(shapes)
     codec, parameter = _read_header(FieldReader(content), size)
     for scheme in allowed:
@@ -139,7 +153,7 @@ def _write_body(
 
 
 def _write_sign_codec(values: Array, rng: np.random.Generator) -> bytes:
-    """A zero gets a random sign, or every sender would vote to move an unused weight the same way."""
+    """Encode only signs. A zero gets a random sign, or all senders would vote to move an unused weight the same way."""
     random_bits = np.unpackbits(np.frombuffer(rng.bytes(len(values) // 8 + 1), np.uint8), count=len(values)).view(
         np.bool_
     )

@@ -1,4 +1,4 @@
-"""The fields that coded values are made of, little-endian, and a reader that checks each length before it allocates."""
+"""Writers for the little-endian fields of compressed values, and a reader that checks lengths before it allocates."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ MIN_SCALE: Final = 2.0**-100
 """A smaller scale travels as 0, so no decoded value is subnormal: processors differ in whether they flush those."""
 MAX_SCALE: Final = 2.0**120
 MAX_VALUE: Final = 2.0**50
-"""Of a value that a codec takes; float32 holds the sum of the squares of a row of such values."""
+"""The largest magnitude that a codec accepts. The sum of the squares of a row of such values still fits into float32.
+"""
 FLOAT16_EXPONENTS: Final = range(-100, 100)
 PACKING_SHIFTS: Final = {8: (), 4: (4,), 2: (6, 12)}
-"""By the bits of a code: the shifts between codes packed into one byte and codes in a byte each."""
+"""For each code width in bits, the shifts that convert between packed codes and one code per byte."""
 
 
 def is_encodable(values: Array) -> bool:
@@ -26,12 +27,12 @@ def is_encodable(values: Array) -> bool:
 
 
 def write_varint(number: int) -> bytes:
-    """Seven bits a byte, the lowest first; the top bit says that another byte follows."""
+    """Encode a number with seven bits per byte, lowest first. The top bit says that another byte follows."""
     return bytes([number]) if number < 128 else bytes([number & 127 | 128]) + write_varint(number >> 7)
 
 
 def write_bit_fields(codes: Array, bits: int) -> bytes:
-    """Unsigned codes of `bits` bits each, the first in the lowest bits of the first byte."""
+    """Pack unsigned codes of `bits` bits each, starting in the lowest bits of the first byte."""
     if bits == 1:
         return np.packbits(codes, bitorder="little").tobytes()
     if bits in (2, 4, 8):
@@ -51,13 +52,13 @@ def write_bit_fields(codes: Array, bits: int) -> bytes:
 
 
 def write_float16(values: Array) -> bytes:
-    """float16 times one power of two, which puts the largest value near the top of float16's range."""
+    """Encode the values as float16 times one power of two, which puts the largest near the top of float16's range."""
     exponent = max(frexp(float(np.abs(values).max(initial=0)))[1] - 15, FLOAT16_EXPONENTS.start)
     return exponent.to_bytes(1, "little", signed=True) + (values * 2.0**-exponent).astype("<f2").tobytes()
 
 
 def round_to_bfloat16(scales: Array, round_up: bool = False) -> Array:
-    """Scales >= 0 as float32 whose lower 16 bits are 0 (bfloat16). up: rounded up, not to the nearest."""
+    """Round non-negative scales to bfloat16, up or to the nearest. They stay float32, with the lower 16 bits zero."""
     scales = np.where(scales < MIN_SCALE, 0, scales).astype(np.float32)
     return np.asarray(
         (scales.view(np.uint32) + np.uint32(0xFFFF if round_up else 0x8000)) & np.uint32(0xFFFF0000)
@@ -65,7 +66,7 @@ def round_to_bfloat16(scales: Array, round_up: bool = False) -> Array:
 
 
 def write_scales(scales: Array) -> bytes:
-    """Two bytes for each of `round_to_bfloat16`."""
+    """Encode scales from `round_to_bfloat16` in two bytes each."""
     return (scales.view(np.uint32) >> 16).astype("<u2").tobytes()
 
 
@@ -90,7 +91,7 @@ def _require_valid_scales(scales: Array) -> Array:
 
 
 class FieldReader:
-    """Reads what the functions above write. Every method raises WireError."""
+    """Reads the fields that the functions above write. Every method raises WireError for malformed content."""
 
     def __init__(self, content: Buffer) -> None:
         self._unread = memoryview(content).cast("B")
@@ -121,7 +122,7 @@ class FieldReader:
         raise WireError(f"compressed values: {name} is more than {max_value}")
 
     def read_array(self, dtype: str, count: int) -> Array:
-        """A view of the content."""
+        """Return the next `count` values as a view of the content, without copying."""
         return np.frombuffer(self.read_bytes(count * np.dtype(dtype).itemsize), dtype)
 
     def read_floats(self, dtype: str, count: int) -> Array:
@@ -131,7 +132,7 @@ class FieldReader:
         return values
 
     def read_bit_fields(self, count: int, bits: int) -> Array:
-        """uint8 up to 8 bits, otherwise int64."""
+        """Return `count` codes, as uint8 if they have up to 8 bits and otherwise as int64."""
         packed = self.read_array("u1", -(-count * bits // 8))
         if count * bits % 8 and packed[-1] >> count * bits % 8:
             raise WireError("compressed values: bits are set after the last code")
@@ -153,7 +154,7 @@ class FieldReader:
         return wide_codes
 
     def read_float16(self, count: int) -> Array:
-        """float32."""
+        """Read what `write_float16` wrote, and return it as float32."""
         exponent = int.from_bytes(self.read_bytes(1), "little", signed=True)
         if exponent not in FLOAT16_EXPONENTS:
             raise WireError(f"compressed values: the exponent {exponent} is out of range")

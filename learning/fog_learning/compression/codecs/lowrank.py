@@ -1,6 +1,7 @@
-"""Each matrix as the product of two thin factors, found by power iteration (PowerSGD, Vogels et al. 2019, algorithm 1); other tensors as float16.
+"""The low-rank codec, which sends each matrix as two thin factors, and other tensors as float16.
 
-PowerSGD makes one step from the last round's factor. A codec has no state, so this one makes two from a random factor.
+The factors are found by power iteration (PowerSGD, Vogels et al. 2019, algorithm 1). PowerSGD makes one step from the
+previous round's factor. A codec has no state, so this one makes two steps from a random factor.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from fog_learning.core.costs.codec_sizes import Shapes, low_rank_matrix_shape, t
 
 POWER_STEPS: Final = 2
 OVERSAMPLING: Final = 4
-"""Searched beyond the rank, so that an unlucky first factor misses no strong direction (Halko et al. 2011, section 4.2)."""
+"""Extra directions to search, so that an unlucky first factor misses no strong one (Halko et al. 2011, section 4.2)."""
 
 
 def write_lowrank(values: Array, shapes: Shapes, rank: int, rng: np.random.Generator) -> bytes:
@@ -32,7 +33,7 @@ def write_lowrank(values: Array, shapes: Shapes, rank: int, rng: np.random.Gener
 
 
 def _factors(matrix: Array, rank: int, rng: np.random.Generator) -> tuple[Array, Array]:
-    """left (rank, rows), orthonormal, and right (rank, columns): their product is a projection of the matrix."""
+    """Return an orthonormal left factor (rank, rows) and a right one (rank, columns) that approximate the matrix."""
     right = rng.standard_normal((rank + OVERSAMPLING, matrix.shape[1]), np.float32)
     for _ in range(POWER_STEPS):
         left = np.linalg.qr(matrix @ (right / max(np.abs(right).max(), MIN_SCALE)).T)[0].T
@@ -43,7 +44,7 @@ def _factors(matrix: Array, rank: int, rng: np.random.Generator) -> tuple[Array,
 
 
 def read_lowrank(reader: FieldReader, shapes: Shapes, rank: int) -> Array:
-    """float64."""
+    """Read what `write_lowrank` wrote, and return the products of the factors as one float64 vector."""
     layout = [(prod(shape), low_rank_matrix_shape(shape, rank)) for shape in shapes]
     parts = [
         [reader.read_float16(rank * side) for side in matrix_shape] if matrix_shape else [reader.read_float16(size)]

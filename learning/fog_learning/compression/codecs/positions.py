@@ -1,4 +1,4 @@
-"""A set of positions in a vector as the shortest of a bitmap, gaps as varints, and gaps in a Rice code."""
+"""Encodes a set of positions in a vector as a bitmap, as varint gaps or as Rice-coded gaps, whichever is shortest."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from fog_learning.core.arrays import Array
 BITMAP: Final = 0
 VARINTS: Final = 1
 RICE: Final = 2
-"""Plus the number of a gap's low bits, which travel as they are; its high bits travel in unary."""
+"""The format id of a Rice code is this plus the number of low bits, which are sent as they are. High bits are unary."""
 
 
 def write_positions(positions: Array, size: int) -> bytes:
-    """Ascending positions below `size`: their count, the form, and the form's fields."""
+    """Encode ascending positions below `size` as their count, a format id, and the fields of that format."""
     if len(positions) in (0, size):
         return write_varint(len(positions))
     gaps = np.diff(positions, prepend=-1) - 1
@@ -31,7 +31,7 @@ def write_positions(positions: Array, size: int) -> bytes:
 
 
 def bytes_by_format(gaps: Array, size: int) -> dict[int, int]:
-    """The length of each form worth trying; gaps: the positions skipped before each position."""
+    """Return the encoded length in each format worth trying. A gap is the number of positions skipped before one."""
     count, mean_gap_bits = len(gaps), int(gaps.mean()).bit_length()
     varint_bytes = count + sum(
         int(np.count_nonzero(gaps >> shift)) for shift in range(7, int(gaps.max()).bit_length(), 7)
@@ -63,7 +63,7 @@ def _write_gaps(gaps: Array, format_id: int) -> bytes:
 
 
 def read_positions(reader: FieldReader, size: int, max_count: int) -> Array:
-    """At most `max_count` strictly ascending positions below `size`, as int64; WireError otherwise."""
+    """Read at most `max_count` strictly ascending positions below `size` as int64, or raise WireError."""
     count = reader.read_varint("the count of positions", min(max_count, size))
     if count in (0, size):
         return np.arange(count)

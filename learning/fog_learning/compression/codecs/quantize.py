@@ -1,8 +1,13 @@
-"""Few bits for every value of a row, with the row's own scales. A model's rows are the buckets of its tensors.
+"""The quantising codec, which sends a few bits for each value and separate scales for each row.
 
-8 and 4 bits: whole steps from -L to L, L = 127 or 7, and the step is the largest magnitude / L. 2 bits: a sign and one of two magnitudes.
-1 bit: a sign. With nearest rounding these magnitudes are the means of those that they stand for, so at every width the error is smaller than the
-row, which error feedback needs. Stochastic rounding is unbiased instead: QSGD (Alistarh et al. 2017, section 3.1) with the largest magnitude as norm.
+For a model, the rows are buckets: stretches of QUANTIZE_BUCKET_SIZE values of one tensor.
+
+With 8 or 4 bits, a value is a whole number of steps from -L to L, where L is 127 or 7 and the step is the row's largest
+magnitude divided by L. With 2 bits, it is a sign and one of two magnitudes. With 1 bit, it is only a sign.
+
+With nearest rounding, those magnitudes are the means of the values that they stand for. So at every width the error is
+smaller than the row itself, which error feedback needs. Stochastic rounding is unbiased instead. It is QSGD (Alistarh
+et al. 2017, section 3.1) with the largest magnitude as the norm.
 """
 
 from __future__ import annotations
@@ -22,7 +27,10 @@ BLOCK: Final = 128 * QUANTIZE_BUCKET_SIZE
 
 
 def quantize_rows(rows: Array, bits: int, rng: np.random.Generator | None = None) -> tuple[Array, Array]:
-    """rows (R, N) float32 -> codes (R, N) uint8, scales (R, scales_of(bits)). random: for stochastic rounding."""
+    """Return the uint8 codes (R, N) and the scales (R, scales_per_bucket(bits)) of float32 rows (R, N).
+
+    Rounding is stochastic if `rng` is given.
+    """
     magnitudes = np.abs(rows)
     if bits >= 4:
         max_level = (1 << bits - 1) - 1
@@ -49,7 +57,7 @@ def quantize_rows(rows: Array, bits: int, rng: np.random.Generator | None = None
 
 
 def split_into_two_levels(magnitudes: Array) -> tuple[Array, Array]:
-    """Which values are the high ones, and the mean of the low and of the high ones; the split is at the root mean square."""
+    """Split each row at its root mean square. Return a mask of the high values, and the low and the high mean."""
     size = magnitudes.shape[1]
     is_high = magnitudes > np.sqrt(np.einsum("rn,rn->r", magnitudes, magnitudes) / size)[:, None]
     weights = is_high.astype(np.float32)
@@ -61,7 +69,7 @@ def split_into_two_levels(magnitudes: Array) -> tuple[Array, Array]:
 
 
 def dequantize_rows(codes: Array, scales: Array, bits: int, out: Array | None = None) -> Array:
-    """(R, N) float32, in `out` if given. Every product is exact, so all machines get the same bits."""
+    """Return the rows as float32, in `out` if given. Every product is exact, so all machines get the same bits."""
     values = np.empty(codes.shape, np.float32) if out is None else out
     if bits >= 4:
         values[:] = codes
@@ -79,7 +87,7 @@ def dequantize_rows(codes: Array, scales: Array, bits: int, out: Array | None = 
 
 
 def _blocks(shapes: Shapes) -> Iterator[tuple[slice, int]]:
-    """Stretches of the vector, and the length of the buckets in each."""
+    """Yield slices of the vector, each with the length of the buckets in it."""
     start = 0
     for size in map(prod, shapes):
         full_buckets_end = start + size - size % QUANTIZE_BUCKET_SIZE

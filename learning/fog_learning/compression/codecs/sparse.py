@@ -1,4 +1,8 @@
-"""Codecs that send some positions of a vector and their values: topk, ternary (Sattler et al. 2019, algorithm 1) and union."""
+"""The codecs that send only some positions of a vector and their values.
+
+topk sends the largest values as float16. ternary sends only their signs and their mean magnitude (Sattler et al. 2019,
+algorithm 1). union sends every non-zero value without loss.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,10 @@ SAMPLE_STRIDE: Final = 61
 
 
 def largest_positions(values: Array, count: int) -> Array:
-    """The ascending positions of the `count` largest magnitudes, without zeros. The first of equal ones win, so all machines agree."""
+    """Return the ascending positions of the `count` largest non-zero magnitudes.
+
+    Ties go to the earlier position, so that all machines agree.
+    """
     if count == 0:
         return np.arange(0)
     magnitudes = np.abs(values)
@@ -30,7 +37,7 @@ def largest_positions(values: Array, count: int) -> Array:
 
 
 def _candidates(magnitudes: Array, count: int) -> Array:
-    """Positions among which the largest are; a sample gives a bound that most values miss."""
+    """Return a superset of the largest positions, using a sample to find a bound that most values fall below."""
     sample, rank = magnitudes[::SAMPLE_STRIDE], count * 5 // (4 * SAMPLE_STRIDE) + 16
     if (
         rank < len(sample)
@@ -48,7 +55,7 @@ def scatter(positions: Array, values: Array, size: int) -> Array:
 
 
 def _read_sparse_positions(reader: FieldReader, size: int, max_count: int) -> Array:
-    """Each position has a value of at least one bit behind it, so a short content cannot announce many."""
+    """Read positions. Each needs a value of at least one bit, so short content cannot announce many of them."""
     return read_positions(reader, size, min(max_count, reader.bits_left))
 
 

@@ -1,8 +1,11 @@
-"""Time-correlated sparsification with fractional quantisation (Ozfatura, Ozfatura and Gündüz 2021, arXiv 2101.08837).
+"""The tcs codec: time-correlated sparsification with fractional quantisation.
 
-Most values travel at the global mask: the largest positions of a vector that both ends know, which cost no bits. The others are the largest outside
-the mask, with their positions. A value is a sign and one of 16 intervals of magnitudes, whose bounds fall geometrically from the largest to the
-smallest; the mean of each interval travels with them.
+The source is Ozfatura, Ozfatura and Gündüz 2021, arXiv 2101.08837. Most values are sent for the "global mask": the
+largest positions of a vector that both ends know, so these positions cost no bits. The other values are the largest
+outside the mask, and are sent with their positions.
+
+Each value is a sign and one of 16 intervals of magnitudes, whose bounds fall geometrically from the largest magnitude
+to the smallest. The mean of each interval is sent too.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from fog_learning.core.costs.codec_sizes import TCS_BITS, TCS_LOCAL_SHARE, kept_
 
 INTERVALS: Final = 1 << TCS_BITS - 1
 MAX_BOUND_RATIO: Final = 2.0**10
-"""Of the largest to the smallest bound; a value near 0 at the mask would otherwise make every interval wide."""
+"""The limit on the largest bound over the smallest. A masked value near 0 would otherwise make every interval wide."""
 
 
 def _global_mask(last_change: Array | None, count: int) -> Array:
@@ -37,7 +40,7 @@ def _mask_checksum(mask: Array) -> bytes:
 
 
 def write_tcs(values: Array, count: int, last_change: Array | None) -> bytes:
-    """The sender chooses the positions that the mask lacks: all of them without `last_change`."""
+    """Encode `count` values. Without `last_change` the global mask is empty, and the sender chooses all positions."""
     mask, outside = _global_mask(last_change, count), values.copy()
     outside[mask] = 0
     local_positions = largest_positions(outside, count - len(mask))
