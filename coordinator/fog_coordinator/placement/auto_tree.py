@@ -1,4 +1,7 @@
-"""`topology: auto`: the best tree for a job's nodes, its seats, and the explanation. Pure."""
+"""Implements `topology: auto`: finds the best aggregation tree for a job, assigns its tasks and explains the choice.
+
+A head is an inner node of the tree, which averages the updates of its cluster. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +28,13 @@ from fog_learning.job.sections import JobFile, PlacementSection, Topology
 from fog_learning.protocols.tree.mode_choice import LinkCosts
 
 HEAD_ROLE: Final = "aggregator"
-"""The role of a head."""
+"""The role of a cluster head's task."""
 MAX_CLUSTERS_SHOWN: Final = 8
-"""Clusters that an explanation names."""
+"""The maximum number of clusters that an explanation lists."""
 
 
 def tree_costs_of(job: Job, file: JobFile, node_table: NodeTable, extra_nodes: Iterable[str] = ()) -> TreeCosts:
-    """For the nodes of the job's seats, and further ones."""
+    """Build the cost model for trees over the job's assigned nodes and `extra_nodes`."""
     names = sorted({*extra_nodes, *(assignment.node for assignment in job.assignments)})
     node_profiles = by_cost.node_profiles(
         names, {name: node for name in names if (node := node_table.get(name)) is not None}
@@ -45,7 +48,7 @@ def tree_costs_of(job: Job, file: JobFile, node_table: NodeTable, extra_nodes: I
 
 
 def current_tree(job: Job, costs: TreeCosts) -> Parents | None:
-    """Return the tree of the job's seats; None if recovery has put a node both above and below another."""
+    """Return the tree that the job's assignments form, or None if recovery has put a node both above and below another."""
     assignments = job.assignment_index.by_task
     tree_assignments = sorted(
         (assignment for assignment in job.assignments if assignment.binding != "free"),
@@ -62,7 +65,13 @@ def current_tree(job: Job, costs: TreeCosts) -> Parents | None:
 def best_tree(
     job: Job, file: JobFile, node_table: NodeTable, busy_nodes: Mapping[str, str]
 ) -> tuple[Parents, float, float | None]:
-    """Return the best tree for a job with seats, its price, and that of the standing tree. taken: node -> other job that has it."""
+    """Search for the best tree of a job that already has assignments.
+
+    `busy_nodes` maps each occupied node to the other job that occupies it.
+
+    Returns:
+        The best tree, its objective value, and that of the current tree (None if that is not a valid tree).
+    """
     root, placement = job.assignment_index.by_task[job.root], file.placement or PlacementSection()
     root_needs, head_needs = (
         needs_of_task(job, root),
@@ -101,15 +110,20 @@ def best_tree(
 
 
 def _may_move_root(file: JobFile, root: Assignment) -> bool:
-    """A root that evaluates on its node's own files would measure something else elsewhere. Only the job's `placement` section can allow that."""
+    """Whether the search may put the root on another node.
+
+    A root that evaluates on its node's local files would measure something else on another node, so it moves only if
+    the job's `placement` section names its role.
+    """
     evaluates_local_data = file.evaluation.at_root and (file.data.local or file.learner is not UNSET)
     return not evaluates_local_data or (file.placement is not None and root.role in file.placement.roles)
 
 
 def assign_tree(job: Job, parents: Parents, node_table: NodeTable) -> None:
-    """Give the job the heads of this tree, and each task its parent. A head that stays on its node and layer keeps its task.
+    """Assign the heads of this tree, and set each task's parent. A head that keeps its node and layer keeps its task.
 
-    A replica would often cross the very links that the tree avoids, so a lost head asks its members again. Only compression makes it small enough.
+    Heads normally have no checkpoint replicas, because a replica would often cross the very links that the tree avoids.
+    The replacement of a lost head asks its members again. Only with compression is a replica small enough.
     """
     nodes_by_name = {name: node for name in parents if (node := node_table.get(name)) is not None}
     root = next(iter(parents))
@@ -155,7 +169,7 @@ def assign_tree(job: Job, parents: Parents, node_table: NodeTable) -> None:
 
 
 def assign_first_tree(job: Job, file: JobFile, node_table: NodeTable, taken: Mapping[str, str]) -> None:
-    """Make the best tree of the star of a job that has not begun."""
+    """Replace the initial star of a job that has not started with the best tree."""
     parents, root = best_tree(job, file, node_table, taken)[0], job.assignment_index.by_task[job.root]
     if (node := node_table.get(next(iter(parents)))) is not None:
         root.node, root.site, root.tier = node.node, node.profile.site, node.profile.tier
@@ -164,7 +178,7 @@ def assign_first_tree(job: Job, file: JobFile, node_table: NodeTable, taken: Map
 
 
 def explain_tree(job: Job, file: JobFile, node_table: NodeTable) -> tuple[str, ...]:
-    """Return sentences about the tree of a job with seats; () unless it is automatic."""
+    """Return sentences that explain the tree of a placed job, or () if its topology is not automatic."""
     if file.topology != "auto" or (parents := current_tree(job, costs := tree_costs_of(job, file, node_table))) is None:
         return ()
     root, placement, clusters = next(iter(parents)), file.placement or PlacementSection(), dict[str, list[str]]()

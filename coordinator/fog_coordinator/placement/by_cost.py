@@ -1,7 +1,12 @@
-"""Where a job's free tasks go and where its model is cut, by the planner's costs if they are known and otherwise by rank and memory. Pure.
+"""Chooses the nodes of a job's free tasks, and where its model is cut. Does no I/O.
 
-`choose_placement` decides before the start, `replan_before_start` when the workers have measured their nodes (nothing has been learnt yet, so the cut may
-change too), `moves_while_running` while the job runs (only a task can move then, in order, as in a drain).
+A free task, such as a server, is not tied to a node's data. The choice follows the planner's cost model if the costs
+are known, and otherwise the nodes' rank and memory. It is made at three points:
+
+- `choose_placement` decides before the job starts.
+- `replan_before_start` decides again once the workers have measured their nodes. Nothing has been trained yet, so the
+  cut may change too.
+- `moves_while_running` decides while the job runs. Only tasks can move then, by an orderly handover as in a drain.
 """
 
 from __future__ import annotations
@@ -31,11 +36,20 @@ def place_by_rank(
     needs: Mapping[str, int],
     data_worker_bytes: int,
 ) -> tuple[dict[str, Node], str | None]:
-    """(node of each free task, None), or ({}, what is missing): each on the best node that is open to it, several of a tier side by side.
+    """Put each free task on its best-ranked candidate, spreading several tasks over the nodes of a tier.
 
-    needs: role -> bytes of a worker; {} = memory does not count here. data_need: bytes of a worker with the data tasks of one of data_nodes;
-    0 = unknown. A task that finds no room beside those placed before it makes all of them move together: exact up to MAX_EXACT_ASSIGNMENTS
-    assignments.
+    If a task does not fit beside those placed before it, all tasks are placed together by a search, which is exact up
+    to MAX_EXACT_ASSIGNMENTS combinations.
+
+    Args:
+        tasks: The free tasks.
+        candidates_by_task: The nodes that may take each task.
+        data_nodes: The nodes that hold the job's data.
+        needs: The memory of a worker, in bytes, by role. If it is empty, memory is ignored.
+        data_worker_bytes: The memory of a worker with the data tasks of one data node, or 0 if unknown.
+
+    Returns:
+        (the node of each task, None), or ({}, the reason why there is no placement).
     """
     chosen: dict[str, Node] = {}
     memory = _MemoryCheck(tasks, needs, dict.fromkeys(data_nodes, data_worker_bytes))
@@ -60,10 +74,10 @@ def place_by_rank(
 
 
 class _MemoryCheck:
-    """The memory of nodes beside what the tasks of one job need of it."""
+    """Compares the free memory of nodes with what the tasks of one job need."""
 
     def __init__(self, tasks: Sequence[FreeTask], needs: Mapping[str, int], data_task_bytes: Mapping[str, int]) -> None:
-        """owned: node -> bytes of the data task there."""
+        """`needs` gives bytes by role, and `data_task_bytes` the bytes of the data tasks on each node."""
         self.needs = {task.task: needs.get(task.role.name, 0) for task in tasks}
         self.data_task_bytes = data_task_bytes
 
@@ -79,7 +93,7 @@ class _MemoryCheck:
         return all(self.fits(chosen, node) for node in {node.node: node for node in chosen.values()}.values())
 
     def describe_shortage(self, task: FreeTask, chosen: Mapping[str, Node], nodes: Sequence[Node]) -> str:
-        """Why no node has room for the task beside those chosen, with the numbers of the largest one."""
+        """Explain why the task fits on no node beside the chosen tasks, quoting the node with the most free memory."""
         largest = max(nodes, key=lambda node: (node.free_bytes or 0, node.node))
         needed_bytes = self.needed_bytes({**chosen, task.task: largest}, largest)
         return f"{task.task} needs {needed_bytes / 1e6:.0f} MB, largest free is {(largest.free_bytes or 0) / 1e6:.0f} MB on {largest.node}"
@@ -88,7 +102,7 @@ class _MemoryCheck:
 def _place_jointly(
     tasks: Sequence[FreeTask], candidates_by_task: Mapping[str, Sequence[Node]], memory: _MemoryCheck
 ) -> dict[str, Node] | None:
-    """Nodes on which all tasks have room, the best first."""
+    """Search for a placement in which all tasks fit, preferring better-ranked nodes. Return None if none is found."""
     names = sorted((task.task for task in tasks), key=lambda name: -memory.needs[name])
     ranked_candidates = {
         name: sorted(candidates_by_task[name], key=lambda node: node_sort_key(node, memory.data_task_bytes))
@@ -98,15 +112,15 @@ def _place_jointly(
 
 
 CandidatesByTask = Mapping[str, Sequence[Node]]
-"""Task id -> nodes that may take the task now."""
+"""Maps a task id to the nodes that may take the task now."""
 
 
 class PlacementChoice(Struct, frozen=True):
-    """nodes: of every free task; {}: `reason` says what is missing."""
+    """The outcome of `choose_placement`: the node of every free task, or no nodes and the `reason`."""
 
     nodes: dict[str, Node] = {}
     plan: PlacementPlan | None = None
-    """None: the costs of this method or model are not known."""
+    """The chosen plan, or None if the costs of this method or model are not known."""
     runner_up: PlacementPlan | None = None
     reason: str | None = None
 
@@ -121,7 +135,11 @@ def choose_placement(
     needs: Mapping[str, int],
     fallback_node: Node | None = None,
 ) -> PlacementChoice:
-    """tasks: the free ones. needs: role -> bytes. last_resort: takes a task that no node is open to, unless the job asks for a choice."""
+    """Choose the nodes of the free `tasks` before the job starts.
+
+    `roster` lists the node of each data slot, and `needs` the memory of a worker by role, in bytes. `fallback_node`
+    takes any task that has no candidate, unless the job has a `placement` section.
+    """
     if not tasks:
         return PlacementChoice()
     if file.placement is not None:
@@ -136,11 +154,11 @@ def choose_placement(
     ranked_nodes, shortage = place_by_rank(tasks, candidates_by_task, roster, needs, data_worker_bytes)
     if not planner.can_plan(file):
         return PlacementChoice(ranked_nodes, reason=shortage)
-    if shortage:  # a plan counts memory itself, and says which way needs least
+    if shortage:  # the planner checks memory itself, and reports the option that needs least
         ranked_nodes, shortage = place_by_rank(tasks, candidates_by_task, roster, {}, 0)
     if shortage:
         return PlacementChoice(reason=shortage)
-    if file.placement is None:  # nothing is asked for: the usual nodes, with their price
+    if file.placement is None:  # keep the best-ranked nodes, and only compute their cost
         candidates_by_task = {task: [node] for task, node in ranked_nodes.items()}
     data_profiles = _lift_memory_limits(
         node_profiles(roster, nodes_by_name), set(roster) if file.models else set()
@@ -165,7 +183,7 @@ def choose_placement(
 
 
 def node_profiles(roster: Sequence[str], nodes_by_name: Mapping[str, Node]) -> list[NodeProfile]:
-    """A node that was never seen is a guess."""
+    """Return the planner's profile of each named node. One that was never seen gets default values."""
     return [NodeProfile(name, nodes_by_name[name].facts if name in nodes_by_name else None) for name in roster]
 
 
@@ -179,12 +197,12 @@ def _candidate_names(candidates_by_task: CandidatesByTask) -> dict[str, frozense
 
 
 def _lift_memory_limits(profiles: Iterable[NodeProfile], job_nodes: set[str]) -> list[NodeProfile]:
-    """The job's workers have the memory of their nodes already."""
+    """Remove the memory limit of the nodes in `job_nodes`, where the job's workers have their memory already."""
     return [profile.without_memory_limit() if profile.node in job_nodes else profile for profile in profiles]
 
 
 def current_plan(file: JobFile, method: Method, job: Job, nodes_by_name: Mapping[str, Node]) -> PlacementPlan | None:
-    """The plan that stands, with what is known now."""
+    """Return the job's current placement as a plan, costed with the latest measurements, or None if it has none."""
     if job.plan is None and not job.blocks:
         return None
     current_nodes = {
@@ -212,7 +230,10 @@ def current_plan(file: JobFile, method: Method, job: Job, nodes_by_name: Mapping
 def replan_before_start(
     file: JobFile, method: Method, job: Job, nodes_by_name: Mapping[str, Node], candidates_by_task: CandidatesByTask
 ) -> tuple[PlacementPlan | None, PlacementPlan | None]:
-    """(the plan that stands with the figures of now, a plan that is clearly better or None). open_to: its own nodes among them."""
+    """Return the current plan with updated costs, and a clearly better plan or None.
+
+    `candidates_by_task` must include the nodes that the tasks are on now.
+    """
     current = current_plan(file, method, job, nodes_by_name)
     if current is None or not planner.is_automatic(file):
         return current, None
@@ -237,7 +258,10 @@ def moves_while_running(
     nodes_by_name: Mapping[str, Node],
     candidates_by_task: CandidatesByTask,
 ) -> dict[str, str]:
-    """Task -> the node to which it should move now; {} = all stay."""
+    """Return the tasks that should move now, each with its new node.
+
+    A better plan must win by the job's margin for its hold time, which `job.hysteresis` tracks.
+    """
     if file.placement is None or job.plan is None:
         return {}
     fixed_file = replace(file, method={**file.method, **job.planned_settings})

@@ -1,4 +1,4 @@
-"""The room on a node's disk that the tasks of a job with a large model need. Pure."""
+"""Estimates the disk space that the tasks of a job with a large model need on a node. Does no I/O."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from fog_learning.validation.job_reader import job_from
 
 
 class DiskRequirement(NamedTuple):
-    """Of the root, in bytes."""
+    """The disk space, in bytes, of a job's root: the task that aggregates the updates."""
 
     checkpoint_bytes: int = 0
-    """Its replica holder needs as much."""
+    """The space for its checkpoints. Its replica holder needs the same."""
     update_bytes: int = 0
-    """Of one round, if all arrive at once."""
+    """The space for one round's updates, if all arrive at once."""
     needs_all_updates: bool = False
-    """The job's rule needs them together."""
+    """Whether the aggregation rule needs all updates at the same time."""
 
 
 def disk_requirement(job: Job) -> DiskRequirement:
@@ -51,13 +51,17 @@ def _compute_requirement(job: Job) -> DiskRequirement:
 
 
 def free_disk_bytes(node: Node) -> int | None:
-    """None if it is unknown. The heartbeat's figure is newer than the profile's."""
+    """Return the node's free disk space, or None if unknown. The heartbeat's value is newer, so it beats the profile's."""
     reported_bytes = node.gauges.get("disk_free_bytes", -1.0)
     return int(reported_bytes) if 0 <= reported_bytes < float("inf") else node.profile.disk_free_bytes or None
 
 
 def root_disk_bytes(node: Node, job: Job) -> int:
-    """Return the least that the root needs there. Updates can wait at their senders, unless the rule needs all; then half of the memory helps."""
+    """Return the minimum disk space that the root needs on this node.
+
+    Updates can wait at their senders, unless the aggregation rule needs all at once. In that case they may fill half of
+    the free memory, and the rest goes to disk.
+    """
     requirement = disk_requirement(job)
     if not requirement.needs_all_updates:
         return requirement.checkpoint_bytes
@@ -65,7 +69,7 @@ def root_disk_bytes(node: Node, job: Job) -> int:
 
 
 def replica_holder_rank(node: Node | None, job: Job) -> int:
-    """Return 0 for a good place for replicas, 1 for an SD card or a metered link, 2 for a disk without room."""
+    """Rank a node as a holder of checkpoint replicas: 0 is good, 1 has an SD card or a metered link, 2 lacks the space."""
     if node is None:
         return 0
     free_bytes = free_disk_bytes(node)

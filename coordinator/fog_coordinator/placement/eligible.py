@@ -1,6 +1,8 @@
-"""May this node take this task? One answer for admission, newcomers, recovery, drain, relocation, tree heads, dry run and status. Pure.
+"""Decides whether a node may take a task. Does no I/O.
 
-`refusals` names every reason against, each with a fixed kind and one text for a person; () is a yes.
+Admission, late joins, recovery, draining, relocation, the choice of cluster heads, dry runs and status all ask here, so
+that they agree. `refusals` returns every reason against, each with a fixed kind and a text for the user. An empty
+result means that the node is eligible.
 """
 
 from __future__ import annotations
@@ -39,8 +41,11 @@ from fog_learning.models.groups import job_for_group
 
 
 def max_tasks_that_fit(node: Node, other_task_bytes: Sequence[int], needed_bytes: int) -> int | None:
-    """Number of tasks of one kind that fit on the node in one worker; None: any number. others: needs of the job's other tasks there; need:
-    bytes of a worker for one task of the kind alone, 0 = unknown."""
+    """Return how many tasks of one kind fit into the job's worker on the node, or None if there is no limit.
+
+    `other_task_bytes` are the memory needs of the job's other tasks there. `needed_bytes` is that of a worker with just
+    one task of this kind, or 0 if unknown.
+    """
     free_bytes = node.free_bytes
     if free_bytes is None or not needed_bytes:
         return None
@@ -52,7 +57,7 @@ def max_tasks_that_fit(node: Node, other_task_bytes: Sequence[int], needed_bytes
 
 
 def describe_constraints(constraints: NodeConstraints) -> str:
-    """'of tier fog, with label gpu=yes': what `placement` asks for, for a person."""
+    """Describe placement constraints for the user, as in 'of tier fog, with label gpu=yes'."""
     parts = [f"named {', '.join(constraints.names)}"] if constraints.names else []
     parts += [f"of tier {' or '.join(constraints.tier)}"] if constraints.tier else []
     parts += [f"of site {' or '.join(constraints.site)}"] if constraints.site else []
@@ -77,6 +82,8 @@ RefusalKind = Literal[
     "data",
 ]
 TaskBinding = Literal["slot", "free", "tree"]
+"""What ties a task to a node: a data slot (a share of the training data), nothing, or a place in the aggregation tree.
+"""
 
 
 class Refusal(Struct, frozen=True):
@@ -84,7 +91,7 @@ class Refusal(Struct, frozen=True):
 
     kind: RefusalKind
     text: str
-    """For a person, without the node's name: 'offline: its connection ended'."""
+    """The reason for the user, without the node's name, as in 'offline: its connection ended'."""
 
 
 NOT_SEEN_YET: Final = Refusal("unheard", "not seen yet")
@@ -96,17 +103,19 @@ class TaskNeeds(Struct, frozen=True):
     role: str
     binding: TaskBinding = field(name="bound")
     memory_bytes: int = field(default=0, name="need")
-    """Bytes of memory; 0 = unknown, or decided elsewhere."""
+    """The memory that it needs, or 0 if that is unknown or checked elsewhere."""
     constraints: NodeConstraints | None = field(default=None, name="where")
-    """free, tree: what the job's `placement` section says of the role; None: it has none. A slot that moves: `nodes.select`."""
+    """The constraints on its node, if any: from `placement` for a free or tree task, from `nodes.select` for a movable
+    slot.
+    """
     task: str = ""
-    """Its id, if it is placed already: its own need does not count twice."""
+    """The task's id if it is placed already, so that its memory is not counted twice."""
     promised_bytes: int = field(default=0, name="promised")
-    """Bytes that are free on the node, and that workers of other jobs are about to take."""
+    """Memory that is still free on the node, but that the workers of other jobs are about to take."""
 
 
 def needs_of_task(job: Job, assignment: Assignment) -> TaskNeeds:
-    """A placed task. Its memory is what placement counted with."""
+    """Return the requirements of a placed task, with the memory estimate that placement used."""
     section = job.spec.get("placement") if assignment.binding != "slot" else None
     constraints = (
         msgspec.convert(section, PlacementSection).constraints_for(
@@ -130,7 +139,7 @@ def needs_of_task(job: Job, assignment: Assignment) -> TaskNeeds:
 
 
 def constraints_of(file: JobFile, role: str) -> NodeConstraints | None:
-    """Conditions of the job file for the tasks of a role; None: no conditions."""
+    """Return the job file's placement constraints for a role, or None if it has no `placement` section."""
     if file.placement is None:
         return None
     return file.placement.constraints_for(
@@ -138,11 +147,11 @@ def constraints_of(file: JobFile, role: str) -> NodeConstraints | None:
     )
 
 
-# -- the answer ----------------------------------------------------------------------------
+# -- eligibility ---------------------------------------------------------------------------
 
 
 def absence_refusal(node: Node | None) -> Refusal | None:
-    """Why a node takes nothing at all now; None: it is online and does not leave."""
+    """Return why a node can take no task at all now, or None if it is online and not draining."""
     if node is None:
         return Refusal("unseen", "never seen")
     if node.state == OFFLINE:
@@ -157,7 +166,10 @@ def is_available(node: Node | None) -> bool:
 
 
 def refusals(node: Node | None, task: TaskNeeds, job: Job, busy_nodes: Mapping[str, str]) -> tuple[Refusal, ...]:
-    """Why the node cannot take the task of the job; () = it can. busy: node -> job that has it."""
+    """Return every reason why the node cannot take the task, or () if it can.
+
+    `busy_nodes` maps each occupied node to a job that occupies it.
+    """
     absence = absence_refusal(node)
     if node is None or absence is not None:
         return (absence,) if absence is not None else ()
@@ -165,7 +177,7 @@ def refusals(node: Node | None, task: TaskNeeds, job: Job, busy_nodes: Mapping[s
 
 
 def eligible_nodes(nodes: Iterable[Node], task: TaskNeeds, job: Job, busy_nodes: Mapping[str, str]) -> list[Node]:
-    """Nodes without a refusal, in the order given."""
+    """Return the nodes that may take the task, in the order given."""
     return [node for node in nodes if not refusals(node, task, job, busy_nodes)]
 
 
@@ -186,7 +198,7 @@ def _run_checks(node: Node, task: TaskNeeds, job: Job, busy_nodes: Mapping[str, 
 
 
 def rights_refusal(node: Node, role: str, binding: TaskBinding, job: Job) -> Refusal | None:
-    """The operators' record of the node does not allow a task of this role there."""
+    """Refuse a node that operators have excluded, or that lacks a certificate or a right that this task needs."""
     if node.exclusion_reason:
         return Refusal("record", node.exclusion_reason)
     if (refusal := certificate_refusal(node, job)) is not None:
@@ -201,7 +213,7 @@ def rights_refusal(node: Node, role: str, binding: TaskBinding, job: Job) -> Ref
 
 
 def certificate_refusal(node: Node, job: Job) -> Refusal | None:
-    """The job is sealed, and its key cannot be wrapped for the node."""
+    """Refuse a node without a certificate if the job is sealed (end-to-end encrypted): it could not be sent the key."""
     if not job.sealed or node.certificate_holder is not None:
         return None
     text = "has no certificate that the coordinator accepts, and the job is sealed; `fogctl enroll NODE` gives it one"
@@ -209,7 +221,7 @@ def certificate_refusal(node: Node, job: Job) -> Refusal | None:
 
 
 def capability_refusal(node: Node, role: str, job: Job) -> Refusal | None:
-    """The node lacks a library, room on its disk, the data or its scale, and a task of this role needs it."""
+    """Refuse a node that lacks a library, disk space, data or input scaling that a task of this role needs."""
     if job.serves and not node.profile.onnx:
         return Refusal(
             "onnx", "has no onnxruntime; install foglearn with the extra `serve` there, and restart its agent"
@@ -232,7 +244,7 @@ def capability_refusal(node: Node, role: str, job: Job) -> Refusal | None:
 
 
 def _disk_refusal(node: Node, job: Job) -> Refusal | None:
-    """A node that has the root's checkpoints has spent the room already."""
+    """Refuse a node with too little disk for the root, unless it holds the root's checkpoints already."""
     free_bytes = free_disk_bytes(node)
     if (
         free_bytes is None
@@ -244,12 +256,12 @@ def _disk_refusal(node: Node, job: Job) -> Refusal | None:
 
 
 def version_refusal(node: Node, served: ServedVersion, job: Job) -> Refusal | None:
-    """A node of a serving job cannot load this version beside the one that answers."""
+    """Refuse a serving node that cannot load this version beside the active one."""
     memory = job.serving.memory.get(node.node) if job.serving is not None else None
     rows = (memory.max_batch if memory else 0) or job.max_batch
     active_bytes = job.serving.active.export.session_bytes(rows) if job.serving is not None else 0
     needed_bytes = served.export.session_bytes(rows) - active_bytes
-    is_split = job.serving is not None and job.serving.is_cut  # the node gets what fits
+    is_split = job.serving is not None and job.serving.is_cut  # a split model gives each node only the blocks that fit
     return _compatibility_refusal(node, served) or (
         None if node.free_bytes is None or is_split else _refuse_if_too_little(needed_bytes, node.free_bytes)
     )
@@ -263,7 +275,7 @@ def _compatibility_refusal(node: Node, served: ServedVersion) -> Refusal | None:
 
 
 def may_hold_replicas(node: Node | None, role: str, job: Job) -> bool:
-    """Whether the node may keep copies of the Saves of a task of this role."""
+    """Whether the node may hold replicas of the checkpoints of a task of this role."""
     return (
         node is not None
         and not node.exclusion_reason
@@ -282,9 +294,10 @@ def meets_constraints(constraints: NodeConstraints, node: Node) -> bool:
 
 
 def memory_refusal(node: Node, task: TaskNeeds, job: Job) -> Refusal | None:
-    """Too little free memory for the task and for other tasks of the job that are on their way there; unknown memory is taken for enough.
+    """Refuse a node with too little free memory for this task and the job's other tasks that are about to start there.
 
-    A worker of the job that runs there has its interpreter, and the memory of its live tasks, already.
+    Unknown memory counts as enough. If the job's worker runs there already, its interpreter and its live tasks are not
+    counted again.
     """
     free_bytes = node.free_bytes
     if not task.memory_bytes or free_bytes is None:
@@ -321,7 +334,7 @@ def _refuse_if_too_little(needed_bytes: int, free_bytes: int) -> Refusal | None:
 
 
 def worker_refusal(node: Node, job: Job) -> Refusal | None:
-    """The job's worker there has found that it cannot take part as it is, or found so when it was asked last."""
+    """Refuse a node whose worker reports that it cannot take part, or did so earlier if nothing has changed since."""
     worker = worker_of(job, node)
     if worker is not None and worker.phase == REFUSED:
         return Refusal("refused", "; ".join(worker.problems) or "refused without a reason")
@@ -334,7 +347,7 @@ def worker_refusal(node: Node, job: Job) -> Refusal | None:
 
 
 def record_refusal(node: Node, job: Job) -> None:
-    """Remember a refusal beyond the life of the worker that found it; forget it once a newer worker is ready."""
+    """Remember a worker's refusal after the worker has exited, or forget it once a newer worker is ready."""
     worker, refusal = worker_of(job, node), worker_refusal(node, job)
     if worker is None:
         return
@@ -347,7 +360,7 @@ def record_refusal(node: Node, job: Job) -> None:
 
 
 def _has_changed_since(old_refusal: WorkerRefusal, node: Node, worker: WorkerState | None) -> bool:
-    """The node may have been mended: another connection, another profile, or a newer worker. Each is asked once."""
+    """Whether the node may have been repaired: it has a new connection, profile or worker. Each earns one more try."""
     has_newer_worker = worker is not None and worker.incarnation > old_refusal.incarnation
     return (
         has_newer_worker
@@ -357,7 +370,7 @@ def _has_changed_since(old_refusal: WorkerRefusal, node: Node, worker: WorkerSta
 
 
 def _profile_digest(profile: Profile) -> str:
-    """Digest of the parts of a profile that only a repair changes; measured figures are left out."""
+    """Return a digest of the parts of a profile that only a repair changes, leaving out measurements."""
     names = (
         "tier",
         "site",
@@ -381,9 +394,9 @@ def _profile_digest(profile: Profile) -> str:
 
 
 def occupied_nodes(jobs: Iterable[Job], rules: Rules, exclude_job: str = "") -> Mapping[str, str]:
-    """Nodes that have as many workers as they may -> a job that has one there. A node is looked up when it is asked for.
+    """Map each node that runs its maximum number of jobs to one of those jobs. The mapping is computed lazily.
 
-    Serving jobs do not count: they take memory only (Node.reserved_bytes).
+    Serving jobs do not count, because they only reserve memory (`Node.reserved_bytes`).
     """
     return _OccupiedNodes(
         [job for job in jobs if job.state in PLACED_STATES and job.id != exclude_job and not job.serves],
@@ -413,7 +426,11 @@ class _OccupiedNodes(Mapping[str, str]):
 
 
 def memory_needs_by_role(file: JobFile, method: Method) -> dict[str, int]:
-    """Assignment.memory_key -> bytes of its worker before anything is placed, of the way that needs least; a kind that is not named here is unknown."""
+    """Estimate the memory of each role's worker before placement, in bytes by `Assignment.memory_key`.
+
+    If the method can run in several ways, such as with different cuts, the smallest need counts. Roles whose need is
+    unknown are left out.
+    """
     return {
         memory_key_of(role, group): needed_bytes
         for group in ("", *(file.models or ()))
@@ -440,7 +457,11 @@ def _role_memory_bytes(file: JobFile, method: Method) -> dict[str, int]:
 
 
 def slot_task_needs(file: JobFile, method: Method, group: str | None = None) -> TaskNeeds:
-    """The data tasks of a slot, which share a worker, by the name of the one that needs most memory. group: of its model; None: the smallest."""
+    """Return the combined requirements of a slot's data tasks, which share a worker.
+
+    The result carries the role that needs most memory. `group` is the slot's model group; None picks the group that
+    needs least.
+    """
     if group is None:
         return min(
             (slot_task_needs(file, method, group_name) for group_name in ("", *(file.models or ()))),
@@ -456,7 +477,7 @@ def slot_task_needs(file: JobFile, method: Method, group: str | None = None) -> 
 
 
 def memory_shortage(task: TaskNeeds, job: Job, node_table: NodeTable, names: Collection[str]) -> str | None:
-    """Why none of these nodes has room for the task, with the numbers; None if one has, or nothing is known."""
+    """Explain why none of these nodes has the memory for the task. Return None if one has, or if none is known."""
     nodes = [node for name in sorted(names) if (node := node_table.get(name)) is not None]
     if not nodes or any(memory_refusal(node, task, job) is None for node in nodes):
         return None

@@ -1,4 +1,7 @@
-"""Which slot has which model, in a job with the section `models`. A slot keeps the model that it got with its first node (ADR 44). Pure."""
+"""Decides which model each data slot trains, in a job whose `models` section gives groups of nodes different models.
+
+A slot keeps the model that it got with its first node (ADR 44). This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +14,17 @@ from fog_learning.models.groups import model_group_of
 
 
 def group_for_slot(file: JobFile, slot: int, name: str, node: Node | None) -> str:
-    """The group of a new slot on this node; '' for the job's model. node: None if it was never seen."""
+    """Return the model group of a new slot on node `name`, or an empty string for the job's default model.
+
+    `node` is None if the node was never seen.
+    """
     if node is None:
         return model_group_of(file, slot, name, "", "", {})
     return model_group_of(file, slot, name, node.profile.tier, node.profile.site, node.labels)
 
 
 def grouping_problem(file: JobFile, roster: Sequence[str], nodes_by_name: Mapping[str, Node]) -> str | None:
-    """Why the models cannot be given to these nodes; None if they can."""
+    """Return why the job's model groups cannot be matched to these nodes, or None if they can."""
     if file.models is None:
         return None
     groups_needing_profiles = [

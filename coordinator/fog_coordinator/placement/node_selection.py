@@ -1,6 +1,8 @@
-"""The nodes that `nodes.select` gives the data slots, the ranking of nodes for a free task by tier, and the seats that follow. Pure.
+"""Selects a job's data nodes, ranks nodes for its free tasks, and builds the assignments. Does no I/O.
 
-No hidden minimum: without a cloud node the best node without data takes the free tasks, and without any of those a data node does.
+A slot is a numbered share of the training data, and the roster lists the node of each slot. A free task, such as a
+server, is not tied to data. No tier is required for it: without a cloud node it goes to the best node without data, and
+failing that to a data node.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from fog_learning.job.sections import Nodes
 
 
 def matching_nodes(nodes: Nodes, fleet: Iterable[Node]) -> list[Node]:
-    """Known nodes that the job's `nodes.select` admits, in order of their names."""
+    """Return the nodes of `fleet` that the job's `nodes.select` matches, in the order given."""
     select, names = nodes.select, set(nodes.select.names)
     return [
         node
@@ -29,7 +31,10 @@ def matching_nodes(nodes: Nodes, fleet: Iterable[Node]) -> list[Node]:
 
 
 def choose_roster(nodes: Nodes, usable: Sequence[Node], busy_nodes: Collection[str]) -> tuple[list[str], str | None]:
-    """(node of each slot, None), or ([], what is missing). usable: nodes that match `nodes` and may take a slot. Named ones need not be known."""
+    """Return (the node of each slot, None), or ([], the reason why there are too few nodes).
+
+    `usable` are the matching nodes that may take a slot. Nodes that the job lists by name need not be known yet.
+    """
     if nodes.select.names and nodes.count is None:
         return list(nodes.select.names), None
     if nodes.count is None:
@@ -45,7 +50,7 @@ def choose_roster(nodes: Nodes, usable: Sequence[Node], busy_nodes: Collection[s
 
 
 def describe_selector(nodes: Nodes) -> str:
-    """'of tier thing or edge, of site hall-2': what nodes.select asks for, for a person."""
+    """Describe `nodes.select` for the user, as in 'of tier thing or edge, of site hall-2'."""
     select = nodes.select
     parts = (
         [f"named {', '.join(select.names)}"]
@@ -63,7 +68,9 @@ def describe_selector(nodes: Nodes) -> str:
 def best_node(
     candidates: Iterable[Node], data_nodes: Collection[str], replica_holder: str = "", site: str = ""
 ) -> Node | None:
-    """The node for a free task: of `site` (where it is now), then by `node_sort_key`. None if there is no candidate."""
+    """Return the best node for a free task, or None. The task's current `site` comes first, then `node_sort_key`
+    decides.
+    """
     data_nodes = set(data_nodes)
     return min(
         candidates,
@@ -75,8 +82,11 @@ def best_node(
 def node_sort_key(
     node: Node, data_nodes: Collection[str], replica_holder: str = "", task_count: int = 0
 ) -> tuple[Any, ...]:
-    """Sorts the best node for a free task first: tier cloud, then nodes without data, the mightiest tier, torch, `replica_holder` (it has the task's
-    newest Save), the fewest free tasks of the job, most free memory."""
+    """Return a key that sorts the best node for a free task first.
+
+    In order, it prefers the cloud tier, nodes without data, a higher tier, nodes with torch, the `replica_holder`
+    (which has the task's newest checkpoint), fewer free tasks of this job (`task_count`), and more free memory.
+    """
     profile = node.profile
     return (
         profile.tier != "cloud",
@@ -97,7 +107,11 @@ def build_assignments(
     nodes_by_name: Mapping[str, Node],
     node_by_task: Mapping[str, Node],
 ) -> list[Assignment]:
-    """One seat per task; tasks: the free ones, places: their nodes. Ids of data tasks: role-slot. Those of the tree: placement.tree."""
+    """Build an assignment for each data task on `nodes`, and for each of the free `tasks` on its node in
+    `node_by_task`.
+
+    The assignments of cluster heads are added by `placement.tree`.
+    """
     result: list[Assignment] = []
     root = next(role for role in method.roles if role.name == method.root)
     root_task = (
@@ -131,13 +145,15 @@ def build_assignments(
 
 
 def data_task_id(role: str, slot: int) -> str:
-    """Id of the task of a role that is bound to slots."""
+    """Return the id of the task that runs this role for a data slot."""
     return f"{role}-{slot}"
 
 
 def data_assignment(
     role: str, slot: int, node: str, known_node: Node | None, stateful: bool, parent: str
 ) -> Assignment:
-    """A node that was never seen gets the first tier and site that it announces."""
+    """Build a data task's assignment. For a node that was never seen, site and tier are defaults until it announces its
+    own.
+    """
     site, tier = (known_node.profile.site, known_node.profile.tier) if known_node else ("home", "edge")
     return Assignment(data_task_id(role, slot), role, slot, node, site, tier, stateful=stateful, parent=parent)

@@ -1,4 +1,7 @@
-"""Between which nodes of a job its rows may move. Pure; the answer itself is `fog_common.wire.data.consent`."""
+"""Works out between which nodes of a job data rows may be sent, by the rules in `fog_common.wire.data.consent`.
+
+A node's terms are its policy for sharing and receiving rows. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -13,17 +16,17 @@ from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_learning.job.sections import Privacy
 
 MAX_NAMED_RECEIVERS: Final = 20
-"""Receivers that an entry names."""
+"""The maximum number of receivers that one refusal lists."""
 
 
 def row_terms(job: Job, node_table: NodeTable) -> dict[str, RowTerms]:
-    """Node of the job -> its terms for the rows that move in it, where it has any; {} for a job in which none move."""
+    """Return the terms of each of the job's nodes that has any, or {} if the job moves no rows."""
     terms_by_node: dict[str, RowTerms] = {}
     for name in {assignment.node: None for assignment in job.assignments} if job.shared_dataset else ():
         node = node_table.get(name)
         adopted_terms = job.row_terms.get(
             name, RowTerms()
-        )  # by a table that was taken over, of a node that is not heard of yet
+        )  # from a job table recovered from the nodes, for a node that has not reported yet
         terms = (
             adopted_terms
             if node is None
@@ -35,7 +38,10 @@ def row_terms(job: Job, node_table: NodeTable) -> dict[str, RowTerms]:
 
 
 def row_move_refusals(job: Job, node_table: NodeTable) -> tuple[RowMoveRefusal, ...]:
-    """Pairs of nodes between which no rows move, by sender and reason: one with data, and one with data or with a task that gets rows of others."""
+    """Return the pairs of nodes between which rows may not be sent, grouped by sender and reason (the field `why`).
+
+    Senders are the data nodes. Receivers are the data nodes and the nodes with a task that receives other nodes' rows.
+    """
     sharing, terms = msgspec.convert(job.spec.get("privacy", {}), Privacy).share_samples, row_terms(job, node_table)
     if not job.shared_dataset or (sharing is True and not terms):
         return ()

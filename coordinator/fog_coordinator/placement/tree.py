@@ -1,11 +1,15 @@
-"""The tree of a job: which nodes head clusters, and who belongs to whom. Pure.
+"""Builds a job's aggregation tree: which nodes head clusters, and which cluster each node belongs to. Does no I/O.
 
-Three ways to a tree: `topology.parents` names every inner node; `topology.layers` says on which tier each layer's heads run, and how
-large clusters are; without either it follows from what the nodes announced: every tier above the data nodes, up to the cloud, is a
-layer, and where members of several sites would meet at the root each site gets a head of its own (D2D stays inside a site).
+The tree comes from one of three sources:
 
-A cluster holds nodes of one site where it can. Its head is the best connected node that may take it; several clusters of a layer take
-turns. A cluster of one is none: the member hangs one layer higher.
+- `topology.parents` names every inner node.
+- `topology.layers` gives the tier of each layer's heads and the size of its clusters.
+- Otherwise it follows from what the nodes announced. Every tier between the data nodes and the cloud becomes a layer.
+  If members of several sites would report to the root, each site gets its own head, so that device-to-device traffic
+  stays inside a site.
+
+Where possible, a cluster holds nodes of one site. Its head is the best-connected eligible node, and the clusters of a
+layer are spread over the heads. A single member forms no cluster, and joins the next layer up.
 """
 
 from __future__ import annotations
@@ -24,8 +28,9 @@ from fog_learning.core.method import Role
 from fog_learning.job.sections import Layer, Topology
 
 ROOT: Final = -1
+"""Stands for the root where an index into `Tree.heads` is expected."""
 MEMBER: Final = "member"
-"""Tier of the heads of a layer: one of the cluster itself."""
+"""Given in place of a tier, this means that each cluster of the layer is headed by one of its own members."""
 
 
 class Head(Struct):
@@ -33,32 +38,34 @@ class Head(Struct):
 
     node: str
     layer: int
-    """1: its members own data (or some of them do)."""
+    """Its height in the tree. Layer 1 is the lowest, directly above the data nodes."""
     home: tuple[str, str]
-    """(site, tier) where it belongs."""
+    """The (site, tier) where the head belongs, which is preferred when its task has to move."""
     parent: int = ROOT
-    """Index in Tree.heads."""
+    """Its parent's index in `Tree.heads`, or ROOT."""
 
 
 class LayerShortage(Struct, frozen=True):
     """A layer of `topology.layers` that the fleet cannot satisfy."""
 
     head_tier: str
-    """Tier of its heads, or MEMBER; '': not the heads are missing."""
+    """The tier of the missing heads, or MEMBER. It is empty if members are missing instead."""
     text: str
-    """'layers[1]: 0 nodes of tier fog may head its clusters, 1 is needed'."""
+    """The message, such as 'layers[1]: 0 nodes of tier fog may head its clusters, 1 is needed'."""
 
 
 class Tree(Struct):
+    """A planned aggregation tree, before its heads are turned into assignments."""
+
     heads: list[Head]
     parents: list[int]
-    """Of each roster slot: index in heads, or ROOT."""
+    """For each data slot, its head's index in `heads`, or ROOT."""
     shortage: LayerShortage | None = None
-    """The first layer that is not possible."""
+    """The first layer that cannot be built, if any."""
     max_clusters: dict[str, int] = {}
-    """Node -> most clusters that it has room to head; a node that is not named here has room for any number."""
+    """How many clusters each node has the capacity to head. A node that is not listed has no limit."""
     headless_clusters: int = 0
-    """Clusters that no node has room to head: their members hang one layer higher."""
+    """The number of clusters that no node has the capacity to head. Their members join the next layer up."""
 
     def can_head_another(self, node: Node) -> bool:
         """Whether the node may head one more cluster."""
@@ -67,7 +74,7 @@ class Tree(Struct):
 
 
 class _Member(Struct):
-    """A roster slot, or the head of a cluster further down: what a layer makes clusters of."""
+    """Something that a layer groups into clusters: a data slot, or the head of a lower cluster."""
 
     node: str
     site: str
@@ -76,13 +83,16 @@ class _Member(Struct):
 
 
 def connectivity_sort_key(node: Node) -> tuple[Any, ...]:
-    """Sorts the best connected first: rate, then round trip, then mains power, memory, name. What was not measured comes last."""
+    """Return a key that sorts the best-connected node first.
+
+    It compares bandwidth, round-trip time, mains power, memory and name, in that order. Unmeasured values sort last.
+    """
     profile = node.profile
     rtt = profile.rtt_s if profile.rtt_s is not None else float("inf")
     return (-(profile.bandwidth_bytes_s or 0.0), rtt, profile.battery is not None, -profile.memory_bytes, node.node)
 
 
-# -- a new tree ----------------------------------------------------------------------------
+# -- building a tree -----------------------------------------------------------------------
 
 
 def plan_tree(
@@ -93,9 +103,19 @@ def plan_tree(
     root: str,
     max_clusters: Mapping[str, int] = {},
 ) -> Tree:
-    """nodes: all that are known. usable: names of those that may head a cluster. root: the node of the job's root task. limits: see Tree.
+    """Build the tree, layer by layer from the data nodes upwards.
 
-    The heads of `topology.parents` are those named there, whatever `usable` and `max_clusters` say.
+    Args:
+        topology: The job's `topology` section. The heads that `parents` names are used whatever `usable` and
+            `max_clusters` say.
+        roster: The node of each data slot.
+        nodes: All known nodes, by name.
+        usable: The nodes that may head a cluster.
+        root: The node of the job's root task.
+        max_clusters: How many clusters each node may head, where that is limited.
+
+    Returns:
+        The tree. It is incomplete if its `shortage` is set.
     """
     if topology.parents:
         return _tree_from_parents(topology.parents, roster, nodes, root)
@@ -125,7 +145,7 @@ def plan_tree(
 
 
 def _layers_from_tiers(roster: Sequence[str], nodes: Mapping[str, Node], candidates: Iterable[Node]) -> list[Layer]:
-    """A layer for each tier above the lowest that owns data."""
+    """Return a layer for each of the tiers edge and fog that has candidates and lies above the lowest tier with data."""
     lowest_data_tier = min((tier_rank(nodes[name].profile.tier) for name in roster if name in nodes), default=0)
     available_tiers = {node.profile.tier for node in candidates}
     return [
@@ -140,7 +160,7 @@ def tier_rank(tier: str) -> int:
 def _layer_shortage(
     pending_members: Sequence[_Member], layer: Layer, layer_number: int, candidates: Sequence[Node]
 ) -> LayerShortage | None:
-    """Why a layer that the job asks for has no cluster; None: it has one."""
+    """Return why a layer that the job asks for cannot have any cluster, or None if it can."""
     name = f"layers[{layer_number - 1}]"
     if len(pending_members) < 2:
         return LayerShortage(
@@ -158,7 +178,7 @@ def _layer_shortage(
 def _build_layer(
     tree: Tree, pending_members: list[_Member], layer: Layer, layer_number: int, candidates: Sequence[Node]
 ) -> list[_Member]:
-    """One layer: the units that remain for the next one."""
+    """Add one layer of clusters to the tree. Return the members of the next layer: the new heads and those left over."""
     heads = sorted((node for node in candidates if node.profile.tier == layer.on), key=connectivity_sort_key)
     next_layer: list[_Member] = []
     unclustered: list[_Member] = []
@@ -174,7 +194,7 @@ def _build_layer(
             )
         else:
             unclustered += group
-    if heads and len(unclustered) > 1:  # without a head at their site: they meet elsewhere
+    if heads and len(unclustered) > 1:  # members with no head in their site are clustered across sites
         next_layer += _form_clusters(tree, unclustered, layer, layer_number, heads, True, candidates, clusters_headed)
     else:
         next_layer += unclustered
@@ -191,7 +211,11 @@ def _form_clusters(
     candidates: Sequence[Node],
     clusters_headed: dict[str, int],
 ) -> list[_Member]:
-    """Clusters of these units. spread: over all heads, when the layer gives no size; else they stay one cluster."""
+    """Group these members into clusters, and return the members of the next layer.
+
+    If the layer sets no size, they are spread over all heads when `use_all_heads` is true, and otherwise form one
+    cluster.
+    """
     cluster_count = (
         -(-len(pending_members) // layer.size)
         if layer.size
@@ -235,7 +259,7 @@ def _add_head(tree: Tree, members: Iterable[_Member], node: Node, layer_number: 
 
 
 def _add_site_heads(tree: Tree, pending_members: list[_Member], candidates: Sequence[Node], layer_number: int) -> None:
-    """The members of each site meet at the best connected of them."""
+    """Give the remaining members of each site a head, the best connected among them."""
     for site in sorted({member.site for member in pending_members} - {CLOUD_SITE}):
         members = [member for member in pending_members if member.site == site]
         member_nodes = {member.node for member in members}
@@ -251,18 +275,23 @@ def _split_evenly(pending_members: list[_Member], cluster_count: int) -> list[li
     return [pending_members[a:b] for a, b in itertools.pairwise(boundaries)]
 
 
-# -- a tree with names ---------------------------------------------------------------------
+# -- a tree given by `topology.parents` ----------------------------------------------------
 
 
 def named_root(topology: Topology, nodes: Mapping[str, Node]) -> str:
-    """The node on which the user wants the root: the one cloud node at the top of `parents`; '' if it is not said."""
+    """Return the node that the user chose for the root, the single cloud node at the top of `parents`, or an empty
+    string.
+    """
     top_nodes = sorted(set(topology.parents.values()) - topology.parents.keys())
     clouds = [name for name in top_nodes if name in nodes and nodes[name].profile.tier == "cloud"]
     return clouds[0] if len(top_nodes) == 1 and clouds else ""
 
 
 def _tree_from_parents(parents: Mapping[str, str], roster: Sequence[str], nodes: Mapping[str, Node], root: str) -> Tree:
-    """A node named as a parent heads a cluster if a node with data is below; a data node that heads a cluster belongs to it."""
+    """Build the tree that `topology.parents` describes.
+
+    A parent heads a cluster only if a data node is below it. A data node that heads a cluster is also a member of it.
+    """
     heads_in_tree = set(parents.values()) - {root}
     head_of = {name: name if name in heads_in_tree else parents.get(name, root) for name in roster}
     depth: dict[str, int] = {}
@@ -281,13 +310,13 @@ def _tree_from_parents(parents: Mapping[str, str], roster: Sequence[str], nodes:
     return Tree(heads, [index.get(head_of[name], ROOT) for name in roster])
 
 
-# -- seats ---------------------------------------------------------------------------------
+# -- assignments ---------------------------------------------------------------------------
 
 
 def add_tree_assignments(
     assignments: list[Assignment], roles: Sequence[Role], tree: Tree, nodes: Mapping[str, Node], root_task: str
 ) -> list[Assignment]:
-    """The job's seats with those of its tree: a task of every layer role on every head, and everybody's parent."""
+    """Add a task of each of `roles` on every head, set the data tasks' parents, and return all assignments, sorted."""
     ids: list[str] = []
     count: dict[int, int] = {}
     for head in tree.heads:
@@ -320,13 +349,13 @@ def add_tree_assignments(
 
 
 def configured_topology(job: Job) -> Topology:
-    """As JobFile.given_topology."""
+    """Return the job's `topology` section, or an empty one if it has none. See `JobFile.given_topology`."""
     section = job.spec.get("topology")
     return convert(section, Topology) if isinstance(section, dict) else Topology()
 
 
 def heads_with_data_warning(job: Job) -> str | None:
-    """A sentence about nodes that the job names by their tier as heads, and that its `nodes.select` gives data too; None without any."""
+    """Return a warning if nodes that are heads because of their tier are also selected to train, or None."""
     head_tiers = {layer.on for layer in configured_topology(job).layers or ()}
     data_node_tiers = {assignment.node: assignment.tier for assignment in job.assignments if assignment.slot >= 0}
     heads = {
@@ -342,8 +371,11 @@ def heads_with_data_warning(job: Job) -> str | None:
 
 
 def parent_for_new_node(job: Job, site: str, tier: str, root_task: str) -> str:
-    """The task to which a data node that comes to this site belongs: that of most data nodes of its site and tier, else a head at its
-    site, else the root."""
+    """Return the parent task for a data node that joins at this site.
+
+    That is the head with most of the site's data nodes, preferring those of the same tier. Failing that it is any head
+    at the site, and then the root.
+    """
     count: dict[tuple[bool, str], int] = {}
     heads_in_tree = {assignment.task for assignment in job.assignments if assignment.home[0]}
     for assignment in job.assignments:
@@ -361,14 +393,17 @@ def parent_for_new_node(job: Job, site: str, tier: str, root_task: str) -> str:
 
 
 def choose_successor(job: Job, assignment: Assignment, candidates: Iterable[Node], replica_holder: str) -> Node | None:
-    """The node that takes a head's task over: of its own site and tier first, then of its site, then of its tier; not one that heads
-    another cluster if it can be avoided; `replica_holder` (it has the newest Save), then the best connected."""
+    """Return the node that should take over a head's task, or None if there is no candidate.
+
+    In order, it prefers the head's home site, its home tier, a node that heads no other cluster, the `replica_holder`
+    (which has the newest checkpoint), and the best connection.
+    """
     heads = {other.node for other in job.assignments if other.home[0] and other.task != assignment.task}
     site, tier = assignment.home
 
     def sort_key(node: Node) -> tuple[Any, ...]:
         profile = node.profile
-        is_cloud_fallback = profile.tier == "cloud" and tier != "cloud"  # where everything else failed
+        is_cloud_fallback = profile.tier == "cloud" and tier != "cloud"  # the cloud is the last resort
         return (
             is_cloud_fallback,
             profile.site != site,

@@ -1,1 +1,1 @@
-"""Jobs that serve a model: their nodes, rollouts, and the cuts of split inference. Read `lifecycle.py` first."""
+"""Serving jobs: their nodes, their rollouts and the cuts of split inference. Read `lifecycle.py` first."""

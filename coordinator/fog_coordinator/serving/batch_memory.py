@@ -1,4 +1,4 @@
-"""The batch that fits into a node, and the correction of the memory estimate by what its worker has measured. Pure."""
+"""Fits a serving worker's batch size to its node's memory, and corrects the estimate from measured peaks. Does no I/O."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from fog_coordinator.state.serving.served import NodeMemory
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 
 PEAK_SAFETY_FACTOR: Final = 1.1
-"""A measured peak counts so many times."""
+"""A measured memory peak is multiplied by this, to leave headroom."""
 MIN_CHANGE_BYTES: Final = 30_000_000
-"""A smaller correction is not worth a new view."""
+"""A smaller correction is not worth publishing a new view (revision of the job's placement)."""
 
 
 def fit_batch_to_memory(job: Job, capacity_bytes: int | None, memory: NodeMemory = NodeMemory()) -> NodeMemory:
-    """Halve the batch until the worker fits into the room, or a smaller one saves nothing."""
+    """Halve the batch size until the worker fits into `capacity_bytes`, or until halving saves no more memory."""
     if capacity_bytes is None or job.serving is None or job.serving.split_state is not None:
         return memory
     while (needed_bytes := job.serving_bytes(memory=memory)) > capacity_bytes:
@@ -31,9 +31,10 @@ def fit_batch_to_memory(job: Job, capacity_bytes: int | None, memory: NodeMemory
 
 
 def corrected_memory(job: Job, node: Node, measured: MeasuredMemory) -> NodeMemory | None:
-    """What is to be noted for the node; None if nothing changes. A peak below the estimate counts only once a full batch has run.
+    """Return the node's memory record, corrected by the peak that its worker measured, or None if nothing changes.
 
-    The report concerns this node alone, and a peak that its file or its machine rules out is ignored.
+    A peak below the estimate counts only once a full batch has run. The report affects this node alone. An implausible
+    peak, one below the size of the model file or above the machine's memory, is ignored.
     """
     serving = job.serving
     if serving is None or measured.version != serving.active.version or job.spec["resources"]["memory_mb"] is not None:

@@ -1,4 +1,8 @@
-"""Operators as ingress peers of the jobs that serve. A user enters a job's table once, whatever the number of its sessions and requests. Pure."""
+"""Lets operators send inference requests to the nodes of serving jobs. Does no I/O.
+
+Nodes accept requests from the users listed in the job's `ingress` table, its ingress peers. A user is added once,
+however many sessions and requests it has.
+"""
 
 from __future__ import annotations
 
@@ -21,16 +25,16 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.serving_reports import serving_state
 
 MAX_USERS: Final = 100
-"""Ingress peers of a job; a further one replaces the first, which is admitted again when it asks."""
+"""The maximum number of ingress peers of a job. One more evicts the oldest, who is admitted again when it next asks."""
 MAX_TARGETS: Final = 32
-"""Tasks that one reply names."""
+"""The maximum number of tasks listed in one reply."""
 
 
 class InferenceAccess:
     """Admits an operator to a serving job, and tells it which tasks to send inference requests to."""
 
     def __init__(self, fleet_state: FleetState, operators: Operators) -> None:
-        """Users that are no operators any more leave the tables with the next view."""
+        """Remove the users who are no longer operators. The nodes learn of that with the job's next view."""
         self._fleet_state, self._operators = fleet_state, operators
         for entry in fleet_state.job_table.live:
             entry.job.ingress = self._allowed_users(entry.job)
@@ -38,9 +42,18 @@ class InferenceAccess:
     def open_route(
         self, now: float, user: str, request: OpenInference, certificate_holder: CertificateHolder | None = None
     ) -> InferenceRoute:
-        """Let the user ask the tasks that serve a model. holder: of the certificate with which the user has signed the question.
+        """Admit the user to the jobs that serve a model, and return the tasks to which it can send requests.
 
-        ConfigError if no job serves it (on that node), Refused if all are paused, or one is sealed and there is no holder.
+        Args:
+            now: The current time.
+            user: The operator's name.
+            request: Names the model, and optionally a version and a node.
+            certificate_holder: The holder of the certificate with which the user signed the request, if any.
+
+        Raises:
+            ConfigError: No job serves the model, or none does on the requested node.
+            Refused: All its jobs are paused, the user's name is unusable, or a job is sealed (end-to-end encrypted) and
+                there is no certificate.
         """
         model, _ = split_reference(request.model)
         version_number = self._fleet_state.models.resolve(request.model).number if ":" in request.model else 0
@@ -84,7 +97,7 @@ class InferenceAccess:
         )
 
     def _jobs_serving(self, model: str, version_number: int, node: str) -> list[Job]:
-        """number: 0 = any version. node: '' = any."""
+        """Return the unpaused jobs that serve the model. Version 0 matches any version, and an empty `node` any node."""
         serving_jobs, reference = (
             [entry.job for entry in self._fleet_state.job_table.live if entry.job.serves],
             f"{model}:{version_number}" if version_number else model,
@@ -128,6 +141,7 @@ class InferenceAccess:
         self._fleet_state.raise_view(now, job, f"operator {printable(user)} may send requests")
 
     def _targets(self, job: Job, version_number: int, only_node: str) -> Iterator[InferenceTarget]:
+        """Yield the tasks that have the version loaded and already know the job's latest ingress table."""
         for assignment in job.assignment_index.on_node(only_node) if only_node else job.assignments:
             node = self._fleet_state.node_table.get(assignment.node)
             state = serving_state(job, node)
@@ -148,7 +162,7 @@ class InferenceAccess:
 
 
 def _running_versions(job: Job) -> set[tuple[str, int]]:
-    """As Job.model_versions, without the way back, which no node has loaded."""
+    """Return `Job.model_versions` without the version that is kept only for a rollback, which no node has loaded."""
     if job.serving is None or job.serving.rollout is None:
         return job.model_versions()
     return {(job.serving.model, version_number) for version_number in job.serving.rollout.running_versions()}

@@ -1,8 +1,12 @@
-"""The life of a serving job. Pure.
+"""The lifecycle of a serving job, from submission until it runs. Does no I/O.
 
-    queued --its export is there--> waiting for nodes --one is eligible--> preparing --one worker is ready--> running
+1. Queued: the model is being exported to ONNX.
+2. Waiting for nodes: the export exists, but no node is eligible yet.
+3. Preparing: nodes are assigned, and their workers are starting.
+4. Running: this begins as soon as one worker is ready.
 
-It waits for no other job, and nothing that a node does ends it: only a person, a budget, or an export that fails.
+A serving job never waits for another job, and nothing that a node does ends it. Only a person, a budget or a failed
+export can.
 """
 
 from __future__ import annotations
@@ -31,7 +35,14 @@ from fog_learning.job.sections import JobFile
 def check_serving_job(
     file: JobFile, job_table: JobTable, models: ModelRegistry, node_table: NodeTable
 ) -> ServingJobState | None:
-    """What a new job would serve; None before its export. Refused if it never could. Changes nothing."""
+    """Validate a new serving job without changing anything.
+
+    Returns:
+        The state with which the job would start, or None if the model is not exported yet.
+
+    Raises:
+        Refused: Another job serves the model already, or this job could never serve it.
+    """
     version = models.resolve(file.model["registry"])
     if (other := job_table.serving_entry(version.name)) is not None:
         advice = f"`fogctl rollout {version.ref}` changes its version, `fogctl job stop {other.job.id}` ends it"
@@ -51,7 +62,7 @@ def check_serving_job(
 
 
 def admit_serving_jobs(now: float, fleet_state: FleetState) -> Iterator[tuple[Job, str]]:
-    """Start the serving jobs that can start. Yields as jobs.admission.admit does."""
+    """Advance the queued and waiting serving jobs, and yield (job, log line) for each whose state or reason changed."""
     for entry in sorted(
         (entry for entry in fleet_state.job_table if entry.job.serves and entry.job.state in (WAITING, QUEUED)),
         key=lambda each: each.job.order,
@@ -85,7 +96,7 @@ def admit_serving_jobs(now: float, fleet_state: FleetState) -> Iterator[tuple[Jo
 
 
 def start_serving_if_ready(now: float, job: Job, fleet_state: FleetState) -> None:
-    """Let a job that is prepared run as soon as one of its workers is ready."""
+    """Move a preparing job to running as soon as one of its workers is ready."""
     if not any(
         node is not None and is_available(node) and wait_reason_of(job, node) is None
         for node in map(fleet_state.node_table.get, job.roster)

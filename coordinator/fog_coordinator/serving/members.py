@@ -1,7 +1,8 @@
-"""The nodes of a serving job. Pure.
+"""Decides which nodes take part in a serving job. Does no I/O.
 
-Every node that the job selects and that is eligible gets a seat, whenever it comes. It keeps the seat while it is away, because it may still answer
-there. With `nodes.count`, a node that drains, refuses or is gone for long gives its seat to a spare one.
+Every eligible node that the job selects gets an assignment, whenever it appears. It keeps the assignment while it is
+offline, because it may still answer local requests. If the job sets `nodes.count`, a spare node replaces one that
+drains, refuses the job or stays offline for long.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ from fog_learning.job.sections import JobFile
 def candidates_with_refusals(
     job: Job, file: JobFile, method: Method, nodes: Iterable[Node], jobs: Sequence[Job]
 ) -> list[tuple[Node, tuple[Refusal, ...]]]:
-    """Those of the nodes that the job selects and that have no seat, each with the reasons against it. jobs: all that are placed."""
+    """Return the selected nodes that have no assignment yet, each with the reasons why it cannot join, if any.
+
+    `jobs` are all placed jobs, whose memory reservations count against the nodes.
+    """
 
     def refusals_of(node: Node) -> tuple[Refusal, ...]:
         needed_bytes = job.serving_bytes(memory=_memory_for(job, node, jobs))
@@ -46,7 +50,7 @@ def candidates_with_refusals(
 def assign_first_nodes(
     job: Job, file: JobFile, method: Method, node_table: NodeTable, jobs: Sequence[Job]
 ) -> str | None:
-    """Seat the nodes with which the job begins, or goes on after a pause; returns why there is none, or None."""
+    """Assign the nodes with which the job starts or resumes. Return None, or the reason why no node is eligible."""
     drop_assignments(job, [assignment.node for assignment in job.assignments])
     nodes = candidates_with_refusals(job, file, method, node_table, jobs)
     for node in [node for node, reasons in nodes if not reasons][: file.nodes.count]:
@@ -60,7 +64,10 @@ def assign_first_nodes(
 
 
 def update_members(now: float, entry: JobEntry, nodes: Iterable[Node], fleet_state: FleetState) -> None:
-    """Seat those of these nodes that may join, and let go those that the job may not use any more; all in one view."""
+    """Add those of `nodes` that may join, and remove the members that the job may no longer use.
+
+    All changes are published in a single new view (revision of the job's placement).
+    """
     job, file, node_table = entry.job, entry.file, fleet_state.node_table
     members = [
         node
@@ -68,7 +75,7 @@ def update_members(now: float, entry: JobEntry, nodes: Iterable[Node], fleet_sta
         if not node.exclusion_reason
     ]
     leaving = set(job.roster) - {node.node for node in members}
-    if job.adopted:  # a node may run the job already, and keeps its task then
+    if job.adopted:  # the job was recovered from its nodes: one that runs it already must keep its task
         nodes = [
             node
             for node in nodes
@@ -96,7 +103,10 @@ def update_members(now: float, entry: JobEntry, nodes: Iterable[Node], fleet_sta
 
 
 def add_assignment(job: Job, assignment: Assignment) -> None:
-    """The seat of an entry gets the next slot. Slots only number the entries of a serving job, and change when one is dropped."""
+    """Add an assignment to the job. An entry (a node that takes requests) gets the next slot.
+
+    In a serving job, slots merely number the entries, and they change when one is dropped.
+    """
     if assignment.slot >= 0:
         assignment.slot = len(job.roster)
         job.roster.append(assignment.node)
@@ -104,6 +114,7 @@ def add_assignment(job: Job, assignment: Assignment) -> None:
 
 
 def _promised_bytes(node: Node, jobs: Sequence[Job]) -> int:
+    """Return the node's free memory that the workers of non-serving jobs have reserved but not used yet."""
     return sum(node.unused_reserved_bytes(other.id, other.memory_on(node.node)) for other in jobs if not other.serves)
 
 
@@ -120,7 +131,7 @@ def _assign_node(job: Job, node: Node, method: Method, jobs: Sequence[Job]) -> N
 
 
 def drop_assignments(job: Job, nodes: Collection[str]) -> None:
-    """The last seats fill the gaps, so that few rows change."""
+    """Remove these nodes from the job. The last slots move into the gaps, so that few journal rows change."""
     nodes = set(nodes)
     if job.serving is not None:
         job.serving.memory = {node: memory for node, memory in job.serving.memory.items() if node not in nodes}

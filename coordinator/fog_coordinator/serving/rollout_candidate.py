@@ -1,4 +1,4 @@
-"""Whether a version can replace the one that a job serves, as far as that is known before a node tries. Pure."""
+"""Checks whether a version can replace the one that a job serves, before any node tries to load it. Does no I/O."""
 
 from __future__ import annotations
 
@@ -25,7 +25,15 @@ from fog_learning.serving.inference.checks import labelling_problem
 def validate_candidate(
     job: Job, version: ModelVersion, policy: RolloutPolicy, models: ModelRegistry, node_table: NodeTable
 ) -> ServedVersion | None:
-    """The version in the job's precision; None while its export is pending. Refused if it has none, would break clients, or does not fit a node."""
+    """Check the version that is to be rolled out.
+
+    Returns:
+        The version in the job's precision, or None while its export is pending.
+
+    Raises:
+        Refused: It has no export, would break clients, cannot run on one of the nodes, or cannot be compared with the
+            old version as the policy asks.
+    """
     assert job.serving is not None
     active = job.serving.active
     if policy.labels:
@@ -68,7 +76,7 @@ def validate_candidate(
 
 
 def check_label_gate(serving: ServingJobState) -> None:
-    """Refused if the job's nodes cannot compare two versions on labels."""
+    """Raise Refused if the job's nodes cannot compare the accuracy of two versions on labelled requests."""
     if reason := labelling_problem(serving.active.export.signature):
         raise Refused(f"{serving.model}: {reason}")
     if serving.split_state is not None:
@@ -78,7 +86,10 @@ def check_label_gate(serving: ServingJobState) -> None:
 
 
 def _breaking_changes(old: Signature, new: Signature) -> Iterator[str]:
-    """Names that one version does not know are not a change."""
+    """Describe each difference between two signatures that would break clients.
+
+    Class and feature names are compared only if both versions know them.
+    """
     if (old.any_image and not new.any_image) or (old.text and not new.text) or (old.sound and not new.sound):
         yield f"it takes no {'image files' if old.any_image else 'WAV files' if old.sound else 'text'}"
     elif old.takes_files and (old_units := _input_units(old)) != (new_units := _input_units(new)):
@@ -109,7 +120,7 @@ def _breaking_changes(old: Signature, new: Signature) -> Iterator[str]:
 
 
 def _input_units(signature: Signature) -> str:
-    """Of a model that takes files. Without a declaration it takes plain pixels."""
+    """Return the units of the input tensors of a model that takes files. The default is plain pixels."""
     return (signature.declared_input or DeclaredImage((1, 1))).units
 
 

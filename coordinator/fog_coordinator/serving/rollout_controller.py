@@ -1,6 +1,9 @@
-"""Drives rollouts: gives each the newest reports of its nodes, journals what it decides, and has the nodes told. Pure.
+"""Drives rollouts, which switch a serving job to another model version. Does no I/O.
 
-Sweeps do this, and heartbeats nothing. The time between two steps grows with the job's nodes, so that the mean cost does not.
+The decisions are made by the state machine `Rollout`. This module feeds it the nodes' latest reports, writes its
+decisions to the journal and publishes them to the nodes. That happens in sweeps, the coordinator's periodic passes, and
+never on a heartbeat. The interval between two steps grows with the job's number of nodes, so that the average cost
+stays constant.
 """
 
 from __future__ import annotations
@@ -29,24 +32,44 @@ from fog_coordinator.state.serving.rollout import MAX_CRASHES, NodeReport, Rollo
 from fog_coordinator.state.serving.served import ServingJobState
 
 NODES_PER_S: Final = 1000
-"""Nodes of a job whose reports are read in a second."""
+"""The number of a job's nodes whose reports are read per second."""
 MEMORY_CHECK_INTERVAL_S: Final = 10.0
-"""Time between two looks at the memory that the workers have measured."""
+"""The minimum time between two checks of the memory that the workers have measured."""
 STALE_REPORT_S: Final = 30.0
-"""Age from which a worker's last report says nothing of the present."""
+"""A worker's report of this age or older is ignored."""
 
 
 class RolloutController:
-    """Steps the rollouts of all serving jobs, and corrects the memory that their nodes keep for them."""
+    """Steps the rollouts of all serving jobs, and corrects the memory that their nodes reserve for them.
+
+    A rollout goes through these phases:
+
+    - exporting: waits until the new version has an export, and validates it. A failure rolls back.
+    - canary: a few nodes run the new version in the shadow of the old one, until the gates (thresholds on agreement,
+      latency, errors or accuracy) decide or an operator does. The policy may skip this phase.
+    - loading: nodes load the new version beside the old one.
+    - switching: the new version takes over on those nodes.
+    - done, or rolling_back and then rolled_back: the rollout has settled. It is stepped further only while some nodes
+      lag behind the stable version.
+
+    These invariants hold:
+
+    - A job has one rollout at a time, and sweeps step it only while the job is running.
+    - Changes go through `edit_rollout`, which journals and publishes them. A new phase raises the job's view, the
+      revision number of its placement.
+    - A sweep leaves a job alone while a node may hold a newer table of it than the journal does.
+    - The rollout is stored with its job, so it continues after a coordinator restart. The controller itself holds only
+      timings and request counts, and downtime does not count as elapsed time.
+    """
 
     def __init__(self, fleet_state: FleetState) -> None:
         self._fleet_state = fleet_state
         self._last_steps: dict[str, tuple[float, dict[str, float]]] = {}
-        """Job -> (time of its last step, node -> its requests then)."""
+        """For each job, the time of its last step and each node's request count at that time."""
         self._next_memory_check_at = 0.0
 
     def sweep(self, now: float) -> None:
-        """Call at every sweep while the bus is connected."""
+        """Step the rollouts that are due. Call this at every sweep while the bus is connected."""
         last_steps, self._last_steps, fleet_state = self._last_steps, {}, self._fleet_state
         if now >= self._next_memory_check_at:
             self._next_memory_check_at = now + max(MEMORY_CHECK_INTERVAL_S, len(fleet_state.node_table) / NODES_PER_S)
@@ -85,7 +108,7 @@ class RolloutController:
             )
 
     def start(self, now: float, job: Job, rollout: Rollout, user: str) -> None:
-        """Begin a rollout in a job whose last one has ended."""
+        """Begin a rollout in a job whose previous rollout has ended."""
         assert job.serving is not None
         if (last_rollout := job.serving.rollout) is not None:
             rollout.attempt, rollout.lagging, rollout.previous_version = (
@@ -99,7 +122,10 @@ class RolloutController:
 
     @contextmanager
     def edit_rollout(self, now: float, job: Job, line: str = "") -> Iterator[Rollout]:
-        """The job's rollout; what the block changes is journalled, logged and told. line: for the log, if a person has asked."""
+        """Yield the job's rollout, then journal, log and publish whatever the `with` block changed.
+
+        `line` is an extra line for the job's log, for a change that a person asked for.
+        """
         (serving, rollout), fleet_state = _serving_and_rollout(job), self._fleet_state
         old_stage, old_stable_version = (
             (rollout.phase, rollout.attempt, rollout.label_gate_passed),
@@ -135,7 +161,7 @@ class RolloutController:
         serving.sync_with_rollout()
         if (
             rollout.stable_version != old_stable_version
-        ):  # every node's table gets the new view, by which an older journal is found out
+        ):  # send every node the new view, so that a coordinator with an outdated journal can be detected
             fleet_state.desired_state.forget_tables(job)
         if (rollout.phase, rollout.attempt, rollout.label_gate_passed) != old_stage:
             fleet_state.raise_view(now, job, rollout_line(serving.model, rollout))
@@ -163,6 +189,7 @@ class RolloutController:
                     fleet_state.desired_state.mark_changed(name, force=True)
 
     def _check_export(self, job: Job) -> None:
+        """End the exporting phase once the export exists, or roll back if the version is refused."""
         (serving, rollout), models = _serving_and_rollout(job), self._fleet_state.models
         try:
             served = validate_candidate(
@@ -183,7 +210,12 @@ class RolloutController:
 def node_report(
     job: Job, node: Node | None, previous_requests: float | None = None, listening_since: float = 0.0
 ) -> NodeReport:
-    """A node that has not been heard since the coordinator's start counts as there; one that refuses the job does not."""
+    """Summarise what a rollout needs to know about one node.
+
+    A node that has not reported since the coordinator started counts as available, and one that refuses the job does
+    not. `previous_requests` is the node's request count at the last step, and `listening_since` is when the coordinator
+    began to receive heartbeats.
+    """
     if node is None:
         return NodeReport(available=False)
     worker, state = worker_of(job, node), serving_state(job, node)

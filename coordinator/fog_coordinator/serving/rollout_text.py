@@ -1,4 +1,4 @@
-"""A rollout in words: where it stands, and how a person goes on. Pure."""
+"""Describes a rollout to the user: where it stands, and what to do next. Does no I/O."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _GATE_OPTIONS = {"agreement": "--min-agreement", "p95": "--max-slowdown", "error
 
 
 def rollout_line(model: str, rollout: Rollout, awaited: Sequence[str] = ()) -> str:
-    """awaited: see Rollout.awaited_nodes."""
+    """Return one line on the rollout's state. `awaited` are the nodes that it waits for (`Rollout.awaited_nodes`)."""
     old, new = f"{model}:{rollout.old_version}", f"{model}:{rollout.new_version}"
     nodes = format_list(sorted(rollout.transitions), 3)
     if not nodes and rollout.phase in ("canary", "loading", "switching"):
@@ -34,7 +34,7 @@ def rollout_line(model: str, rollout: Rollout, awaited: Sequence[str] = ()) -> s
 
 
 def rollout_advice(model: str, rollout: Rollout) -> str:
-    """'' if there is nothing to do."""
+    """Return what the user can do next, or an empty string if there is nothing to do."""
     if rollout.stalled and not rollout.transitions:
         return f"if no worker can run {model}:{rollout.old_version}, stop the job and run `fogctl serve {model}:{rollout.new_version}`"
     if rollout.awaits_promotion:

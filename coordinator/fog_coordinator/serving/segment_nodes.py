@@ -1,7 +1,9 @@
-"""The nodes that compute segments for the entries of a serving job. Pure.
+"""Chooses the helper nodes for split inference. Does no I/O.
 
-Each entry has a few helpers, so that they can be measured and are ready when the cut moves: the best of each tier, then further ones.
-Without conditions in `placement` these are nodes of a higher tier than the entry's: those of its site, and fog and cloud nodes of any.
+In split inference a model is cut into segments of consecutive blocks. An entry is a node that takes requests, and a
+helper computes a later segment for it. Each entry has a few helpers, so that they can be measured and are ready when
+the cut moves: first the best of each tier, then the runners-up. Unless the job's `placement` section sets constraints,
+a helper is of a higher tier than its entry, and is either in the same site or a fog or cloud node.
 """
 
 from __future__ import annotations
@@ -37,11 +39,11 @@ from fog_learning.job.sections import JobFile, NodeConstraints
 
 CROSS_SITE_TIERS: Final = TIERS[-2:]
 MAX_NAMED_REASONS: Final = 3
-"""Reasons that one sentence names."""
+"""The maximum number of reasons listed in one message."""
 
 
 def block_capacity_bytes(job: Job, node: Node) -> int:
-    """Bytes that a worker of the job could use for blocks there."""
+    """Return the memory that the job's worker on this node could use for the model's blocks."""
     if (declared_mb := job.spec["resources"]["memory_mb"]) is not None:
         return max(0, min(MAX_SAFE_INTEGER, int(declared_mb) * 1_000_000 - SERVING_WORKER_BYTES))
     return (
@@ -52,7 +54,10 @@ def block_capacity_bytes(job: Job, node: Node) -> int:
 
 
 def restore_capacities(job: Job, node_table: NodeTable) -> None:
-    """Of the tasks that were taken over from nodes: without a room, an entry would be told to drop its fallback."""
+    """Fill in the memory capacities of tasks that were recovered from the nodes instead of the journal.
+
+    Without a capacity, an entry would be told to drop the blocks that it keeps as a fallback.
+    """
     if job.serving is not None and (split_state := job.serving.split_state) is not None and split_state.plan.is_cut:
         for assignment in job.assignments:
             if assignment.task not in split_state.capacities and (node := node_table.get(assignment.node)) is not None:
@@ -61,7 +66,7 @@ def restore_capacities(job: Job, node_table: NodeTable) -> None:
 
 
 class HelperPool:
-    """The nodes that could help, as of the time when it was made."""
+    """A snapshot of the nodes that could be helpers in one job."""
 
     def __init__(self, job: Job, file: JobFile, method: Method, node_table: NodeTable) -> None:
         self._job, self._node_table = job, node_table
@@ -69,9 +74,9 @@ class HelperPool:
         self._constraints = constraints = constraints_of(file, self._role) or NodeConstraints()
         self._has_constraints = bool(constraints.tier or constraints.site or constraints.names or constraints.labels)
         self.entries = {node.node for node in node_selection.matching_nodes(file.nodes, node_table)}.union(job.roster)
-        """Nodes that the job selects."""
+        """The nodes that the job selects as entries."""
         self._nodes: dict[tuple[str, str], list[Node]] = {}
-        """By (tier, site); the site is '' for nodes that help any."""
+        """The possible helpers by (tier, site). The site is empty for nodes that may help entries of any site."""
         for node in node_table:
             if node.node not in self.entries and meets_constraints(constraints, node):
                 tier = node.profile.tier
@@ -84,7 +89,7 @@ class HelperPool:
             for cuts in (split_state.entries.values() if split_state is not None else ())
             for helper in cuts.helpers
         )
-        """Task -> entries that have it among their helpers."""
+        """For each helper task, the number of entries that have it as a helper."""
 
     def task_id_on(self, node: Node) -> str:
         return f"{self._role}-{node.node}"
@@ -93,7 +98,10 @@ class HelperPool:
         return Assignment(self.task_id_on(node), self._role, -1, node.node, node.profile.site, node.profile.tier)
 
     def shortlist(self, entry: Node, current_helpers: Collection[str], max_helpers: int) -> list[Node]:
-        """present: tasks that are its helpers now; they stay unless a node of its own site or of a further tier comes."""
+        """Return up to `max_helpers` helpers for the entry, taking the best of each tier in turn.
+
+        The tasks in `current_helpers` stay, unless a node appears in the entry's own site or in another tier.
+        """
 
         def sort_key(node: Node) -> tuple[bool, bool, int, float, str]:
             task = self.task_id_on(node)
@@ -112,11 +120,11 @@ class HelperPool:
         return [node for node in chain.from_iterable(zip_longest(*tiers)) if node is not None][:max_helpers]
 
     def refusal(self, entry: Node, node: Node) -> str | None:
-        """Why the node does not help the entry now; None if it does."""
+        """Return why the node cannot help the entry now, or None if it can."""
         assignments = self._job.assignment_index.on_node(node.node)
         if self._node_table.get(node.node) is not node or any(
             assignment.slot >= 0 for assignment in assignments
-        ):  # since the pool was made
+        ):  # either can have happened since the snapshot
             return "has left the fleet, or is an entry"
         if reason := self.topology_refusal(entry, node):
             return reason
@@ -126,7 +134,10 @@ class HelperPool:
         return self.policy_refusal(entry, node, inputs=True) and self.policy_refusal(entry, node, inputs=False)
 
     def topology_refusal(self, entry: Node, node: Node) -> str | None:
-        """Why a helper is not one for this entry any more, after `node set` on one of the two; None if it is."""
+        """Return why the node's tier, site or selection as an entry rules it out as a helper, or None.
+
+        `fogctl node set` on either node can change the answer.
+        """
         if node.node in self.entries:
             return "is selected as an entry"
         tier, same_site = node.profile.tier, node.profile.site == entry.profile.site
@@ -137,7 +148,10 @@ class HelperPool:
         return "is not of a higher tier than the entry, or is in another site"
 
     def policy_refusal(self, entry: Node, node: Node, inputs: bool) -> str | None:
-        """Why the node may not see the entry's inputs, or its activations, whether or not it is there; None if it may."""
+        """Return why the node may not see the entry's data, or None if it may. The node need not be online.
+
+        The question is about raw inputs if `inputs` is true, and about activations otherwise.
+        """
         if (refusal := rights_refusal(node, self._role, "free", self._job)) is not None:
             return refusal.text
         if not meets_constraints(self._constraints, node):
@@ -146,7 +160,7 @@ class HelperPool:
         return request_refusal(SharingNode(entry.node, entry.profile.site), entry.profile.rows, receiver, inputs)
 
     def shortage_reason(self, entry: Node) -> str:
-        """Why the entry has no more helpers, for a person."""
+        """Explain to the user why the entry has no more helpers."""
         nodes = sorted(
             (node for nodes in self._nodes_by_tier(entry) for node in nodes), key=lambda node: not is_available(node)
         )

@@ -1,10 +1,14 @@
-"""The helpers and the chains of one entry, by the newest reports. Pure.
+"""Chooses the helpers and the chains of one entry in split inference, from the latest reports. Does no I/O.
 
-- The first chain is a guess, or the entry alone. Once its nodes have measured blocks and links, the best one replaces it at once.
-- A chain that is broken (a node leaves, fails or may not see the rows any more) is replaced at once.
-- A helper that has failed at a version is not tried again for RETRY_S.
-- Any other change must be better by the job's margin, for its hold time.
-- A chain that is replaced stays with its segments until the entry says that no request is on it.
+An entry is a node that takes requests, and helpers compute later blocks of the model for it. A chain is the sequence of
+tasks that a request passes, with the blocks that each computes. An entry has one current chain per version.
+
+- The first chain is a guess, or the entry alone. Once its nodes have measured blocks and links, the best chain replaces
+  it at once.
+- A broken chain (a node leaves, fails or may no longer see the data) is replaced at once.
+- A helper that has failed to load a version is not tried again for RETRY_S.
+- Any other change must be better by the job's margin, and stay so for its hold time.
+- A replaced chain keeps its segments until the entry reports that no request is in flight on it.
 """
 
 from __future__ import annotations
@@ -32,14 +36,14 @@ from fog_learning.job.sections import PlacementSection
 from fog_learning.serving.inference.split_settings import AUTO
 
 MAX_MEASUREMENT_WAIT_S: Final = 60.0
-"""Longest wait of a first chain for measurements."""
+"""The longest that a first chain waits for measurements."""
 RETRY_S: Final = 30.0
 STARTING_REASON: Final = "its worker does not run yet"
 EMPTY_REPORT: Final = SplitState()
 
 
 def describe_chain(job: Job, chain: SegmentChain, export: Export) -> str:
-    """'c1 on pi-1, c2 to head on cloud-1'."""
+    """Describe a chain by its block names and nodes, as in 'c1 on pi-1, c2 to head on cloud-1'."""
     names, parts = list(export.borders), []
     for task in chain.tasks:
         if (blocks := chain.blocks_of(task, len(names))) and (assignment := job.assignment_of(task)) is not None:
@@ -53,7 +57,7 @@ def describe_chain(job: Job, chain: SegmentChain, export: Export) -> str:
 
 
 class CutChooser:
-    """One look at one entry, whose node is there."""
+    """Reviews the helpers and chains of one available entry. An instance is used for a single review."""
 
     def __init__(
         self,
@@ -66,7 +70,7 @@ class CutChooser:
         placement: PlacementSection,
         utilisation: Mapping[str, float],
     ) -> None:
-        """busy: segment -> share of the time in which it computes for other entries."""
+        """`utilisation` maps each helper task to the fraction of its time that it computes for other entries."""
         node = node_table.get(assignment.node)
         assert job.serving is not None and job.serving.split_state is not None and node is not None
         self._now, self._job, self._task, self._node = now, job, assignment.task, node
@@ -74,12 +78,12 @@ class CutChooser:
         self._node_table, self._pool, self._placement, self._utilisation = node_table, pool, placement, utilisation
         self._cuts = self._split_state.entries.setdefault(assignment.task, EntryCuts())
         self.log_lines: list[str] = []
-        """For the job's log."""
+        """The lines that the caller should add to the job's log."""
         self.compute_s: dict[str, float] = {}
-        """Task -> seconds for which a row of the entry keeps it busy."""
+        """For each task, the seconds that it computes for one input row of this entry."""
 
     def update_cuts(self) -> bool:
-        """Returns whether any node must be told something else. New helpers get their seats."""
+        """Choose the chains and assign new helpers. Return whether anything changed that the nodes must be sent."""
         cuts, serving, old_state = self._cuts, self._serving, self._published_state()
         shortlist = self._assign_shortlist()
         for task in (
@@ -111,6 +115,7 @@ class CutChooser:
         return old_state != self._published_state()
 
     def _published_state(self) -> object:
+        """Return a comparable snapshot of what the nodes are sent about this entry."""
         versions = {
             version: (list(choice.chains), choice.reason, choice.measured, choice.failed_attempt)
             for version, choice in self._cuts.versions.items()
@@ -125,6 +130,7 @@ class CutChooser:
         return [pool.task_id_on(node) for node in nodes]
 
     def _choose_chain(self, choice: CutChoice, served: ServedVersion, shortlist: list[str]) -> None:
+        """Keep or replace the chain of one version, by the rules in the module's docstring."""
         current, entry_only = choice.chain, SegmentChain(self._task, served.version)
         tasks = self._sort_by_tier({*shortlist, *(current.tasks[1:] if current is not None else ())})
         problems = {task: reason for task in tasks if (reason := self._helper_problem(task, served))}
@@ -198,7 +204,7 @@ class CutChooser:
 
     def _cost_model(self, served: ServedVersion, helpers: list[str]) -> ChainCostModel:
         byte_inputs = self._report(self._task).byte_inputs
-        if byte_inputs is None:  # pictures are usually stored so
+        if byte_inputs is None:  # not reported yet, so assume that images arrive as bytes
             byte_inputs = len(served.export.signature.inputs[0].shape) > 2 and not served.export.signature.windows
         tasks = [self._serving_task(task, served.version) for task in (self._task, *helpers)]
         return ChainCostModel(
@@ -229,7 +235,7 @@ class CutChooser:
         )
 
     def _is_measured(self, served: ServedVersion, helpers: list[str]) -> bool:
-        """Whether all tasks have timed the blocks that they were given, and the ways to those behind them."""
+        """Whether every task has timed its blocks, and its links to the tasks after it."""
         split_state, tasks = self._split_state, [self._task, *self._sort_by_tier(set(helpers))]
         if not set(helpers).issubset(self._cuts.helpers):
             return False
@@ -248,7 +254,7 @@ class CutChooser:
         return bool(self._cuts.versions[served.version].chain) or len(tasks) > 1
 
     def _helper_problem(self, task: str, served: ServedVersion) -> str | None:
-        """Why a segment cannot be used for the version now; None if it can."""
+        """Return why a helper cannot be used for the version now, or None if it can."""
         node, assignment = self._node_of(task), self._job.assignment_of(task)
         if reason := self._pool.refusal(self._node, node) or self._load_failure(task, served.version):
             return reason
@@ -262,7 +268,7 @@ class CutChooser:
         )
 
     def _load_failure(self, task: str, version: int) -> str | None:
-        """Why a segment cannot get or load the version, by its report or by a recent one; None if it can."""
+        """Return why a helper cannot fetch or load the version, or None. A reported failure is remembered for RETRY_S."""
         node, assignment, failures = self._node_of(task), self._job.assignment_of(task), self._split_state.failures
         state, attempt_key = (
             serving_state(self._job, node),
@@ -282,7 +288,7 @@ class CutChooser:
         )
 
     def _may_recover(self, chain: SegmentChain, served: ServedVersion) -> bool:
-        """Whether a broken chain is only waiting for a node or a worker."""
+        """Whether a broken chain is only waiting for a node or a worker to come back."""
         nodes = {task: self._node_of(task) for task in chain.tasks[1:]}
         is_leaving = any(node.leaving or self._pool.topology_refusal(self._node, node) for node in nodes.values())
         return not (

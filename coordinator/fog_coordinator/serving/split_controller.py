@@ -1,6 +1,8 @@
-"""Drives the cuts of serving jobs: looks at their entries in turns, journals what changes, and has the nodes told (ADR 33). Pure.
+"""Drives split inference: reviews the cuts of serving jobs, journals the changes and publishes them (ADR 33).
 
-Sweeps do this, and heartbeats nothing. A sweep looks at a bounded number of entries: first at those that news concern, then at the next in turn.
+An entry is a node that takes requests, and a helper computes a later segment of the model for it. The work is done in
+sweeps, the coordinator's periodic passes, and never on a heartbeat. A sweep reviews a bounded number of entries: first
+the urgent ones, which a change has affected, then the next ones in round-robin order. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -23,35 +25,37 @@ from fog_coordinator.state.serving.splits import SplitState
 from fog_learning.job.sections import PlacementSection
 
 MAX_ROUTINE_PER_SWEEP: Final = 20
+"""The number of a job's entries that one sweep reviews in round-robin order."""
 MAX_URGENT_PER_SWEEP: Final = 100
-"""Entries of a job that one sweep looks at without news, and with news."""
+"""The number of a job's urgent entries that one sweep reviews."""
 NODES_PER_S: Final = 100
-"""The pool of helpers is made anew after a second for so many nodes of the fleet."""
+"""The helper pool is rebuilt every (nodes in the fleet / NODES_PER_S) seconds."""
 MIN_RATE_WINDOW_S: Final = 10.0
-"""Least time over which an entry's rows are counted."""
+"""The shortest window over which an entry's rate of input rows is measured."""
 MAX_LOG_LINES: Final = 5
-"""Of one sweep in the job's log."""
+"""The maximum number of changed cuts that one sweep lists in the job's log."""
 
 
 class _SweepState:
-    """The sweeps' facts about a job, beside its row."""
+    """What the sweeps remember about one job. It is not journalled."""
 
     def __init__(self, pool: HelperPool, now: float) -> None:
         self.pool, self.pool_built_at = pool, now
         self.round_robin: dict[str, None] = {}
         self.urgent: dict[str, None] = {}
-        """Entries, in order."""
+        """The entries to review first. Like `round_robin`, this is an ordered set."""
         self.queued_for: object = None
-        """View and rollout for which `round_robin` has the job's entries."""
+        """The job's view and rollout state when `round_robin` was last filled."""
         self.was_running: dict[str, bool] = {}
-        """Segment -> whether it ran at the last sweep."""
+        """For each helper task, whether it was running at the last sweep."""
         self.used_at: dict[str, float] = {}
-        """Segment -> time at which it last was the helper of an entry."""
+        """For each helper task, when an entry last had it as a helper."""
         self.row_rates: dict[str, tuple[float, int, float]] = {}
-        """Entry -> (time, its rows then, rows a second before)."""
+        """For each entry, the time of the last count, its total of rows then, and its rows per second up to then."""
         self.loads: dict[str, dict[str, float]] = {}
+        """For each entry, the fraction of each helper's time that it takes."""
         self.utilisation: dict[str, float] = {}
-        """Segment -> share of the time in which it computes: by entry, and for all."""
+        """For each helper task, the sum of `loads` over all entries."""
 
     def set_load(self, entry: str, fractions: dict[str, float]) -> None:
         previous, self.loads[entry] = self.loads.get(entry, {}), fractions
@@ -69,7 +73,7 @@ class SplitController:
         self._jobs: dict[str, _SweepState] = {}
 
     def sweep(self, now: float) -> None:
-        """Call at every sweep while the bus is connected."""
+        """Review the next entries of each job. Call this at every sweep while the bus is connected."""
         old_states, self._jobs, fleet_state = self._jobs, {}, self._fleet_state
         for entry in fleet_state.job_table.placed:
             job = entry.job
@@ -145,7 +149,7 @@ class SplitController:
             fleet_state.write_job(job)
 
     def _has_fresh_reports(self, job: Job, assignment: Assignment, split_state: SplitState) -> bool:
-        """Whether the entry is there, and it and its helpers have been heard since the coordinator's start."""
+        """Whether the entry is available, and it and its helpers have reported since the coordinator started."""
         helpers = map(
             job.assignment_of,
             split_state.entries[assignment.task].helpers if assignment.task in split_state.entries else (),
@@ -158,7 +162,7 @@ class SplitController:
     def _drop_unused_helpers(
         self, now: float, job: Job, split_state: SplitState, sweep_state: _SweepState
     ) -> list[str]:
-        """Drop the segments that no entry has needed for long, or whose nodes go; returns these nodes."""
+        """Drop the helpers that no entry has needed for long or whose nodes are leaving, and return their nodes."""
         rules, dropped_nodes = self._fleet_state.rules, []
         for assignment in job.assignment_index.without_slot:
             node, used = (
@@ -174,7 +178,7 @@ class SplitController:
             )
             in_grace_period = (
                 job.adopted and now < self._fleet_state.node_table.listening_since + rules.offline_after_s
-            )  # its record was lost with the journal
+            )  # the node may be unknown only because the journal was lost
             if (not in_grace_period if node is None else node.exclusion_reason) or drained or unneeded:
                 sweep_state.urgent |= dict.fromkeys(
                     sorted(
@@ -190,6 +194,7 @@ class SplitController:
         return dropped_nodes
 
     def _queue_affected_entries(self, job: Job, split_state: SplitState, sweep_state: _SweepState) -> None:
+        """Mark as urgent the entries whose helpers started or stopped, and those that lack a chain for a version."""
         assert job.serving is not None
         rollout, previous = job.serving.rollout, sweep_state.was_running
         sweep_state.was_running = {
@@ -230,6 +235,7 @@ class SplitController:
     def _record_load(
         self, now: float, job: Job, assignment: Assignment, sweep_state: _SweepState, compute_s: dict[str, float]
     ) -> None:
+        """Update the entry's rate of input rows, and from it the load that it puts on its helpers."""
         node = self._fleet_state.node_table.get(assignment.node)
         state = serving_state(job, node)
         rows = state.split.rows if state is not None and state.split is not None else 0

@@ -1,4 +1,4 @@
-"""From a version of the registry to what a job serves. Pure."""
+"""Turns a version in the registry into the `ServedVersion` that a serving job gives its nodes. Does no I/O."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from fog_learning.serving.inference.split_settings import CutKeys
 
 
 def restore_scales(serving: ServingJobState | None, models: ModelRegistry) -> None:
-    """A version that was taken over from nodes has only their scales; the registry may still know the others."""
+    """Add the per-node input scaling from the registry to versions that were recovered from the nodes.
+
+    A recovered version has the scaling of those nodes only.
+    """
     if serving is None:
         return
     for served in serving.all_versions:
@@ -25,7 +28,7 @@ def restore_scales(serving: ServingJobState | None, models: ModelRegistry) -> No
 
 
 def new_split_state(file: JobFile) -> SplitState | None:
-    """Of a new job."""
+    """Return the initial split-inference state of a new job, or None if it does not run the model block by block."""
     plan = plan_of(file)[1]
     if not isinstance(plan, CutKeys) or not plan.runs_by_blocks:
         return None
@@ -39,7 +42,13 @@ def served_version(
     split_state: SplitState | None,
     start: bool = True,
 ) -> ServedVersion | None:
-    """None while its export is pending; Refused if none will come, or it has not the job's cut or exits. start: see ModelRegistry.export."""
+    """Return the version as a job serves it, or None while its export is pending.
+
+    If `start` is true, a missing float32 export is queued (see `ModelRegistry.export`).
+
+    Raises:
+        Refused: No export will be made, or the model lacks the job's cut points or early exits.
+    """
     export = models.export(version, precision, start)
     if isinstance(export, MissingExport):
         if export.pending:
