@@ -1,4 +1,4 @@
-"""The cost model and the searches behind placement. They know nodes only by their figures, and nothing of the fleet's state.
+"""The cost models and searches behind placement. They see only node profiles, never the fleet's state.
 
 Read `planner.py` first, then `training_cost.py`.
 """

@@ -1,11 +1,12 @@
-"""Which place gets which segment of a chain of blocks: exact, by dynamic programming. Pure; knows nothing of models or nodes.
+"""Finds the cheapest ways to spread a sequence of blocks over locations, exactly, by dynamic programming.
 
-Blocks 0..n-1 are cut into segments of neighbours; segment after segment goes to stage after stage, a stage offers places, and a
-stage may be left out. The price of a segment may depend on its place, its blocks, and the place of the segment before it (so that a
-transfer between the two is priced exactly); the prices of a plan add up.
+Blocks 0..n-1 are cut into segments of consecutive blocks. The segments go to stages in order. Each stage offers some
+locations, and may be skipped. A segment's price may depend on its location, its blocks and the previous segment's
+location, so that the transfer between them is priced exactly. A chain's price is the sum over its segments.
 
-The best `keep` plans, not only the first: for each (blocks placed, place of the last segment) the `keep` cheapest ways to get there
-are enough, because what comes behind does not depend on the way. O(n² k² keep) prices for k places in all.
+To find the best `keep` chains, it is enough to keep the `keep` cheapest prefixes for each (blocks placed, last
+location), because the rest of a chain does not depend on how that state was reached. That takes O(n² k² keep) prices
+for k locations in all. The module knows nothing of models or nodes, and does no I/O.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ P = TypeVar("P", bound=Hashable)
 
 
 class Segment(Struct, Generic[P], frozen=True):
-    """Blocks first..last-1 on a place of this stage."""
+    """The blocks `start` to `stop - 1`, on one location of a stage."""
 
     stage: int
     location: P
@@ -34,15 +35,18 @@ class PricedChain(Struct, Generic[P], frozen=True):
 
 
 PriceFunction = Callable[[Segment[P], Segment[P] | None], float | None]
-"""(segment, the one before it) -> what it adds, transfer from the one before included; None: not possible. Of the one before only
-stage, place and last may be asked: its first block is not decided yet."""
+"""Maps (segment, previous segment) to the price that the segment adds, including the transfer, or None if impossible.
+
+It may read only `stage`, `location` and `stop` of the previous segment, whose `start` is not decided yet.
+"""
 
 
 def best_chains(
     blocks: int, stages: Sequence[Sequence[P]], price: PriceFunction[P], *, keep: int = 1
 ) -> list[PricedChain[P]]:
-    """The `keep` cheapest ways to place all blocks, cheapest first; [] if there is none."""
-    # ways that end with stage s: (blocks placed, place) -> the cheapest; each is closed, so a later stage may follow any earlier one
+    """Return the `keep` cheapest chains that place all blocks, cheapest first, or [] if there is none."""
+    # For each stage, the cheapest prefixes that end there, by (blocks placed, location). A stage may extend the
+    # prefixes of any earlier stage, which is how stages are skipped.
     chains_by_stage: list[dict[tuple[int, P], list[PricedChain[P]]]] = []
     for stage, locations in enumerate(stages):
         stage_chains: dict[tuple[int, P], list[PricedChain[P]]] = {}

@@ -1,4 +1,8 @@
-"""The free tasks of a job: their ids, and how much memory several tasks need in the one worker that a node runs of a job. Pure."""
+"""Lists a job's free tasks, and estimates the memory of tasks that share a worker. Does no I/O.
+
+A free task, such as a server, is not tied to a node's data, so placement can choose its node. All tasks of one job on
+one node run in a single worker process.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile
 
 MAX_EXACT_ASSIGNMENTS: Final = 1024
-"""So many assignments of several free tasks are all looked at."""
+"""Up to this many combinations of tasks and nodes are searched exhaustively."""
 
 
 class FreeTask(Struct, frozen=True):
@@ -22,11 +26,11 @@ class FreeTask(Struct, frozen=True):
     role: Role
     index: int
     task: str
-    """Its id: the role's name, or name-0, name-1 … where the role has several."""
+    """The task's id: the role's name, or name-0, name-1 and so on if the role has several tasks."""
 
 
 def free_tasks(file: JobFile, method: Method) -> tuple[FreeTask, ...]:
-    """In the order of the method's roles."""
+    """Return the job's free tasks, in the order of the method's roles."""
     tasks: list[FreeTask] = []
     for role in method.roles:
         if role.bound == "free":
@@ -38,9 +42,10 @@ def free_tasks(file: JobFile, method: Method) -> tuple[FreeTask, ...]:
 
 
 def worker_bytes(needs: Iterable[int]) -> int:
-    """Bytes of the job's worker on a node with these tasks: the interpreter counts once. 0 = nothing is known, memory does not count.
+    """Return the memory of one worker that runs several tasks, counting the interpreter only once.
 
-    needs: bytes of a worker for each task alone; 0 = unknown: beside a task whose need is known it counts as an interpreter.
+    `needs` gives the bytes of a worker for each task alone, with 0 for unknown. An unknown need counts as a bare
+    interpreter. If all are unknown the result is 0, which means that memory is not checked.
     """
     task_bytes = list(needs)
     if not any(task_bytes):

@@ -1,4 +1,4 @@
-"""Tasks that form no chain: one after another where each costs least, or, where that leaves one without room, a search for room. Pure."""
+"""Two generic searches that assign tasks to locations: a greedy one by price, and backtracking for any that fits."""
 
 from __future__ import annotations
 
@@ -12,11 +12,17 @@ P = TypeVar("P")
 def assign_greedily(
     tasks: Sequence[tuple[T, float]], candidates: Mapping[T, Sequence[P]], price: Callable[[dict[T, P]], float | None]
 ) -> dict[T, P] | None:
-    """A place for every task, or None if one finds none.
+    """Place the tasks one by one, heaviest first, each where it costs least given those already placed.
 
-    tasks: (task, how demanding); the most demanding is placed first, each where it costs least beside those that stand. price: of a partial
-    assignment, None if it is not possible (memory). Not exact: a task that was placed early stands in the way of later ones; with one
-    task it is the best.
+    The result is optimal for one task. With several, an early choice may block a later task.
+
+    Args:
+        tasks: Pairs of a task and how demanding it is.
+        candidates: The possible locations of each task.
+        price: Returns the price of a partial assignment, or None if it is impossible, as for lack of memory.
+
+    Returns:
+        A location for every task, or None if some task finds none.
     """
     chosen: dict[T, P] = {}
     for task, _ in sorted(tasks, key=lambda item: -item[1]):
@@ -34,10 +40,11 @@ def assign_greedily(
 def find_feasible_assignment(
     tasks: Sequence[T], candidates: Mapping[T, Sequence[P]], fits: Callable[[dict[T, P]], bool], max_steps: int
 ) -> dict[T, P] | None:
-    """A place for every task, the earlier places of a task preferred, by depth-first search over partial assignments; None if there is none.
+    """Find a location for every task by depth-first search, or return None.
 
-    fits: of a partial assignment; where it is False, more tasks do not make it True. The search gives up after `max_steps` partial assignments:
-    it is exact where there are at most most / 2 whole ones. Tasks with few places go first, then in the order of `tasks`.
+    Tasks with few candidates are placed first, then in the order of `tasks`, and earlier candidates are preferred.
+    `fits` tests a partial assignment; once it is false, adding tasks must not make it true. The search gives up after
+    `max_steps` partial assignments, so it is exact if there are at most `max_steps / 2` complete ones.
     """
     order = sorted(tasks, key=lambda task: len(candidates[task]))
     chosen: dict[T, P] = {}

@@ -1,4 +1,4 @@
-"""Against thrash: a new plan must win by a margin and hold for a time before anything moves. Pure."""
+"""Prevents thrashing: a new plan must win by a margin, and keep winning for some time, before anything moves."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from fog_common.wire.types import Finite, Text
 
 
 class Hysteresis(Struct):
-    """A better plan of one job, and since when it is better. Its name tells it from other plans."""
+    """Remembers the name of the plan that beats a job's current one, and since when it has done so."""
 
     better_plan: Text = field(default="", name="better")
     better_since: Finite = field(default=0.0, name="since")
@@ -16,10 +16,12 @@ class Hysteresis(Struct):
     def should_switch(
         self, now: float, current: float | None, best: float, name: str, *, margin: float, hold_s: float
     ) -> bool:
-        """Whether to change to the plan `name` now. current, best: what is to be small, of the plan that stands and of the best one.
+        """Whether to switch to the plan `name` now.
 
-        current None: the plan that stands is not possible any more; then it changes at once. The time begins anew when another plan
-        is best or the win is within the margin, so two plans that take turns never move anything.
+        `current` and `best` are the costs of the current plan and of the best one. If `current` is None, the current
+        plan has become impossible, and the switch is immediate. Otherwise the best plan must be cheaper by the fraction
+        `margin` for `hold_s` seconds. The timer restarts when another plan becomes the best or the gain falls within
+        the margin, so two plans that alternate never cause a move.
         """
         if current is None:
             self.better_plan = ""

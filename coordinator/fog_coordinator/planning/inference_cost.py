@@ -1,9 +1,12 @@
-"""Cost of one row on a chain of nodes, and the cheapest chain (Neurosurgeon, for any number of segments). Pure.
+"""Models the cost of one input row in split inference, and finds the cheapest chain of nodes. Does no I/O.
 
-    seconds = sum over segments of: the way to it + one op + its blocks + the way of the scores back to the entry
+This is Neurosurgeon, generalised to any number of segments. The entry is the node that takes the request, and helpers
+compute later segments of the model's blocks. The latency is the sum, over the segments, of the transfer to the segment,
+the fixed overhead of one op (tensor computation), its blocks, and the transfer of the scores back to the entry.
 
-Each term counts by the share of the rows that get so far, which early exits lower. Joules are those of busy cores and of bytes at both ends
-of a way; the nodes are on anyway. The search is fog_coordinator.planning.chain_search.
+Each term is weighted by the fraction of rows that get that far, which early exits reduce. Energy counts busy cores and
+the bytes at both ends of a transfer, but not idle power, because the nodes are on anyway. The search itself is in
+`chain_search`.
 """
 
 from __future__ import annotations
@@ -32,36 +35,41 @@ from fog_learning.serving.inference.split_settings import (
 )
 
 ENVELOPE_BYTES: Final = 266
-"""Of a message beside its rows, with its acknowledgement: half of `cut_bytes` of `python -m bench --only cut`, without the scores."""
+"""The overhead of one message, including its acknowledgement.
+
+It is half of `cut_bytes` in `python -m bench --only cut`, without the scores.
+"""
 MAX_UTILISATION: Final = 0.95
 LOW_BATTERY_TIE_WEIGHT: Final = 1e-6
-"""Weight of the objective beside the joules of nodes with a low battery."""
+"""If any node has a low battery, the energy of those nodes is minimised, and the job's objective has only this weight.
+"""
 
 
 class ServingTask(Struct, frozen=True):
-    """A task of a serving job, as one entry may use it."""
+    """What the cost model knows about the entry or one of its helpers."""
 
     task: str
     profile: NodeProfile
     capacity_bytes: int
-    """For blocks."""
+    """The memory available for the model's blocks."""
     block_s: Mapping[int, float] = {}
+    """The seconds of each block that the task has timed."""
     links: Mapping[str, LinkMeasurement] = {}
-    """Both as far as the task has measured them."""
+    """The links to other tasks that it has measured."""
     battery: float | None = None
     utilisation: float = 0.0
-    """Share of the time in which it computes for other entries."""
+    """The fraction of its time that it computes for other entries."""
     may_see_inputs: bool = True
     may_see_activations: bool = True
 
 
 def blocks_fit(export: Export, blocks: Sequence[int], capacity_bytes: int) -> bool:
-    """The blocks must fit twice, so that those of another cut or version fit beside them."""
+    """Whether the blocks fit twice over, which leaves space for those of another cut or version."""
     return 2 * blocks_memory_bytes(export, blocks) <= capacity_bytes
 
 
 class ChainCostModel:
-    """The chains of one entry through one version."""
+    """Prices the chains that one entry could use for one model version."""
 
     def __init__(
         self,
@@ -74,7 +82,7 @@ class ChainCostModel:
         placement: PlacementSection,
         byte_inputs: bool,
     ) -> None:
-        """tasks: the entry, then its helpers in the order in which rows may pass them."""
+        """`tasks` lists the entry first, then its helpers in the order in which rows may pass them."""
         self._version, self._export, self._placement, self._low_battery = version, export, placement, plan.low_battery
         self._tasks, self._entry = {each.task: each for each in tasks}, tasks[0]
         self._blocks, self._fixed_boundaries = (
@@ -85,7 +93,7 @@ class ChainCostModel:
         exit_fractions = {each.block: each.share for each in exits}
         *exited_before, _ = accumulate((exit_fractions.get(name, 0.0) for name in export.borders), initial=0.0)
         self._reach_fractions = [*(max(0.0, 1.0 - fraction) for fraction in exited_before), 0.0]
-        """Share of the rows that get to each block."""
+        """The fraction of rows that reach each block."""
         codings: list[Coding] = [
             *(coding_before(export, block, plan.activations, byte_inputs) for block in range(self._blocks)),
             "plain",
@@ -95,10 +103,10 @@ class ChainCostModel:
             for block, coding in enumerate(codings)
         ]
         self._cumulative_s = {each.task: list(accumulate(self._block_s(each), initial=0.0)) for each in tasks}
-        """Task -> seconds of all blocks before each."""
+        """For each task, the prefix sums of its blocks' seconds."""
 
     def best_chain(self) -> SegmentChain | None:
-        """None if no chain fits the cut that is named, the nodes' memory and their policies."""
+        """Return the cheapest chain, or None if none satisfies the job's fixed cuts and the nodes' memory and policies."""
         priced_chains = best_chains(
             self._blocks, [[task] for task in self._tasks], self._allowed_price, keep=len(self._tasks)
         )
@@ -111,7 +119,7 @@ class ChainCostModel:
         )
 
     def price(self, chain: SegmentChain) -> float:
-        """In the unit of the objective. chain: of these tasks."""
+        """Return the price of a chain of this model's tasks, in the unit of the job's objective."""
         return sum(self._price(*pair) for pair in self._segments(chain))
 
     def cost(self, chain: SegmentChain) -> Cost:
@@ -121,11 +129,11 @@ class ChainCostModel:
         )
 
     def compute_s(self, chain: SegmentChain) -> dict[str, float]:
-        """Task -> seconds for which a row keeps it busy."""
+        """Return the seconds that each task of the chain computes for one row."""
         return {segment.location: self._compute_s(segment) for segment, _ in self._segments(chain)}
 
     def _block_s(self, task: ServingTask) -> list[float]:
-        """A block that the task has not timed is as fast, by its FLOPs, as those that it has."""
+        """Return each block's expected seconds per row. Untimed blocks are extrapolated by FLOPs from the timed ones."""
         flops = block_flops(self._export)
         profiled_s = {block: seconds for block, seconds in task.block_s.items() if block < self._blocks}
         flop_s = (
@@ -177,9 +185,9 @@ class ChainCostModel:
         return self._cumulative_s[segment.location][segment.stop] - self._cumulative_s[segment.location][segment.start]
 
     def _cost(self, segment: Segment[str], previous: Segment[str] | None) -> tuple[Cost, dict[str, float]]:
-        """(what the segment adds, its joules by task)"""
+        """Return the cost that the segment adds, and its joules by task."""
         task, compute_s = self._tasks[segment.location], self._compute_s(segment)
-        if task is not self._entry:  # the entry has its op on every chain
+        if task is not self._entry:  # the entry's op overhead is the same in every chain, so it is left out
             compute_s += self._reach_fractions[segment.start] * task.profile.op_s
         seconds, sent_bytes, joules = (
             compute_s / (1.0 - min(task.utilisation, MAX_UTILISATION)),

@@ -1,9 +1,13 @@
-"""From a job and the nodes that are there to plans, the best first. Pure; every figure in a plan is modelled.
+"""Turns a job and the available nodes into placement plans, best first. All costs are modelled, and there is no I/O.
 
-One free task: every place is priced with every cut of the model, so the choice is exact.
-Several free tasks: every assignment where there are few, else planning.greedy and single moves that make it better; then
-the choice is good but not proven best, and a memory that only one of many assignments respects may be missed.
-A method without demands is placed by tier and memory.
+A plan gives a node to each free task (one that is not tied to data), and picks one option: a way to run the method,
+such as a cut of the model. Its price is its cost under the job's objective.
+
+- With one free task, every candidate node is priced with every cut, so the choice is exact.
+- With several, every assignment is priced if there are few. Otherwise a greedy assignment is improved by moving one
+  task at a time. The result is then good but not proven best, and an assignment may be missed if it is the only one of
+  many that fits into memory.
+- A method that declares no costs (`Method.demands`) is not planned here. It is placed by tier and memory.
 """
 
 from __future__ import annotations
@@ -48,22 +52,20 @@ from fog_learning.validation.job_reader import resolve_method
 from fog_learning.validation.startable import check_placement
 
 MAX_PRICING_EFFORT: Final = 4096
-"""Candidates times (data nodes + BASE): about 50 ms of the coordinator's time for a model of four blocks."""
+"""The limit on candidates x (data nodes + BASE_PRICING_EFFORT). It takes about 50 ms for a model of four blocks."""
 BASE_PRICING_EFFORT: Final = 10
-"""Fixed effort of a price, in data nodes."""
+"""The fixed effort of pricing one candidate, expressed as a number of data nodes."""
 MIN_SHORTLIST: Final = 8
 
 
 def shortlist(
     candidates: Sequence[NodeProfile], data_node_names: Collection[str], objective: str, data_node_count: int
 ) -> list[NodeProfile]:
-    """Which nodes are priced when there are too many to price all of them.
+    """Return the candidates that are worth pricing, sorted by name.
 
-    A step's price looks at every data node and grows with candidates x data nodes x cuts. Up to MAX_PRICING_EFFORT all candidates are priced and the
-    choice is exact; beyond, a few leaders of everything that can make a node the best choice are: not exact, but never blind to what the objective
-    asks for.
-
-    candidates: all that fit, in any order. owners: nodes with data, whose own bytes stay at home. The result is in order of names.
+    The effort of pricing grows with candidates x data nodes x cuts. Up to MAX_PRICING_EFFORT all candidates are kept,
+    and the choice is exact. Beyond that, only the leaders by each criterion that matters to the objective are kept.
+    Data nodes are ranked separately, because their own data need not cross the network.
     """
     max_candidates = max(MIN_SHORTLIST, MAX_PRICING_EFFORT // (data_node_count + BASE_PRICING_EFFORT))
     by_name = sorted(candidates, key=lambda profile: profile.node)
@@ -72,7 +74,7 @@ def shortlist(
     with_data = [profile for profile in by_name if profile.node in data_node_names]
     without_data = [profile for profile in by_name if profile.node not in data_node_names]
     shortlisted: dict[str, NodeProfile] = {}
-    # the first by each measure in turns, those of nodes with data beside those of the others
+    # Take the best node of every ranking, then the second best, and so on until the list is full.
     for same_rank in zip_longest(
         *(
             sorted(group, key=sort_key)
@@ -95,13 +97,13 @@ class PlacementPlan(Struct, frozen=True):
     """One way to run a job. Seconds, joules and bytes are of one training step, and modelled."""
 
     title: Text
-    """'cut after c1, trunk on cloud-1'."""
+    """A summary such as 'cut after c1, trunk on cloud-1'."""
     settings: Builtins = {}
     """Keys of the job's `method` section that the plan fixes."""
     node_by_task: Annotated[dict[Task, Id], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="places")
-    """Task id -> node, of the free tasks."""
+    """The node of each free task, by task id."""
     memory: Annotated[dict[ShortStr, NonNegativeInt], Meta(max_length=MAX_ITEMS)] = {}
-    """role -> bytes of its worker."""
+    """The memory of each role's worker, in bytes."""
     seconds: AnyFloat = 0.0
     joules: AnyFloat = 0.0
     bytes: AnyFloat = 0.0
@@ -113,22 +115,23 @@ class PlacementPlan(Struct, frozen=True):
     """Seconds by phase."""
     round_steps: NonNegativeInt = 1
     unmeasured: Names = field(default=(), name="guessed")
-    """Figures that were not measured: 'pi-1: flops'."""
+    """The node properties that were assumed instead of measured, such as 'pi-1: flops'."""
     assumed_energy: Names = field(default=(), name="assumed")
-    """Watts and joules that nobody has configured: '3 W at rest: pi-1, pi-2'."""
+    """The energy parameters that nobody has configured, such as '3 W idle: pi-1, pi-2'."""
     messaging_s: AnyFloat = 0.0
-    """Of `seconds`, the fixed costs of the messages."""
+    """The part of `seconds` that is the fixed overhead of messages."""
 
 
 class PlanningResult(Struct, frozen=True):
+    """The plans that were found, or the reason why there is none."""
+
     plans: tuple[PlacementPlan, ...] = ()
-    """The best first."""
+    """The plans, best first."""
     reason: str | None = None
-    """Why there is none."""
 
 
 def can_plan(file: JobFile, block_reports: BlockReports = ()) -> bool:
-    """told: what a worker has found out about a user's own module, whose costs nobody knows before."""
+    """Whether the job's costs are known. Those of a custom model are known only from a worker's `block_reports`."""
     return method_of(file).demands is not None and (not needs_measurement(file) or bool(block_reports))
 
 
@@ -149,14 +152,18 @@ def _is_cut_automatic(file: JobFile) -> bool:
 
 
 def check_plannable(file: JobFile, method: Method) -> None:
-    """ConfigError if the job asks for a choice that cannot be made."""
+    """Raise ConfigError if the job asks for a placement or an automatic cut that cannot be chosen."""
     check_placement(file, method)
     if _is_cut_automatic(file):
         requirement_options(file, 1)
 
 
 def requirement_options(file: JobFile, slots: int, block_reports: BlockReports = ()) -> tuple[Requirements, ...]:
-    """ConfigError if the shape of the data is not known here, or the model cannot be cut."""
+    """Return the compute, traffic and memory requirements of each way to run the job with `slots` data slots.
+
+    Raises:
+        ConfigError: The method's costs or the data's shape are not known here, or the model cannot be cut.
+    """
     method, plan = resolve_method(file)
     if method.demands is None:
         raise ConfigError(f"the costs of method {method.name} are not known")
@@ -168,7 +175,7 @@ def requirement_options(file: JobFile, slots: int, block_reports: BlockReports =
 
 
 def declared_memory(file: JobFile, method: Method) -> dict[str, int]:
-    """role -> bytes of its worker, as the job file says for all; {} if it does not."""
+    """Return the bytes that `resources.memory_mb` declares for each role's worker, or {} if it is not set."""
     return (
         {}
         if file.resources.memory_mb is None
@@ -177,7 +184,10 @@ def declared_memory(file: JobFile, method: Method) -> dict[str, int]:
 
 
 def estimate_memory(file: JobFile, method: Method) -> dict[str, int]:
-    """role -> bytes of its worker by `Role.copies`, for a method without demands; {} if the model's size is not known here."""
+    """Estimate the bytes of each role's worker from the model copies that it holds (`Role.copies`).
+
+    This is for methods that declare no costs. The result is {} if the model's size is not known here.
+    """
     try:
         spec = model_spec_of(file)
     except ConfigError:
@@ -197,6 +207,7 @@ def estimate_memory(file: JobFile, method: Method) -> dict[str, int]:
 
 
 def model_spec_of(file: JobFile, block_reports: BlockReports = ()) -> ModelSpec:
+    """Describe the job's model. For a custom model or Learner, the blocks are those that a worker reported (`told`)."""
     if file.learner is not UNSET:
         blocks = tuple(
             BlockFacts(block.name, (), (), block.parameters, 4 * block.parameters, block.flops, 0)
@@ -243,8 +254,17 @@ def best_plans(
     block_reports: BlockReports = (),
     allowed_nodes: Mapping[str, Collection[str]] | None = None,
 ) -> PlanningResult:
-    """roster: places of the data slots. candidates: where free tasks may be, any number of them. only: task -> names of those it may be on;
-    a task that is not named there may be on any."""
+    """Return the `keep` cheapest plans, or the reason why there is none.
+
+    Args:
+        file: The job file.
+        method: The job's method.
+        roster: The node of each data slot.
+        candidates: The nodes on which free tasks may run, in any number.
+        keep: The maximum number of plans to return.
+        block_reports: What a worker has measured of a custom model.
+        allowed_nodes: The candidates to which each task is restricted. A task that is not listed may use any.
+    """
     try:
         options = requirement_options(file, len(roster), block_reports)
     except ConfigError as error:
@@ -267,7 +287,7 @@ def best_plans(
 
 
 class _PlanSearch:
-    """The prices of one job."""
+    """Prices the possible placements of one job."""
 
     def __init__(
         self,
@@ -279,7 +299,7 @@ class _PlanSearch:
         all_candidates: tuple[NodeProfile, ...],
         allowed_nodes: Mapping[str, Collection[str]],
     ) -> None:
-        """everywhere: all candidates, also those without room."""
+        """Shortlist the nodes for each task. `all_candidates` may include nodes with too little memory."""
         self.placement, self.options, self.data_roles, self.tasks = placement, options, data_roles, tasks
         self.roster, self.all_candidates = roster, all_candidates
         self.links = links_of((*roster, *all_candidates))
@@ -299,7 +319,7 @@ class _PlanSearch:
             self.candidates_by_task[task.task] = shortlist(fitting, self.data_nodes, placement.objective, len(roster))
 
     def plans_for_one_task(self, keep: int) -> list[PlacementPlan]:
-        """One free task: each place with each cut of the model. Among equal prices the earlier place wins, then the earlier cut."""
+        """Price every candidate with every cut of the model. Ties go to the earlier node, then to the earlier cut."""
         cuts = {option.blocks: option for option in self.options if option.blocks}
         options = self.options[:1] if self.options[0].blocks is None else [cuts[blocks] for blocks in sorted(cuts)]
         task, options = self.tasks[0].task, list(filter(self._data_tasks_fit, options))
@@ -313,7 +333,7 @@ class _PlanSearch:
         return [self._build_plan(option, assignment) for _, option, assignment in priced[:keep]]
 
     def plans_for_many_tasks(self, keep: int) -> list[PlacementPlan]:
-        """Of each way to run the method: every assignment of few, else the greedy one and those that differ from it in one task at a time."""
+        """Search the assignments of each option, and return the cheapest plans overall."""
         priced: list[tuple[float, int, tuple[str, ...], dict[str, NodeProfile]]] = []
         for option_index, option in enumerate(self.options):
             if not self._data_tasks_fit(option):
@@ -330,7 +350,11 @@ class _PlanSearch:
     def _assignments_to_price(
         self, option: Requirements, prices: Mapping[tuple[str, ...], tuple[float, dict[str, NodeProfile]]]
     ) -> Iterator[dict[str, NodeProfile]]:
-        """Assignments worth a price. seen: assignments that have one; the search goes on from the best of them."""
+        """Yield all assignments if there are few, and otherwise those that a local search visits.
+
+        The search starts from the greedy assignment and moves one task at a time. The caller records each yielded
+        assignment in `prices`, and the search continues from the best of them until none improves.
+        """
         names = [task.task for task in self.tasks]
         if prod(len(self.candidates_by_task[name]) for name in names) <= MAX_EXACT_ASSIGNMENTS:
             yield from (
@@ -378,7 +402,7 @@ class _PlanSearch:
         return step_cost(option, self._profiles_by_role(assignment), self.links)
 
     def _profiles_by_role(self, assignment: Mapping[str, NodeProfile]) -> dict[str, Sequence[NodeProfile]]:
-        """places: of all free tasks, or of some, while others are not placed yet."""
+        """Return the nodes of each role. `assignment` may be partial."""
         profiles_by_role: dict[str, Sequence[NodeProfile]] = dict.fromkeys(self.data_roles, self.roster)
         for role in dict.fromkeys(task.role.name for task in self.tasks):
             profiles_by_role[role] = [
@@ -401,7 +425,7 @@ class _PlanSearch:
         )
 
     def _needed_bytes(self, option: Requirements, assignment: Mapping[str, NodeProfile], profile: NodeProfile) -> int:
-        """Bytes of the worker on a place with the free tasks that are to be there."""
+        """Return the memory of the job's worker on this node under the assignment."""
         needs = [
             option.memory.get(task.role.name, 0)
             for task in self.tasks
@@ -416,7 +440,7 @@ class _PlanSearch:
         return all(profile.memory_bytes is None or needed_bytes <= profile.memory_bytes for profile in self.roster)
 
     def _data_worker_need(self, option: Requirements) -> tuple[str, int]:
-        """(the data role that needs most, bytes of a worker with all data tasks of a slot)."""
+        """Return the data role that needs most memory, and the bytes of a worker with all data tasks of a slot."""
         role = max(self.data_roles, key=lambda role: option.memory.get(role, 0), default="")
         return role, worker_bytes(option.memory.get(role, 0) for role in self.data_roles)
 
@@ -448,7 +472,7 @@ class _PlanSearch:
         )
 
     def describe_shortage(self) -> str:
-        """Why nothing fits, with the numbers: '{task} needs 900 MB, largest free is 512 MB on pi-1'."""
+        """Explain why nothing fits, as in 'server needs 900 MB, largest free is 512 MB on pi-1'."""
         options = [option for option in self.options if self._data_tasks_fit(option)]
         if not options:
             role, needed_bytes = min(
@@ -484,7 +508,7 @@ ENERGY_UNITS: Final = {"idle_w": "W idle", "core_w": "W more while computing", "
 
 
 def _describe_assumed_energy(profiles: Sequence[NodeProfile]) -> tuple[str, ...]:
-    """Nodes with the same figure together."""
+    """List the assumed energy parameters, grouping the nodes that have the same value."""
     nodes: dict[str, list[str]] = {}
     for name, unit in ENERGY_UNITS.items():
         for profile in profiles:

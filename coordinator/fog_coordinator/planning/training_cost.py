@@ -1,11 +1,17 @@
-"""Cost of one training step on given nodes: seconds, joules, bytes. Pure arithmetic over Demands; everything here is modelled.
+"""Models the seconds, joules and bytes of one training step on given nodes, from a method's `Requirements`.
 
-    seconds = sum over phases of max over tasks (ops x overhead + FLOPs / FLOP/s  +  Saves  +  transfer)
-    transfer = latency + the fixed cost of a message at both ends + bytes / the slowest hop + one chunk / the faster hop of a relay (fog_common.wire.facts.LinkMatrix)
+A step consists of phases, in each of which one role computes, may write checkpoints, and may send to another role:
 
-Nodes on one machine share its cores, for ops and messages. A receiver of many takes their bytes one after another over its link.
-Tasks on one node exchange nothing over the network. Joules:
-idle power of every node that takes part over the whole step, busy power while it computes, and joules per byte at both ends.
+- A phase takes as long as the slowest task that is waited for: ops x overhead + FLOPs / speed + checkpoints + transfer.
+  An op is one call of a tensor computation.
+- A transfer takes the latency + the fixed cost of a message at both ends + bytes / the slowest hop's rate. A relayed
+  one adds one chunk / the faster hop's rate (see `fog_common.wire.facts.LinkMatrix`).
+- Energy is the idle power of every participating node over the whole step, plus busy power while it computes, plus
+  joules per byte at both ends.
+
+Nodes on one machine share its cores, for ops and for messages. A hub, a node that exchanges messages with many, moves
+their bytes one after another over its link. Tasks on one node do not use the network. In a `Phase`, `rates` means that
+it evaluates, `saves` counts checkpoints, `cast` means a broadcast, and `often` is how often it occurs.
 """
 
 from __future__ import annotations
@@ -23,21 +29,21 @@ from fog_learning.job.objectives import OBJECTIVES, Cost
 from fog_learning.job.sections import PlacementSection
 
 CHUNK_BYTES: Final = 256 * 1024
-"""Bytes of a chunk: a receiver has the first chunk before the sender has sent the last."""
+"""The size of a transfer's chunks. A relay forwards the first chunk before the sender has sent the last."""
 
 
 def objective_value(cost: Cost, placement: PlacementSection) -> float:
-    """The cost that placement minimises, in the unit of the job's objective."""
+    """Return the cost that placement minimises, in the unit of the job's objective."""
     return OBJECTIVES[placement.objective].price(cost, placement.weights)
 
 
 def links_of(profiles: Iterable[NodeProfile]) -> LinkMatrix:
-    """Links between the places, as their nodes announced them."""
+    """Return the links between these nodes, as they announced them."""
     return LinkMatrix.of(((profile.node, profile.facts) for profile in profiles), default=DEFAULT_LINK)
 
 
 def transfer_s(size: float, sender: NodeProfile, receiver: NodeProfile, links: LinkMatrix) -> float:
-    """Seconds from the sender's op to the receiver's machine, on links that nobody else uses."""
+    """Return the seconds that a message of `size` bytes takes from sender to receiver, on otherwise idle links."""
     link = links.between(sender.node, receiver.node)
     total_s = sender.message_end_s + receiver.message_end_s + link.latency_s + size / link.bytes_per_s
     return total_s if link.relay_bytes_per_s is None else total_s + min(size, CHUNK_BYTES) / link.relay_bytes_per_s
@@ -52,9 +58,10 @@ def compute_s(phase: Phase, profile: NodeProfile) -> float:
 
 
 def finish_times(work: Sequence[tuple[NodeProfile, float]], active_fraction: float = 1.0) -> list[float]:
-    """Seconds until each (place, processor seconds) is done, if all begin at once and those on one machine get equal shares of its cores.
+    """Return when each (node, CPU seconds) item finishes, if all start together and share their machine's cores
+    equally.
 
-    active: fraction of them that works in one round.
+    `active_fraction` is the fraction of them that works in any one round.
     """
     end_times = [seconds for _, seconds in work]
     machines: dict[str, list[int]] = {}
@@ -74,7 +81,10 @@ def finish_times(work: Sequence[tuple[NodeProfile, float]], active_fraction: flo
 def messaging_s(
     requirements: Requirements, profiles_by_role: Mapping[str, Sequence[NodeProfile]], links: LinkMatrix | None = None
 ) -> float:
-    """Seconds of a step with empty messages and no other work: the fixed costs of its messages, latency included. Arguments as of step_cost."""
+    """Return the seconds of a step with empty messages and no other work: its messaging overhead, including latency.
+
+    The arguments are those of `step_cost`.
+    """
     cycle = tuple(replace(phase, flops=0.0, steps=0.0, ops=0.0, bytes=0.0, saves=0.0) for phase in requirements.cycle)
     return step_cost(replace(requirements, cycle=cycle, round=(), beside=()), profiles_by_role, links).seconds
 
@@ -82,8 +92,13 @@ def messaging_s(
 def step_cost(
     requirements: Requirements, profiles_by_role: Mapping[str, Sequence[NodeProfile]], links: LinkMatrix | None = None
 ) -> Cost:
-    """where: role -> places of its tasks, any number of them; a role without a place costs nothing. links: between all places; None: as
-    their nodes announced them."""
+    """Return the modelled cost of one training step.
+
+    Args:
+        requirements: The phases of the method.
+        profiles_by_role: The nodes of each role's tasks. A role without nodes costs nothing.
+        links: The links between all those nodes. By default they are as the nodes announced them.
+    """
     accumulator = _CostAccumulator(
         requirements,
         profiles_by_role,
@@ -107,9 +122,10 @@ def step_cost(
 def _handling_s(
     hub: NodeProfile, others: Sequence[NodeProfile], active_fraction: float, is_broadcast: bool = False
 ) -> float:
-    """Fixed costs of one message between a hub and each other place: the hub's ends follow each other, the others' run side by side.
+    """Return the fixed cost of one message between a hub and each other node.
 
-    Half of an end is the acknowledgement, of which a cast gets one from each.
+    The hub handles its messages one after another, while the others work in parallel. Half of the cost at each end is
+    the acknowledgement, so a broadcast is sent once but still pays for an acknowledgement from every receiver.
     """
     return hub.message_end_s * ((1 + len(others)) / 2 if is_broadcast else active_fraction * len(others)) + min(
         finish_times([(profile, profile.message_end_s) for profile in others], active_fraction)
@@ -117,8 +133,11 @@ def _handling_s(
 
 
 def buffer_period(times: Sequence[float], size: int) -> float:
-    """Seconds between two full buffers of so many updates. A task that needs one of these times begins anew with a cycle, and so is in every
-    ceil(time / period)-th buffer."""
+    """Return the seconds that a buffer of `size` updates takes to fill, given each task's time for one update.
+
+    A task restarts only when a cycle begins, so it contributes to every ceil(time / period)-th buffer. The period is
+    found by bisection.
+    """
     low, high = 0.0, max(times)
     for _ in range(20 if high else 0):
         period = (low + high) / 2
@@ -129,7 +148,10 @@ def buffer_period(times: Sequence[float], size: int) -> float:
 
 
 def sampled_period(times: Sequence[float], size: int, concurrency: int) -> float:
-    """Seconds for so many updates if only `concurrency` tasks work at a time. Between two turns each task is idle for the same mean time."""
+    """Return the seconds for `size` updates if only `concurrency` tasks work at a time.
+
+    Every task is assumed to idle for the same mean time between two updates. That time is found by bisection.
+    """
     if concurrency >= len(times) or not any(times):
         return 0.0
     low, idle_s = 0.0, sum(times) / concurrency
@@ -160,7 +182,11 @@ class _CostAccumulator:
         }
 
     def add_phase(self, phase: Phase, fraction: float | None = None, concurrent_phases: Sequence[Phase] = ()) -> float:
-        """Seconds of one phase. share: of it that counts for a step. beside: work of other roles meanwhile."""
+        """Add a phase's energy and traffic to the totals, and return its seconds.
+
+        `fraction` is the part of the phase that counts towards one step. `concurrent_phases` is what other roles do
+        meanwhile.
+        """
         fraction = phase.often * (1.0 / self.requirements.steps if fraction is None else fraction)
         role_profiles = self.profiles_by_role.get(phase.role, ())
         if not role_profiles:
@@ -209,11 +235,14 @@ class _CostAccumulator:
         self.phase_seconds[name] = self.phase_seconds.get(name, 0.0) + seconds
 
     def _active_fraction(self, tasks: int) -> float:
-        """Part of a role's tasks that work in a cycle."""
+        """Return the fraction of a role's tasks that work in a cycle."""
         return min(1.0, (self.requirements.chosen or tasks) / tasks)
 
     def _quorum_time(self, times: Sequence[float]) -> float:
-        """When the fastest of them are done that are waited for. The k-th of m tasks drawn from n has the mean rank k (n + 1) / (m + 1)."""
+        """Return when enough of the tasks with these finishing times are done for the cycle to go on.
+
+        With sampling, the k-th fastest of m tasks drawn from n has the mean rank k (n + 1) / (m + 1).
+        """
         if not times:
             return 0.0
         participants = min(len(times), self.requirements.chosen or len(times))
@@ -233,7 +262,7 @@ class _CostAccumulator:
         others: Sequence[NodeProfile],
         fraction: float,
     ) -> float:
-        """When what the phase sends is there."""
+        """Return when the phase's messages have arrived at `others`, and account for their traffic."""
         if not others:
             return self._quorum_time(ready_times)
         size = phase.bytes
@@ -260,7 +289,7 @@ class _CostAccumulator:
         hub: NodeProfile,
         fraction: float,
     ) -> float:
-        """When all that one receiver waits for is there."""
+        """Return when `hub` has received all the messages that it waits for, and account for their traffic."""
         remote = [profile for profile in role_profiles if profile.node != hub.node]
         received_bytes, queued_s = self._hub_traffic(size, hub, [(profile.node, hub.node) for profile in remote])
         active_fraction = self._active_fraction(len(role_profiles))
@@ -277,7 +306,10 @@ class _CostAccumulator:
     def _hub_traffic(
         self, size: float, hub: NodeProfile, pairs: Sequence[tuple[str, str]], is_broadcast: bool = False
     ) -> tuple[float, float]:
-        """(bytes, seconds) at the hub's interfaces for `size` bytes of each pair, one after another; a cast passes the broker once for all."""
+        """Return the bytes and seconds at the hub's interfaces if each pair exchanges `size` bytes, one after another.
+
+        A broadcast goes to the broker only once for all receivers.
+        """
         direct = self.links.direct_links(pairs)
         relayed = len(pairs) - len(direct)
         broker_bytes = size * (min(1, relayed) if is_broadcast else relayed)

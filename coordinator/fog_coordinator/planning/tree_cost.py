@@ -1,7 +1,8 @@
-"""The modelled cost of one round over a tree of nodes. Pure.
+"""Models the cost of one training round over an aggregation tree. Does no I/O.
 
-A node with children heads a cluster, to which its own trainer belongs. The model goes down each hop, and an update comes back. Hops that share an
-interface of their head, or the uplink of a site, wait for each other. The round ends with the slowest way from the root to a trainer and back.
+A node with children heads a cluster, to which its own trainer belongs. The model goes down each hop, and an update
+comes back. Hops that share their head's network interface or a site's uplink queue behind each other. The round lasts
+as long as the slowest path from the root to a trainer and back.
 """
 
 from __future__ import annotations
@@ -29,19 +30,23 @@ from fog_learning.protocols.star.requirements import requirements
 from fog_learning.protocols.tree.mode_choice import DEFAULT_MODEL_BYTES, LinkCosts
 
 Parents = dict[str, str]
-"""Node -> the node above it; '' for the root. A node without data counts only if one with data is below it."""
+"""Maps each node to its parent, and the root to an empty string. A node without data counts only if a data node is
+below it.
+"""
 MAX_HOPS: Final = 4
-"""From a node to the root."""
+"""The maximum number of hops from a node to the root."""
 
 
 class RoundWork(Struct, frozen=True):
+    """The traffic and computation of one round, whatever the tree."""
+
     model_bytes: float
-    """Of one message, as the mean of both directions."""
+    """The size of one message, averaged over both directions."""
     training: Phase
     averaging: Phase
-    """For each update."""
+    """A head's work for each update."""
     evaluating: Phase
-    """At the root, beside the next round."""
+    """The root's evaluation, which overlaps with the next round."""
 
 
 class TreeHop(Struct, frozen=True):
@@ -51,9 +56,11 @@ class TreeHop(Struct, frozen=True):
     seconds: float
     joules: float
     shared_resources: tuple[tuple[str, float], ...]
-    """(interface or uplink, seconds for which one message occupies it)."""
+    """The CPU, interfaces and uplinks that it shares with other hops, each with the seconds that one message occupies
+    it.
+    """
     uplink_crossings: int = 0
-    """Uplinks that a message passes: two between nodes outside the cloud."""
+    """The number of uplinks that a message crosses. Through the broker, that is two unless one end is in the cloud."""
 
 
 class TreeCosts:
@@ -62,7 +69,10 @@ class TreeCosts:
     def __init__(
         self, work: RoundWork, profiles: Iterable[NodeProfile], roster: Sequence[str], assumed_links: LinkCosts
     ) -> None:
-        """places: of all nodes that a tree may have. roster: the node of each slot. assumed: for what nobody measures."""
+        """`profiles` covers every node that a tree may contain, and `roster` lists the node of each data slot.
+
+        `assumed_links` describes the links that nobody measures.
+        """
         self.work, self.profiles, self.assumed_links = (
             work,
             {profile.node: profile for profile in profiles},
@@ -71,7 +81,7 @@ class TreeCosts:
         self.training_s = {
             name: slots * compute_s(work.training, self.profiles[name]) for name, slots in Counter(roster).items()
         }
-        """Of each node with data."""
+        """The seconds that each data node trains in a round."""
         self._broker_links = LinkMatrix(
             {name: profile.effective_facts for name, profile in self.profiles.items()}, default=DEFAULT_LINK
         )
@@ -83,7 +93,7 @@ class TreeCosts:
             - sites_with_links
             - {UNKNOWN_NODE_FACTS.site, CLOUD_SITE}
         )
-        """Those that count as a local network behind one uplink."""
+        """The sites that are modelled as a local network behind one uplink, because their nodes declare no links."""
         self._hops: dict[tuple[str, str], TreeHop] = {}
 
     def hop(self, node: str, head: str) -> TreeHop:
@@ -132,7 +142,7 @@ class TreeCosts:
         )
 
     def pruned_tree(self, parents: Parents) -> Parents | None:
-        """Return the nodes that count, each after its parent; None for a cycle or too many hops."""
+        """Return the tree without unused nodes, each node after its parent, or None if it has a cycle or is too deep."""
         depths, tree = {"": -1}, {}
         for start in self.training_s:
             path, name = list[str](), start
@@ -146,7 +156,9 @@ class TreeCosts:
         return tree
 
     def cost(self, tree: Parents) -> tuple[Cost, float]:
-        """Return the cost of a tree from `pruned_tree`, and the mean seconds of its trainers' ways. Its bytes are those on uplinks."""
+        """Return the cost of a tree from `pruned_tree`, and its trainers' mean finishing time. Only uplink bytes are
+        counted.
+        """
         hops, load = {name: self.hop(name, head) for name, head in tree.items() if head}, defaultdict[str, float](float)
         for hop in hops.values():
             for resource, seconds in hop.shared_resources:
@@ -174,7 +186,10 @@ class TreeCosts:
 
 
 def round_work(file: JobFile, slots: int, block_reports: planner.BlockReports = ()) -> tuple[RoundWork, bool]:
-    """Return the work of a round, and whether the model is known. told: as of the planner."""
+    """Return the work of a round, and whether the model's size is known. If it is not, a default size is assumed.
+
+    `block_reports` is what a worker has measured of a custom model.
+    """
     try:
         spec = planner.model_spec_of(file, block_reports)
     except ConfigError:

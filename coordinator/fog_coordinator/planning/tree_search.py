@@ -1,4 +1,8 @@
-"""The cheapest tree that a bounded search finds: a star and greedy clusterings for the likely roots, improved by local search. Pure."""
+"""Searches for a cheap aggregation tree with bounded effort. Does no I/O.
+
+It starts from a star and from greedy clusterings for each likely root, then from random trees, and improves each by
+local search. A tree's price is its modelled cost under the job's objective.
+"""
 
 from __future__ import annotations
 
@@ -14,32 +18,35 @@ from fog_coordinator.planning.tree_cost import Parents, TreeCosts
 from fog_learning.job.sections import PlacementSection
 
 MAX_EFFORT: Final = 40_000
-"""Trees that are priced, times their nodes. It bounds the coordinator's time, whatever the fleet."""
+"""The budget of one search, roughly in trees priced times their nodes. It bounds the time for a fleet of any size."""
 MAX_START_ROOTS: Final = 8
-"""Nodes that the search tries as the root at its start; fewer in a large fleet."""
+"""The number of nodes that are tried as the root of a starting tree. A large fleet gets fewer."""
 RESTARTS: Final = 60
 SMOOTHING: Final = 0.3
-"""Weight of the mean way beside the slowest. By the slowest alone, no single move would help where two clusters are equally slow."""
+"""The weight of the trainers' mean time, added to that of the slowest.
+
+Judged by the slowest alone, no single move would help when two clusters are equally slow.
+"""
 
 
 class TreeSearch:
-    """One search, which ends when it has used up EFFORT."""
+    """A single search, which stops at the latest when it has used up MAX_EFFORT."""
 
     def __init__(
         self, costs: TreeCosts, placement: PlacementSection, roots: Sequence[str], heads: Collection[str]
     ) -> None:
-        """roots: nodes that may be the root, the likeliest first. heads: those that may head a cluster."""
+        """`roots` are the nodes that may be the root, likeliest first, and `heads` those that may head a cluster."""
         self._costs, self._placement, self._roots, self._heads = costs, placement, roots, set(heads)
         self._names = sorted(costs.profiles)
         self._effort_left = MAX_EFFORT
         self._tree_prices: dict[tuple[str | None, ...], float] = {}
         self._proposal_prices: dict[tuple[str | None, ...], float] = {}
-        """The price of each proposal as it was made, with its unused nodes. Most moves propose what another has proposed before."""
+        """The prices of trees before pruning. Most moves propose a tree that another move has proposed before."""
         self._visited: set[tuple[str | None, ...]] = set()
         self._best: tuple[tuple[float, float], Parents] = ((math.inf, 0.0), {})
 
     def best_tree(self, current: Parents | None = None) -> Parents:
-        """Return the tree, as `TreeCosts.pruned_tree` does. standing: the one in use, which wins among equals."""
+        """Return the best tree found, pruned by `TreeCosts.pruned_tree`. The `current` tree wins a tie."""
         starts = [self.star(next(iter(current))) | current] if current else []
         for root in self._roots[: max(1, min(MAX_START_ROOTS, MAX_EFFORT // 20 // len(self._names)))]:
             starts += [self.star(root), self._greedy_clusters(root, 0.0), self._greedy_clusters(root, 0.3)]
@@ -64,12 +71,12 @@ class TreeSearch:
         return dict.fromkeys(self._names, root) | {root: ""}
 
     def is_allowed(self, tree: Parents) -> bool:
-        """Whether the nodes of a tree from `TreeCosts.pruned_tree` may have their tasks."""
+        """Whether the root and the heads of a pruned tree are eligible for those tasks."""
         root = next(iter(tree))
         return root in self._roots and set(tree.values()) - {"", root} <= self._heads
 
     def _price(self, parents: Parents) -> float:
-        """Return the smoothed price, and note the tree if it is the best so far."""
+        """Return the smoothed price, and record the tree if it is the best so far."""
         self._effort_left -= 1 + len(parents) // 4
         key = tuple(map(parents.get, self._names))
         if key not in self._proposal_prices:
@@ -88,7 +95,10 @@ class TreeSearch:
         return self._tree_prices[key]
 
     def _greedy_clusters(self, root: str, min_rate_fraction: float) -> Parents:
-        """A greedy dominating set of the local links. share: of a node's fastest declared link, below which its others are left out."""
+        """Build clusters around a greedy dominating set of the graph of local links.
+
+        A node's declared links are ignored if they are slower than `min_rate_fraction` of its fastest.
+        """
         profiles, unclustered = self._costs.profiles, set(self._costs.training_s) - {root}
         sites: dict[str, set[str]] = {site: set() for site in self._costs.lan_sites}
         neighbours = {name: sites.get(profile.effective_facts.site, set()) for name, profile in profiles.items()}
@@ -111,6 +121,7 @@ class TreeSearch:
         return parents
 
     def _local_search(self, parents: Parents) -> None:
+        """Take every move that lowers the price, until none does, the tree was seen before, or the budget is spent."""
         if self._effort_left <= 0:
             return
         price, previous_price, names = self._price(parents), math.inf, Random(0).sample(self._names, len(self._names))
@@ -125,7 +136,7 @@ class TreeSearch:
                         parents, price = neighbour, new_price
 
     def _reroot(self, parents: Parents, root: str) -> Parents:
-        """The same links below another root."""
+        """Return the tree with the same edges and another root."""
         rerooted, child = dict(parents), ""
         for _ in parents:
             rerooted[root], child, root = child, root, parents[root]
@@ -134,7 +145,11 @@ class TreeSearch:
         return rerooted
 
     def _neighbouring_trees(self, parents: Parents, name: str) -> Iterator[Parents]:
-        """Dissolve the node's cluster; or put the node below another, with or without its members, in its place, or above it."""
+        """Yield the trees that are one move of node `name` away.
+
+        A move dissolves its cluster, puts it below another node with or without its members, swaps the two, or puts it
+        above the other.
+        """
         if not (parent := parents[name]):
             return
         inner_nodes, profiles = set(parents.values()), self._costs.profiles

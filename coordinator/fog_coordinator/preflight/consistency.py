@@ -1,4 +1,8 @@
-"""Facts that all workers of a job must share: the meaning of columns and labels, the scale, the public rows and the file with the first weights. Pure."""
+"""Checks that all workers of a job agree on the facts that they must share, and records those facts. Does no I/O.
+
+They are the meaning of columns and labels, the input scaling, the public data (`data.public`) and the initial weights.
+A layout is a digest of the names, shapes and types of a model's arrays.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ from fog_learning.job.sections import Data
 
 
 def consistency_problem(job: Job, node_table: NodeTable) -> str | None:
-    """Reason for which the job's ready workers cannot train together; None if they can."""
+    """Return why the job's ready workers cannot train together, or None if they can."""
     if "learner" in job.spec:
         return learners_mismatch(job, node_table)
     return (
@@ -38,7 +42,7 @@ def consistency_problem(job: Job, node_table: NodeTable) -> str | None:
 
 
 def fix_shared_facts(job: Job, node_table: NodeTable) -> None:
-    """Fix the shared facts that are not fixed yet, for all workers and those that join late."""
+    """Record in the job the shared facts that are still unset. They then bind all workers, including late joiners."""
     if "learner" in job.spec:
         agree_on_learner(job, node_table)
         return
@@ -66,9 +70,10 @@ def fix_shared_facts(job: Job, node_table: NodeTable) -> None:
 
 
 def raw_inputs(job: Job, sets: Mapping[str, Mapping[str, ExampleSummary]]) -> Inputs:
-    """The job's inputs without a vocabulary. sets: as of `example_sets`.
+    """Derive the model's inputs from the result of `example_sets`, before words are encoded by a vocabulary.
 
-    ConfigError as of inputs_of, and if no node tells of the job's `data.name`.
+    Raises:
+        ConfigError: `derive_model_inputs` fails, or no node reports the job's `data.name`.
     """
     data = _data_section(job)
     if "" not in sets:
@@ -78,13 +83,17 @@ def raw_inputs(job: Job, sets: Mapping[str, Mapping[str, ExampleSummary]]) -> In
 
 
 def _majority_layout(reported_layouts: Mapping[str, str], root: str) -> str:
-    """What most nodes say, so that a single one cannot make the result of another look wrong, nor its own right; the root's word breaks a tie."""
+    """Return the layout that most nodes report. The root's node breaks a tie.
+
+    Results are checked against it, so a single node must not be able to make a good result look wrong, or its own look
+    right.
+    """
     count = Counter(layout for layout in reported_layouts.values() if layout)
     return max(sorted(count), key=lambda layout: (count[layout], layout == reported_layouts.get(root)), default="")
 
 
 def flattened_column_warnings(job: Job, node_table: NodeTable) -> list[str]:
-    """Sentences about nodes on which the job's scale leaves a column without differences."""
+    """Return a warning for each node on which the job's scaling makes a column nearly constant."""
     if job.inputs is None:
         return []
     node_inputs = (
@@ -106,7 +115,7 @@ def flattened_column_warnings(job: Job, node_table: NodeTable) -> list[str]:
 
 
 def record_node_scales(job: Job, node_table: NodeTable, nodes: Iterable[str]) -> None:
-    """Note the scales of nodes that each have their own (data.scale: per_node), for the job's result."""
+    """Record each node's own input statistics (`data.scale: per_node`) for the job's result."""
     if job.inputs is not None and not job.inputs.shift:
         node_examples = (
             pair for examples in example_sets(job, node_table, nodes).values() for pair in examples.items()
@@ -117,7 +126,7 @@ def record_node_scales(job: Job, node_table: NodeTable, nodes: Iterable[str]) ->
 
 
 def late_worker_problem(job: Job, worker: WorkerState) -> str | None:
-    """Reason for which a worker that joined late cannot take part; None if it can. It may return with other files."""
+    """Return why a worker that joined late cannot take part, or None. A node may come back with different files."""
     if worker.phase != READY:  # it has not read its files yet
         return None
     if "learner" in job.spec:
@@ -156,7 +165,7 @@ def late_worker_problem(job: Job, worker: WorkerState) -> str | None:
 
 
 def _late_examples_problem(examples: ExampleSummary, inputs: Inputs) -> str | None:
-    """inputs: of the job."""
+    """Return how a late worker's examples differ from the job's `inputs`, or None if they match."""
     job_inputs = inputs.for_dataset(examples.data)
     if job_inputs is None:
         return f"its data set {examples.data} is not one that the job uses; restart its agent"
@@ -177,7 +186,7 @@ def _late_examples_problem(examples: ExampleSummary, inputs: Inputs) -> str | No
 
 
 def _examples_mismatch(job: Job, node_table: NodeTable) -> str | None:
-    """None if the nodes' examples of a data set have one form, and a scale for all of them is known."""
+    """Return a problem unless each data set's examples have one form on all nodes, and a common scaling can be derived."""
     sets = example_sets(job, node_table)
     for name, examples in sets.items():
         if reason := _shape_mismatch(name or _data_section(job).name, examples):
@@ -249,7 +258,9 @@ def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | 
 
 
 def _classes_mismatch(job: Job, node_table: NodeTable) -> str | None:
-    """None if the labels of all nodes mean the same. Each node numbers words by itself, so all need the same words."""
+    """Return a problem unless labels mean the same on all nodes. Each numbers its class names itself, so all need the
+    same.
+    """
     classes = {name: worker.classes for name, worker in workers_of(job, node_table).items() if worker.classes}
     outputs, meanings = (
         group_by_value({name: class_set.output_count for name, class_set in classes.items()}),
@@ -265,7 +276,7 @@ def _classes_mismatch(job: Job, node_table: NodeTable) -> str | None:
 
 
 def _public_data_mismatch(job: Job, node_table: NodeTable) -> str | None:
-    """None if all nodes with data have the same public rows."""
+    """Return a problem unless all data nodes have the same public rows."""
     digests = {
         name: worker.classes.public_data_digest
         for name, worker in workers_of(job, node_table).items()
@@ -279,7 +290,7 @@ def _public_data_mismatch(job: Job, node_table: NodeTable) -> str | None:
 
 
 def _weights_mismatch(job: Job, node_table: NodeTable) -> str | None:
-    """None if all nodes begin with the same weights."""
+    """Return a problem unless all nodes have the same initial weights."""
     digests = {name: worker.weights_digest for name, worker in workers_of(job, node_table).items()}
     files = group_by_value(digests)
     if len(files) < 2:
@@ -294,7 +305,9 @@ def _format_nodes_have(nodes: list[str]) -> str:
 
 
 def _describe_shape(examples: ExampleSummary | Inputs, *others: ExampleSummary | Inputs) -> str:
-    """'columns c, d besides the common ones', 'only the common columns', or 'shape (1, 28, 28)'."""
+    """Describe how `examples` differs from `others`, as in 'columns c, d besides the common ones' or 'shape (1, 28,
+    28)'.
+    """
     if not examples.features:
         return f"shape {examples.shape}"
     common = set(examples.features).intersection(*(other.features for other in others))
@@ -311,7 +324,7 @@ def _data_section(job: Job) -> Data:
 def example_sets(
     job: Job, node_table: NodeTable, nodes: Iterable[str] | None = None
 ) -> dict[str, dict[str, ExampleSummary]]:
-    """Data set, as ExampleSummary.data names it -> node -> its examples; those of the job's `data.name` come first."""
+    """Return the workers' example summaries by data set and node. The job's `data.name` comes first, under the key ""."""
     by_dataset: dict[str, dict[str, ExampleSummary]] = {
         data: {} for data in ("", *(view.data for view in _data_section(job).resolved_views.values() if view.data))
     }

@@ -1,4 +1,4 @@
-"""The strategy of a Flower app. Only the nodes can read it, so it joins the job's spec after their preflight (ADR 80). Pure."""
+"""Adds a Flower app's strategy to its job. Only the nodes can read the app, so this follows their preflight (ADR 80)."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def apply_flower_strategy(entry: JobEntry, node_table: NodeTable) -> str | None:
 
 
 def strategy_suffix(entry: JobEntry) -> str:
-    """Return the end of the line with which a job begins."""
+    """Return the words that name a Flower job's strategy in the log line of its start, or an empty string."""
     return (
         f", with the strategy {describe_strategy(entry.file)}"
         if entry.file.learner and entry.file.learner.flower
@@ -49,7 +49,7 @@ def strategy_suffix(entry: JobEntry) -> str:
 
 
 def _agreed_strategy(job: Job, node_table: NodeTable) -> FlowerStrategy | None:
-    """Nodes that do not run the app, and older ones, report none."""
+    """Return the strategy that the nodes agree on, if any. Nodes that do not run the app, and older ones, report none."""
     groups: list[tuple[FlowerStrategy, list[str]]] = []
     for name, worker in workers_of(job, node_table).items():
         if worker.examples is None or (strategy := worker.examples.flower) is UNSET:

@@ -1,6 +1,7 @@
-"""Whether a job leaves the frozen base of its module out of messages and checkpoints. Pure.
+"""Decides whether a job leaves its frozen base, the weights that are not trained, out of messages and checkpoints.
 
-The coordinator decides once, when the job begins, and records the base's digest in `Inputs.frozen`. A job without that digest sends whole models.
+The coordinator decides once, when the job starts, and records the base's digest in `Inputs.frozen`. A job without that
+digest sends full models. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -18,7 +19,11 @@ SAME_BASE_REMEDY = "write the initial weights with `fogctl models init` and name
 
 
 def agree_on_base(job: Job, node_table: NodeTable) -> str:
-    """Mark a job that is about to begin, if all its ready workers have the same frozen base. Returns a line for the job's log, or ''."""
+    """Record the frozen base of a job that is about to start, if all its ready workers have the same one.
+
+    Returns:
+        A line for the job's log, or an empty string if there is nothing to report.
+    """
     nodes: dict[str, list[str]] = {}
     for name, worker in workers_of(job, node_table).items():
         if worker.phase == READY:

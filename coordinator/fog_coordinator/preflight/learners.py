@@ -1,6 +1,8 @@
-"""What the workers of a job report of its Learner: the arrays and the frozen base on which they must agree, and its costs. Pure.
+"""Evaluates what workers report about a job's Learner, the user's own training code. Does no I/O.
 
-A worker that does not run the Learner has no layout, and reports none of this.
+They must agree on the shared arrays and on the frozen base (the weights that are not trained), and they report measured
+costs. The layout is a digest of the arrays' names, shapes and types. A worker that does not run the Learner has no
+layout, and reports none of this.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import JobFile
 
 DEFAULT_MODEL_COPIES: Final = 7
-"""Of the shared arrays in a worker, for a role that does not say how many it holds."""
+"""The number of copies of the shared arrays that a worker is assumed to hold, if its role does not say."""
 SAME_ARRAYS_REMEDY: Final = (
     "make initial_weights return the same names, shapes and dtypes on every node, whatever its data"
 )
@@ -47,6 +49,8 @@ _T = TypeVar("_T")
 
 
 class LearnerReport(NamedTuple):
+    """What one worker has found out about the Learner during preflight."""
+
     shared: SharedWeights
     base_digest: str
     costs: LearnerCosts
@@ -62,7 +66,7 @@ def _learner_workers(job: Job, node_table: NodeTable) -> dict[str, WorkerState]:
 
 
 def _reports(job: Job, node_table: NodeTable) -> dict[str, LearnerReport]:
-    """By node. Workers send these only until their tasks are live."""
+    """Return the reports by node. Workers send them only until their tasks are live."""
     return {
         name: LearnerReport(examples.shared, worker.weights_digest, examples.costs)
         for name, worker in _learner_workers(job, node_table).items()
@@ -74,7 +78,7 @@ def _reports(job: Job, node_table: NodeTable) -> dict[str, LearnerReport]:
 
 
 def _groups(values: Mapping[str, _T], key: Callable[[_T], Hashable]) -> list[list[str]]:
-    """The nodes by key, the largest group first."""
+    """Group the nodes by the key of their value, largest group first."""
     return sorted(group_by_value({name: key(value) for name, value in values.items()}), key=len, reverse=True)
 
 
@@ -108,12 +112,12 @@ def learners_mismatch(job: Job, node_table: NodeTable) -> str | None:
 
 
 def agree_on_learner(job: Job, node_table: NodeTable) -> None:
-    """Fix the shared arrays and the base as most nodes report them, and record their versions, unless these are fixed already."""
+    """Record the shared arrays and frozen base that most nodes report, and the library versions, unless already set."""
     job.versions = job.versions or _versions(job, node_table)
     if job.inputs is None and (reports := _reports(job, node_table)):
         majority = _majority_report(reports)
         _compare_declarations(job, node_table)
-        if job.initial_weights_digest not in ("", majority.base_digest):  # so far that of `retrain.model`
+        if job.initial_weights_digest not in ("", majority.base_digest):  # until now, the base of `retrain.model`
             for name in reports:
                 record_warnings(job, name, [BASE_MISMATCH_WARNING])
         job.inputs, job.layout, job.initial_weights_digest = (
@@ -121,14 +125,17 @@ def agree_on_learner(job: Job, node_table: NodeTable) -> None:
             majority.shared.layout,
             majority.base_digest,
         )
-    elif not job.layout and (workers := _learner_workers(job, node_table)):  # a job that the coordinator has taken over
+    elif not job.layout and (workers := _learner_workers(job, node_table)):  # a job recovered from its nodes
         job.layout, job.initial_weights_digest = mode(
             (worker.layout, worker.weights_digest) for worker in workers.values()
         )
 
 
 def _compare_declarations(job: Job, node_table: NodeTable) -> None:
-    """Warn of the nodes that declare something else than most. It is no error, since a Learner may use these names for another purpose."""
+    """Warn about nodes whose Learner declares other classes, features or media than the majority.
+
+    This is not an error, because a Learner may use those attribute names for another purpose.
+    """
     digests = {
         name: digest
         for name, worker in _learner_workers(job, node_table).items()
@@ -141,7 +148,7 @@ def _compare_declarations(job: Job, node_table: NodeTable) -> None:
 
 
 def _versions(job: Job, node_table: NodeTable) -> dict[str, str]:
-    """Return the versions on the nodes that train. Where they differ, all are listed, beginning with that of most nodes."""
+    """Return the library versions on the training nodes. Where they differ all are listed, the most common first."""
     counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for name in dict.fromkeys(job.roster):
         if (node := node_table.get(name)) is None:
@@ -177,7 +184,9 @@ def late_learner_problem(job: Job, worker: WorkerState) -> str | None:
 
 
 def learner_blocks(job: Job, file: JobFile, node_table: NodeTable) -> tuple[BlockReport, ...]:
-    """Return the Learner as a model of one block, for which the planner predicts the measured time of a round on the slowest node."""
+    """Describe the Learner to the planner as a model of one block, sized to match the slowest node's measured round
+    time.
+    """
     if not (reports := _reports(job, node_table)):
         return ()
     slowest = max(reports, key=lambda name: reports[name].costs.round_s)
@@ -196,9 +205,9 @@ def learner_blocks(job: Job, file: JobFile, node_table: NodeTable) -> tuple[Bloc
 
 
 def record_memory_needs(job: Job, file: JobFile, method: Method, node_table: NodeTable) -> str:
-    """Set the memory that each role needs, by which tasks move from now on, and return a line for the job's log.
+    """Set each role's memory need, which later moves of tasks rely on, and return a line for the job's log.
 
-    The median counts, so that one node's report cannot keep tasks off all others.
+    It uses the median of the reports, so that one node's report cannot keep tasks off all the others.
     """
     if not (reports := _reports(job, node_table)):
         return ""

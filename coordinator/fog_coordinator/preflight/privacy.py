@@ -1,4 +1,4 @@
-"""Why a private job cannot begin on the nodes that it was placed on. Pure."""
+"""Checks that a job with secure aggregation or differential privacy can start on its nodes. Does no I/O."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from fog_learning.protocols.secure.row_share import group_count, max_row_share, 
 
 
 def privacy_problems(job: Job, file: JobFile, node_table: NodeTable) -> list[str]:
-    """Also notes whether the nodes are simulated."""
+    """Return the reasons why the job cannot start. As a side effect, set `job.simulated` if any node is simulated."""
     kinds = {
         name: node.profile.privacy
         for name in sorted(job.participants())
@@ -37,7 +37,7 @@ def privacy_problems(job: Job, file: JobFile, node_table: NodeTable) -> list[str
 
 
 def aggregation_clusters(job: Job) -> dict[str, list[Assignment]]:
-    """Return the tasks with data by their head."""
+    """Group the data tasks by the task that aggregates their updates."""
     clusters: dict[str, list[Assignment]] = {}
     for assignment in job.assignments:
         if assignment.slot >= 0:
@@ -46,13 +46,17 @@ def aggregation_clusters(job: Job) -> dict[str, list[Assignment]]:
 
 
 def group_size(file: JobFile, nodes: int) -> int:
-    """Return the size of the largest group in a round of a cluster with so many nodes."""
+    """Return the size of the largest secure-aggregation group in a round of a cluster with `nodes` nodes."""
     members = nodes if file.participation is None else file.participation.sample_size(nodes)
     return ceil(members / group_count(members))
 
 
 def _row_share_refusals(job: Job, file: JobFile, node_table: NodeTable) -> Iterator[str]:
-    """Name the nodes whose policy would refuse even the most favourable group. Where the groups vary, a node decides in each round."""
+    """Yield a message for each node whose rows would exceed its `max_row_share` of a sum even in the most favourable
+    group.
+
+    Where groups vary between rounds, the node itself decides in each round.
+    """
     for cluster in aggregation_clusters(job).values():
         limits = {
             assignment.node: node.profile.max_row_share
@@ -71,7 +75,7 @@ def _row_share_refusals(job: Job, file: JobFile, node_table: NodeTable) -> Itera
 
 
 def _example_count(job: Job, assignment: Assignment, node_table: NodeTable) -> int:
-    """Return 0 until its worker is ready."""
+    """Return the number of rows in the task's slot, or 0 until its worker is ready."""
     node = node_table.get(assignment.node)
     examples = node.workers[job.id].examples if node is not None and wait_reason_of(job, node) is None else None
     return 0 if examples is None else examples.rows.get(assignment.slot, 0)

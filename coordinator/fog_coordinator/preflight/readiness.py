@@ -1,4 +1,7 @@
-"""Preflight of a placed job: nodes that have not answered yet, problems of those that have, and the decision to begin. Pure."""
+"""Decides whether a placed job can start: which nodes it still waits for, and what problems they report. Does no I/O.
+
+Preflight is the check of data, code and resources that each worker makes before the job starts.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ WaitReason = Literal[
     "absent",  # the node was never seen, is offline or drains
     "unheard",  # no heartbeat of the node came yet
     "start",  # the worker is not started yet
-    "anew",  # the worker has an earlier cut and starts anew
+    "anew",  # the worker is outdated (it has an earlier cut, for example) and is being restarted
     "refused",  # the worker cannot take part as it is: see its problems
     "worker",  # the worker is not ready, or does not fit the job: see its phase and problems
 ]
@@ -42,7 +45,7 @@ class PendingNode(Struct, frozen=True):
 
 
 def wait_reason_of(job: Job, node: Node) -> WaitReason | None:
-    """Why the job's worker on a node that is not offline cannot begin; None: it can."""
+    """Return why the job's worker on a node that is not offline cannot start yet, or None if it can."""
     worker = worker_of(job, node)
     if node.awaits_heartbeat:
         return "unheard"
@@ -56,7 +59,7 @@ def wait_reason_of(job: Job, node: Node) -> WaitReason | None:
 
 
 def preflight(job: Job, node_table: NodeTable) -> tuple[list[PendingNode], list[str]]:
-    """(nodes whose worker has not answered yet, problems of workers as lines for a person)."""
+    """Return the nodes whose workers have not answered yet, and the problems found so far as messages for the user."""
     pending: list[PendingNode] = []
     refusals: list[tuple[str, str]] = []
     for name in sorted(job.participants()):
@@ -78,7 +81,7 @@ def preflight(job: Job, node_table: NodeTable) -> tuple[list[PendingNode], list[
 
 
 def all_workers_failed_reason(job: Job, node_table: NodeTable) -> str | None:
-    """Why a running job cannot go on: the agents of all nodes with data have given its workers up. None while one of them has not."""
+    """Return why a running job cannot go on if the agents of all data nodes have given up on its workers, or else None."""
     reasons: list[tuple[str, str]] = []
     for assignment in job.assignments:
         if assignment.movable:
@@ -94,8 +97,11 @@ def all_workers_failed_reason(job: Job, node_table: NodeTable) -> str | None:
 def skippable_nodes(
     now: float, job: Job, file: JobFile, pending: Iterable[PendingNode], rules: Rules
 ) -> tuple[str, ...] | None:
-    """Nodes without which the job begins: with a quorum below 1, nodes that only own data, if they are absent or have not become ready for
-    long. None: the job waits."""
+    """Return the pending nodes that the job may start without, or None if it must keep waiting.
+
+    A node can be skipped if it only holds data, and is absent or has not become ready within `rules.prepare_s`. The
+    job's quorum must be below 1, and the remaining nodes must reach it.
+    """
     absent = list(pending)
     names = {item.node for item in absent}
     if not names:

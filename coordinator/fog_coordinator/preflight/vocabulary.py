@@ -1,4 +1,8 @@
-"""The vocabulary of a job whose tables hold words, and the layout of a model whose width follows from it (ADR 60). Pure."""
+"""Merges the nodes' vocabularies for tables with categorical (word) columns (ADR 60). Does no I/O.
+
+The vocabulary decides the width of the model's input, and so its layout: the digest of its arrays' names, shapes and
+types.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,13 @@ from fog_learning.models import resolve_model
 
 
 def encoded_inputs(job: Job, node_table: NodeTable, keys: IdentityKeys | None) -> Inputs | None:
-    """Make the inputs of a job whose preflight has passed; None if its columns are plain numbers. ConfigError if it has no usable vocabulary."""
+    """Return the encoded inputs of a job that has passed preflight, or None if its columns are plain numbers.
+
+    `keys` decrypt the vocabularies of a sealed (end-to-end encrypted) job.
+
+    Raises:
+        ConfigError: The job has no usable vocabulary.
+    """
     sets = example_sets(job, node_table)
     examples_by_node = sets.get("", {})
     if not any(examples.columns for examples in examples_by_node.values()):
@@ -45,7 +55,7 @@ def _node_vocabulary(job: Job, node: str, examples: ExampleSummary, keys: Identi
 
 
 def recompute_layout(entry: JobEntry) -> None:
-    """Replace the layout that the workers have told, which is that of a model as wide as a raw row."""
+    """Recompute the job's layout for the encoded inputs. The workers reported that of a model as wide as a raw row."""
     job, file = entry.job, entry.file
     if not (encoding_changes_shape(job.inputs) and entry.method.gives_model):
         return
@@ -53,7 +63,7 @@ def recompute_layout(entry: JobEntry) -> None:
         shapes = resolve_model(
             with_encoded_input_shape(file.model, job.inputs), None, job.classes.output_count if job.classes else None
         ).parameter_shapes()
-    except ConfigError:  # a job was taken over before any worker had told its classes
+    except ConfigError:  # the job was recovered from its nodes before any worker had reported its classes
         job.layout = ""
         return
     job.layout = shared_layout(

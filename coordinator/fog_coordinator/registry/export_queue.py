@@ -1,4 +1,8 @@
-"""The queue of the coordinator's child process, which exports and checks models: one at a time, and in the journal until it is done. Pure."""
+"""The queue of model checks, which a child process of the coordinator runs one at a time. Does no I/O.
+
+A check exports a version to ONNX, or validates a pushed file or an export that a node made. It stays in the journal
+until it is done, so it survives a restart.
+"""
 
 from __future__ import annotations
 
@@ -14,18 +18,20 @@ from fog_common.wire.serving.deployment import Export
 from fog_coordinator.state.effects import CheckModel, EffectQueue, JournalRow, JournalTables
 
 RETRY_S: Final = 5.0
-"""Time for which a failure of this machine is the answer; then a new wish starts a new attempt."""
+"""How long a failure of this machine is remembered. A request after that starts a new attempt."""
 MAX_REMEMBERED_FAILURES: Final = 100
 
 
 class CheckOutcome(Struct, frozen=True):
+    """The result of a check."""
+
     check: CheckModel
     verdict: Literal["sound", "broken", "unknown"]
-    """unknown: this machine could not do it, for lack of a package, of disk or of time."""
+    """"sound" means valid. "unknown" means that this machine lacked a package, disk space or time for the check."""
     export: Export | None = None
-    """None also for the sound result of a user's own module."""
+    """The export, if any. A valid result of a user's custom module has none."""
     card: ModelCard | None = None
-    """Of a pushed result."""
+    """The model card, if the file was a pushed training result."""
     reason: str = ""
 
 
@@ -38,7 +44,8 @@ class CheckQueue:
             int(key[0]): msgspec.json.decode(body, type=CheckModel) for key, body in tables.get("checks", [])
         }
         self._failures: dict[tuple[str, int, str], tuple[str, float]] = {}
-        """CheckModel.subject -> (reason, time until which it holds). Not in the journal: another installation may succeed."""
+        """By `CheckModel.subject`, the reason and when it expires. Not journalled, as another installation may succeed.
+        """
         self._started = False
 
     def __iter__(self) -> Iterator[CheckModel]:
@@ -52,11 +59,11 @@ class CheckQueue:
         return any((other.subject, other.claimed_export) == (check.subject, check.claimed_export) for other in self)
 
     def recent_failure(self, check: CheckModel) -> str | None:
-        """Why the same check has just failed; None if it has not."""
+        """Return why the same check failed recently, or None if it did not."""
         return self._failures.get(check.subject, (None, 0.0))[0]
 
     def add(self, check: CheckModel) -> None:
-        """A check that waits already is not added again."""
+        """Queue a check, unless it is queued already."""
         if self.has(check):
             return
         number = max(self._checks, default=0) + 1
@@ -64,7 +71,7 @@ class CheckQueue:
         self._effects.write(JournalRow("checks", (number,), msgspec.json.encode(check)))
 
     def finish(self, now: float, outcome: CheckOutcome) -> None:
-        """The running check has ended."""
+        """Remove the running check from the queue, and remember its reason if it failed."""
         number = next(iter(self._checks))
         check = self._checks.pop(number)
         self._started = False
@@ -79,7 +86,9 @@ class CheckQueue:
                 del self._failures[next(iter(self._failures))]
 
     def start_next(self) -> None:
-        """Run the first check, unless it runs. Call it between events, because an effect ends the journal's transaction."""
+        """Start the first check unless it is running. Call this between events, as an effect ends the journal's
+        transaction.
+        """
         if self._checks and not self._started:
             self._started = True
             self._effects.emit(next(iter(self)))

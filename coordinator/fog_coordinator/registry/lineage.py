@@ -1,7 +1,8 @@
-"""The versions from which a model descends, and what they have spent of the nodes' privacy. Pure.
+"""Traces a model's ancestors, and adds up the privacy budget that their training has spent. Does no I/O.
 
-A job gets the account of its ancestors when it is submitted, and its result's card carries that on with the job's own part. So the account
-outlives the ancestors. Only behind versions of older releases, which have none, is the registry searched further.
+That total is called an account. A job inherits its ancestors' account when it is submitted, and the model card of its
+result stores it together with the job's own spending. So the account survives when ancestors are deleted. The registry
+is searched further back only for versions from older releases, which have no account.
 """
 
 from __future__ import annotations
@@ -26,11 +27,15 @@ class _Parent(NamedTuple):
     reference: str
     """`NAME:N`, or the name of a file on the nodes."""
     file: Any = None
-    """As the spec has it. A pushed card may name a version of another fleet, which only its file tells from ours."""
+    """The file as the job's spec has it. A pushed card may name a version of another fleet, and only the file reveals
+    that.
+    """
 
 
 def inherited_account(spec: Mapping[str, Any], models: ModelRegistry) -> LineageAccount | UnsetType:
-    """Sum up the ancestors of a submitted job. Return UNSET if it begins with random weights, or with a model of Hugging Face."""
+    """Return the combined account of a job's ancestors, or UNSET if it starts from random weights or a Hugging Face
+    model.
+    """
     accounts: list[LineageAccount] = []
     parents, counted = deque(_parents(spec)), set[str]()
     while parents:
@@ -45,7 +50,7 @@ def inherited_account(spec: Mapping[str, Any], models: ModelRegistry) -> Lineage
             card, grandparents = version.card, list(_parents(_spec_of(version)))
             counted.add(version.ref)
             accounts.append(card.lineage or single_job_account(card.privacy))
-            if card.lineage:  # it includes these, which a loop's job may name again in each cycle
+            if card.lineage:  # it covers the grandparents, which a retraining job may name again in each cycle
                 counted.update(
                     found.ref
                     for grandparent in grandparents
@@ -61,7 +66,9 @@ def inherited_account(spec: Mapping[str, Any], models: ModelRegistry) -> Lineage
 
 
 def version_privacy(version: ModelVersion, models: ModelRegistry) -> JobPrivacy | UnsetType:
-    """Return the privacy in a version's card. That of an older release gets its lineage as far as the registry still knows it."""
+    """Return the privacy spending on a version's card. For an older release's card, add what the registry knows of its
+    lineage.
+    """
     if (card := version.card) is None or not card.privacy:
         return UNSET
     if card.lineage or not (inherited := inherited_account(_spec_of(version), models)):
@@ -78,13 +85,13 @@ def with_version_privacy(version: ModelVersion, models: ModelRegistry) -> ModelV
 
 
 def _spec_of(version: ModelVersion) -> dict[str, Any]:
-    """Return the keys of its job that name parents."""
+    """Rebuild the keys of the version's job spec that name its parents."""
     assert version.card is not None
     return {"retrain": {"model": version.parent}, "model": version.card.model, "learner": version.card.learner}
 
 
 def _parents(spec: Mapping[str, Any]) -> Iterator[_Parent]:
-    """The version that is retrained comes first. The card of a pushed file may hold anything."""
+    """Yield the parents that a spec names, the retrained version first. A pushed card may hold values of any type."""
     retrain, model, learner = (spec.get(key) or {} for key in ("retrain", "model", "learner"))
     if retrain.get("model"):
         yield _Parent(retrain["model"], retrain.get("source"))

@@ -1,4 +1,4 @@
-"""The description of a job's model, which its result carries. Pure."""
+"""Builds the model card: the description of a job's model that is stored with its result. Does no I/O."""
 
 from __future__ import annotations
 
@@ -21,7 +21,13 @@ from fog_learning.job.views import FULL_VIEW
 
 
 def build_model_card(entry: JobEntry, kept_round: int = 0, final_records: Iterable[RoundRecord] = ()) -> ModelCard:
-    """Of a job that has begun. kept: the earlier round whose model it describes; 0: the last one. last: rounds that its history lacks so far."""
+    """Build the model card of a job that has started.
+
+    Args:
+        entry: The job.
+        kept_round: The earlier round whose model is described, or 0 for the last round.
+        final_records: The records of rounds that are not in the job's history yet.
+    """
     job, file, final_records = entry.job, entry.file, tuple(final_records)
     sources = _source_inputs(entry) if entry.method.branches else {}
     class_names = (
@@ -50,7 +56,7 @@ def build_model_card(entry: JobEntry, kept_round: int = 0, final_records: Iterab
 
 
 def _anomaly_threshold(entry: JobEntry, kept_round: int, final_records: Iterable[RoundRecord]) -> Threshold | UnsetType:
-    """That of the newest evaluated round up to the model's own."""
+    """Return the threshold from the newest evaluated round that is not later than the model's own."""
     records = {
         record.round: record for record in (*(item.record for item in entry.history.rounds.values()), *final_records)
     }
@@ -64,7 +70,7 @@ def _anomaly_threshold(entry: JobEntry, kept_round: int, final_records: Iterable
 
 
 def _source_inputs(entry: JobEntry) -> dict[str, SourceInputs]:
-    """By the names of the job's views, or by their slots."""
+    """Describe the input of each data source of a multi-branch model, keyed by its data view's name or by its slot."""
     nodes = entry.job.roster
     views = entry.file.data.resolved_views or {f"source-{slot}": FULL_VIEW for slot in range(len(nodes))}
     return {

@@ -1,4 +1,7 @@
-"""The projects and base weights that jobs and results need. The coordinator keeps these files and never opens them (ADR 31). Pure."""
+"""Tracks which projects (archives of a user's code) and base weights (pretrained files) jobs and results need.
+
+The coordinator stores these files and never opens them (ADR 31). This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from fog_learning.job.pretrained import is_pretrained
 
 
 def check_files(spec: Mapping[str, Any], files: StoredFiles) -> None:
-    """Raise ConfigError unless the projects and the base weights of a new job are here."""
+    """Raise ConfigError unless the coordinator has the projects and the base weights of a new job."""
     for section, project in job_projects(spec).items():
         if project.shipped is not None and not files.has(project.shipped.file):
             raise ConfigError(
@@ -30,7 +33,10 @@ def check_files(spec: Mapping[str, Any], files: StoredFiles) -> None:
 
 
 def project_digests(job_table: JobTable, models: ModelRegistry) -> Iterator[str]:
-    """List the archives that stay: those of results and their exports, and of jobs until they are removed, so that a second try uploads nothing."""
+    """Yield the digests of the project archives that must be kept.
+
+    Results and their exports keep theirs. So does a job until it is removed, so that a retry uploads nothing.
+    """
     export_specs = ({"learner": section} for version in models for section in (version.exported_with or {}).values())
     specs = (*(job.spec for job in job_table.jobs), *export_specs)
     projects = (
@@ -68,5 +74,5 @@ def _result_learner_files(version: ModelVersion) -> LearnerFiles:
 def _job_projects_or_empty(spec: Mapping[str, Any]) -> dict[str, LearnerFiles]:
     try:
         return job_projects(spec)
-    except ConfigError:  # the card of a pushed file, or a job that a node has brought back, may hold anything
+    except ConfigError:  # the card of a pushed file, or a job recovered from a node, may be malformed
         return {}

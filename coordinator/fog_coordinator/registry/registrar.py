@@ -1,4 +1,4 @@
-"""How versions and exports enter the registry, and when old versions leave it. Pure."""
+"""Decides how versions and exports enter the model registry, and when old versions are removed. Does no I/O."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.registry_model import registered_model
 
 ADOPTION_GRACE_S: Final = 300.0
-"""Time after a start in which the versions from before it stay: nodes may still bring a job that the journal lacks, and that serves one."""
+"""How long after a restart the existing versions are safe from pruning.
+
+Nodes may still report a job that the journal has lost, and that serves one of them.
+"""
 DATA_KEYS: Final = (
     "name",
     "label",
@@ -49,7 +52,7 @@ DATA_KEYS: Final = (
     "windows",
     "image",
 )
-"""See ModelVersion.data_keys."""
+"""The keys of a job's `data` section that are stored in `ModelVersion.data_keys`."""
 
 
 class Registrar:
@@ -68,18 +71,21 @@ class Registrar:
         keep_versions: int | None,
         on_export: Callable[[float], None],
     ) -> None:
-        """keep: see Rules.keep; None keeps all versions. on_export: called with the time when an export was made or has failed."""
+        """`keep_versions` is the number of versions to keep per name and operator (`Rules.keep`), or None for all.
+
+        `on_export` is called with the current time whenever an export succeeds or fails.
+        """
         self._models, self._job_table, self._nodes, self._files = models, job_table, nodes, files
         self._audit, self._operators, self._effects = audit, operators, effects
         self._keep_versions, self._on_export = keep_versions, on_export
         self._protected_refs = {version.ref for version in models}
         self._protected_until: float | None = None
         files.claims.append(self._needed_digests)
-        for job in job_table.jobs:  # those of older releases have no account
+        for job in job_table.jobs:  # jobs of older releases have no record of inherited privacy spending
             job.inherited_privacy = job.inherited_privacy or inherited_account(job.spec, models)
 
     def add(self, now: float, version: ModelVersion) -> ModelVersion:
-        """Give a version its number, and remove those that it pushes out."""
+        """Register a version under the next number, and prune the old versions beyond the limit."""
         served = [
             number for job in self._job_table.jobs for name, number in job.model_versions() if name == version.name
         ]
@@ -89,7 +95,10 @@ class Registrar:
         return version
 
     def on_result(self, now: float, entry: JobEntry, files: ResultFiles) -> None:
-        """The files are stored. No effect is emitted, so that the rows share one transaction with the end of the job."""
+        """Register a job's result, whose files are stored already.
+
+        It emits no effect, so that its journal rows are in the same transaction as the end of the job.
+        """
         job = entry.job
         if files.model is not None:
             version = self.add(
@@ -111,10 +120,10 @@ class Registrar:
                 self._accept_export(exported, export, entry)
 
     def on_checked(self, now: float, outcome: CheckOutcome) -> None:
-        """The child process has ended."""
+        """Apply the outcome of the child process that has checked a pushed file or an export."""
         check = outcome.check
         if check != self._models.checks.running:
-            return  # a core before this one has asked for it
+            return  # the check was requested by an earlier instance of the coordinator's core
         if outcome.export is not None and not all(map(self._files.has, files_of(outcome.export))):
             outcome = CheckOutcome(
                 check,
@@ -140,11 +149,12 @@ class Registrar:
         return next((version.provenance for version in self._models if version.source == section.pinned.file), UNSET)
 
     def _accept_export(self, version: ModelVersion, export: Export, entry: JobEntry) -> None:
+        """Queue a check of an export that a node made, if the job's user may change the version."""
         user = entry.job.user
         if export.precision == "float32" and not needs_torch(version) and export.exit_table is None:
             self._models.export(
                 version, "float32"
-            )  # the coordinator can write this one, so it takes no node's word for it
+            )  # the coordinator can make this export itself, so it does not trust the node's
         elif not self._operators.may_change(user, version.user):
             self._models.set_export(version, export.precision, f"operator {user!r} may export its own versions only")
         else:
@@ -166,7 +176,10 @@ class Registrar:
             self._audit.record_refusal(now, check.user, PushModel.command, check.name, outcome.reason)
 
     def _prune(self, now: float, newest: ModelVersion, keep_versions: int) -> None:
-        """Each operator's versions count apart, or one could delete those of another by pushing."""
+        """Remove old versions that are neither tagged nor in use.
+
+        Each operator's versions are counted separately. Otherwise one could delete another's by pushing.
+        """
         uses = model_uses(self._job_table, self._nodes, self._models)
         user_versions = [version for version in self._models.versions(newest.name) if version.user == newest.user]
         for version in user_versions[:-keep_versions]:
@@ -177,7 +190,7 @@ class Registrar:
                 )
 
     def _needed_digests(self) -> Iterator[str]:
-        """Of the files that must stay. A record that cannot be read may name any file."""
+        """Yield the digests of the files that must be kept. An unreadable record could name any file, so it keeps all."""
         if self._models.unreadable:
             yield from self._files.store.names()
         yield from (file.digest for version in self._models for file in version.files)
@@ -197,7 +210,7 @@ class Registrar:
 
 
 def _card_for_export(version: ModelVersion, entry: JobEntry) -> ModelCard | None:
-    """The version's card, with the Learner that this job has run."""
+    """Return the version's model card, with the Learner that this export job ran."""
     requested = registered_model(entry.file)
     if version.card is None or requested is None or requested.card is None:
         return version.card

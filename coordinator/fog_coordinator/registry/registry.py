@@ -1,4 +1,7 @@
-"""The model registry: versions by name and number, their tags and their exports. Pure."""
+"""The model registry: versions by name and number, with their tags and exports. Does no I/O.
+
+An export is a version converted to ONNX files of one precision.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +23,15 @@ from fog_coordinator.state.effects import CheckModel, EffectQueue, JournalTables
 from fog_learning.models import MODELS, needs_torch_to_export
 
 MAX_TOMBSTONES: Final = 100
-"""Records of removed versions that a name keeps, so that an older journal does not bring them back."""
+"""The number of removed versions remembered per name, so that an older journal does not bring them back."""
 
 
 class MissingExport(Struct, frozen=True):
-    """Why a version lacks an export, and what to do, for a person."""
+    """Tells the user why a version lacks an export, and what to do about it."""
 
     reason: str
     pending: bool = False
-    """It is being written or checked; jobs are looked at again when that ends."""
+    """Whether the export is being written or checked. Waiting jobs are reconsidered when that ends."""
 
 
 def module_only_message(version: ModelVersion) -> str:
@@ -42,7 +45,7 @@ def weights_only_message(version: ModelVersion) -> str:
 
 
 def needs_torch(version: ModelVersion) -> bool:
-    """Whether only a node can export it."""
+    """Whether exporting the version needs torch or the user's code, so that only a node can do it."""
     return version.card is not None and (needs_torch_to_export(version.card.model) or version.card.learner is not UNSET)
 
 
@@ -58,7 +61,9 @@ class ModelRegistry:
         self.checks = CheckQueue(tables, effects)
         self._records: dict[str, dict[int, VersionRecord]] = {}
         self.unreadable: dict[tuple[str, int], FormatError | None] = {}
-        """(name, number) of versions whose record has an unknown format version (the error) or is damaged (None); it is left as it is."""
+        """The unreadable records by (name, number): the error for an unknown format, None for damage. They are left
+        untouched.
+        """
         for name, number, record, copies_differ in load_records(tables):
             self._records.setdefault(name, {})[number] = (
                 record if isinstance(record, VersionRecord) else VersionRecord(0, None)
@@ -72,7 +77,7 @@ class ModelRegistry:
         return (version for name in self._records for version in self.versions(name))
 
     def versions(self, name: str) -> list[ModelVersion]:
-        """The oldest first."""
+        """Return the versions of a model, oldest first."""
         return [record.version for record in self._records.get(name, {}).values() if record.version is not None]
 
     def get(self, name: str, number: int) -> ModelVersion | None:
@@ -87,7 +92,7 @@ class ModelRegistry:
         )
 
     def resolve(self, reference: str) -> ModelVersion:
-        """The version that `NAME[:N|:TAG]` names now. ConfigError, which says what there is."""
+        """Return the version that `NAME[:N|:TAG]` names now, or raise a ConfigError that lists what exists."""
         name, selector = split_reference(reference)
         versions = self.versions(name)
         is_unknown_tag = (
@@ -121,7 +126,7 @@ class ModelRegistry:
         )
 
     def export(self, version: ModelVersion, precision: Precision, start: bool = True) -> Export | MissingExport:
-        """The version's export, or why there is none. start: float32 is written if nobody has wanted it before."""
+        """Return the version's export, or why there is none. With `start`, a missing float32 export is queued."""
         if precision in version.exports:
             return version.exports[precision]
         pending = MissingExport(f"the coordinator is preparing the {precision} export of {version.ref}", pending=True)
@@ -145,13 +150,13 @@ class ModelRegistry:
         return pending
 
     def pending_exports(self, version: ModelVersion) -> tuple[Precision, ...]:
-        """Its exports that are being written or checked."""
+        """Return the precisions of the version's exports that are being written or checked."""
         return tuple(
             check.precision for check in self.checks if (check.name, check.number) == (version.name, version.number)
         )
 
     def problems(self) -> list[str]:
-        """For a person."""
+        """Return a message for the user about each unreadable record."""
         return [
             f"{self._unreadable_reason(*key)}; until then no stored file is deleted" for key in sorted(self.unreadable)
         ]
@@ -159,7 +164,7 @@ class ModelRegistry:
     # -- changes -----------------------------------------------------------------------------
 
     def add(self, version: ModelVersion, after: int = 0) -> ModelVersion:
-        """The version with the next number of its name. after: a number that is known to be taken."""
+        """Store the version under the next number of its name, and return it. The number is greater than `after`."""
         version = replace(version, number=max(self._last_number(version.name), after) + 1)
         if version.module is not None:
             version = replace(version, module=replace(version.module, version=version.number))
@@ -172,7 +177,11 @@ class ModelRegistry:
     def set_export(
         self, version: ModelVersion, precision: Precision, outcome: Export | str, card: ModelCard | None = None
     ) -> None:
-        """outcome: an export that has been checked, or why the attempt has failed; an earlier export then stays. card: with which it was made."""
+        """Record a checked export or, if `outcome` is a string, why the attempt failed. A failure keeps any earlier
+        export.
+
+        `card` is the model card with which the export was made.
+        """
         if isinstance(outcome, str):
             version = replace(version, failed={**version.failed, precision: outcome})
         else:
@@ -187,7 +196,11 @@ class ModelRegistry:
         self._write_record(version.name, version.number, version)
 
     def remove(self, name: str, number: int) -> None:
-        """Its files go once nothing else names them. FormatError for a record of an unknown format version."""
+        """Remove a version. Its files are deleted once nothing else refers to them.
+
+        Raises:
+            FormatError: Its record has an unknown format version.
+        """
         if self.unreadable.get((name, number)) is not None:
             raise FormatError(self._unreadable_reason(name, number))
         for old in [other for other in self._records[name] if self.was_removed(name, other)][:-MAX_TOMBSTONES]:

@@ -1,4 +1,4 @@
-"""The part of a job's result that goes into the store of files. Pure."""
+"""Picks out the parts of a job's result that go into the coordinator's file store. Does no I/O."""
 
 from __future__ import annotations
 
@@ -17,15 +17,17 @@ from fog_common.wire.serving.deployment import Export, StoredFile
 from fog_learning.core.method import EXPORTS, Method
 
 MAX_DESCRIPTION_BYTES: Final = 4_000_000
-"""Of the JSON that describes a card or exports."""
+"""The maximum size of the JSON that describes a model card or a list of exports."""
 
 
 class ResultFiles(Struct, frozen=True):
+    """The files of one result: a trained model, ONNX exports, or the nodes' personalised models."""
+
     model: StoredFile | None = None
     exports: tuple[Export, ...] = ()
-    """As the node describes them; not checked yet."""
+    """The exports as the node describes them. They have not been checked yet."""
     personalised: dict[int, Blob | MissingModelReason] = field(default={}, name="own")
-    """Slot -> its node's own model, or why it has none."""
+    """For each data slot, its node's personalised model or the reason why it has none."""
 
     @property
     def digests(self) -> list[str]:
@@ -38,7 +40,17 @@ class ResultFiles(Struct, frozen=True):
 
 
 def result_files(method: Method, result: Result, weights: str, contents: Mapping[str, memoryview]) -> ResultFiles:
-    """weights: digest of the result's model, or ''. contents: digest -> bytes that came with it. WireError if the result is to be refused."""
+    """Return the files to store from a job's result.
+
+    Args:
+        method: The job's method.
+        result: The result as the node sent it.
+        weights: The digest of the result's model, or an empty string.
+        contents: The bytes that came with the result, by digest.
+
+    Raises:
+        WireError: The result is malformed, and must be refused.
+    """
     if any(blob.digest.startswith("~") for blob in result.refs.values()):
         raise WireError("one of its files has no digest")
     if result.reason:

@@ -1,4 +1,7 @@
-"""Shipped modules in the registry. The coordinator neither reads their code nor judges their signatures: the nodes do (ADR 31). Pure."""
+"""Looks up shipped modules: users' model code that is pushed to the registry and sent to the nodes. Does no I/O.
+
+The coordinator neither reads the code nor verifies its signatures. The nodes do that (ADR 31).
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from fog_coordinator.registry.registry import ModelRegistry
 
 
 def resolve_module(models: ModelRegistry, reference: str) -> ShippedModule:
-    """The module that `NAME[:N|:TAG]` names now. ConfigError if there is none."""
+    """Return the module that `NAME[:N|:TAG]` names now, or raise ConfigError."""
     try:
         version = models.resolve(reference)
     except ConfigError as error:
@@ -19,7 +22,7 @@ def resolve_module(models: ModelRegistry, reference: str) -> ShippedModule:
 
 
 def find_registered_module(models: ModelRegistry, requested: ShippedModule) -> ShippedModule:
-    """The newest module of that name with the same code, which may have been signed again. ConfigError if there is none."""
+    """Return the newest module with the same name and code, which may have been re-signed, or raise ConfigError."""
     for version in reversed(models.versions(requested.name)):
         if version.module is not None and version.module.code_identity == requested.code_identity:
             return version.module
@@ -29,7 +32,7 @@ def find_registered_module(models: ModelRegistry, requested: ShippedModule) -> S
 
 
 def check_model_name(models: ModelRegistry, name: str) -> None:
-    """ConfigError if a trained model would become a version of a module: `NAME` would then mean now one, now the other."""
+    """Raise ConfigError if `name` belongs to a module. A trained model of the same name would make it ambiguous."""
     if any(version.module is not None for version in models.versions(name)):
         raise ConfigError(
             f"name: {name!r} is a module in the registry, and a trained model needs a name of its own; choose another (--name)"

@@ -1,6 +1,7 @@
-"""The journal's record of a version. A live coordinator keeps a copy of each beside the files, so that they outlive the journal. Pure.
+"""Encodes and loads the journal's records of model versions. Does no I/O.
 
-Format version 1 had no registry. A record of version 2 has the fields of version 3, without the key `format`.
+A running coordinator also keeps a copy of each record beside the model files, so that the registry survives the loss of
+the journal. Format version 1 had no registry. A record of format 2 has the fields of format 3, except `format`.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ from fog_coordinator.state.effects import JournalRow, JournalTables
 
 VERSION_ROWS: Final = "versions"
 VERSION_COPIES: Final = "version_copies"
-"""Loaded like a table, with the keys and bodies of VERSION_ROWS."""
+"""The name under which the copies are loaded, like a journal table with the keys and bodies of VERSION_ROWS."""
 
 
 class VersionRecord(Struct, frozen=True):
     revision: int
-    """Grows with each change."""
+    """A counter that grows with each change, and decides whether the row or its copy is newer."""
     version: ModelVersion | None
-    """None: it was removed, and its number stays taken."""
+    """The version, or None if it was removed. Its number is never reused."""
     format: int = FORMAT
 
 
@@ -34,9 +35,10 @@ def record_row(name: str, number: int, record: VersionRecord | None) -> JournalR
 
 
 def load_records(tables: JournalTables) -> Iterator[tuple[str, int, VersionRecord | FormatError | None, bool]]:
-    """(name, number, the newer of row and copy, whether the two differ), in order. The record is None if neither can be read.
+    """Yield (name, number, the newer of journal row and copy, whether the two differ) for each version, in order.
 
-    It is the error if either has an unknown format version: the other one may be out of date, and must not replace it.
+    The record is None if neither can be read. If either has an unknown format version, the FormatError takes its place,
+    because the readable one may be out of date and must not replace it.
     """
     rows = dict(tables.get(VERSION_ROWS, []))
     copies = dict(tables[VERSION_COPIES]) if VERSION_COPIES in tables else rows

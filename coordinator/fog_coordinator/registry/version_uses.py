@@ -1,4 +1,4 @@
-"""The jobs and models that need a version, which therefore stays. Pure."""
+"""Finds the jobs and models that need a version, and so prevent its removal. Does no I/O."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from fog_coordinator.state.nodes.node_table import NodeTable
 
 
 def model_uses(job_table: JobTable, nodes: NodeTable, models: ModelRegistry) -> dict[str, tuple[ModelUse, ...]]:
-    """`NAME:N` -> its uses by jobs that have not ended and, of a module or of base weights, by versions that were trained with it."""
+    """Return the uses of each version, by `NAME:N`.
+
+    Jobs that have not ended count as uses. A module or base weights are also used by the versions trained with them.
+    """
     uses: dict[str, tuple[ModelUse, ...]] = {}
     for job in (entry.job for entry in job_table.live):
         for name, number in sorted(job.model_versions()):
@@ -44,6 +47,7 @@ def model_uses(job_table: JobTable, nodes: NodeTable, models: ModelRegistry) -> 
 
 
 def _purpose(job: Job, number: int) -> UsePurpose:
+    """Return what the job uses the version for. "way_back" means that it is kept for a rollback."""
     if not job.serves:
         return "input"
     rollout = job.serving.rollout if job.serving is not None else None
