@@ -1,6 +1,7 @@
-"""Data sets: their formats, scales and splits. Read `loading.py` first, then `base.py`.
+"""Data sets: their file formats, input scaling and splits. Read `loading.py` first, then `base.py`.
 
-The coordinator and the agent's daemon import some of these modules, so this file and what it imports load numpy only inside functions.
+The coordinator and the agent's daemon import some of these modules, so this file and the modules that it imports load
+numpy only inside functions.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ __all__ = ["DataError", "Dataset", "LoadOptions", "NoData", "check_partition", "
 
 
 def dataset_search_paths(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> list[Path]:
-    """Places where this node looks for a data set, in order."""
+    """Return the paths at which this node looks for a data set, in order."""
     if name in paths:
         return [Path(paths[name]).expanduser()]
     return [Path(env["FOGLEARN_DATA"]).expanduser() / name] if env.get("FOGLEARN_DATA") else []

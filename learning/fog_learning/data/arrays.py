@@ -1,4 +1,4 @@
-"""Arrays in the form that torch takes, made of what files hold at little more than their own memory."""
+"""Validate arrays read from files and convert them for torch, using little extra memory."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ TORCH_DTYPE_PROMOTIONS: Final = {
     "longdouble": "float64",
     "bool": "uint8",
 }
-"""dtype that torch cannot compute with -> one that holds its values."""
+"""Maps each dtype that torch cannot compute with to one that can hold its values."""
 FLOAT32_MAX: Final = 3.4028234663852886e38
 """Largest value of float32."""
 MIN_FLOAT32_STEPS: Final = 1000
@@ -33,12 +33,12 @@ MIN_FLOAT32_STEPS: Final = 1000
 
 
 def memory_bytes() -> int:
-    """Memory of this machine: no file is unpacked beyond it."""
+    """Return the physical memory of this machine, which limits the unpacked size of a file."""
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
 def check_fits_in_memory(location: object, size: int) -> None:
-    """DataError for contents of more bytes than this machine has memory. where: the file or array."""
+    """Raise `DataError` if `size` bytes exceed this machine's memory. `location` names the file or array."""
     if size > memory_bytes():
         raise DataError(
             f"{location} unpacks to {size / 1e9:.1f} GB, this machine has {memory_bytes() / 1e9:.1f} GB of memory; divide it, or use a larger machine",
@@ -47,7 +47,7 @@ def check_fits_in_memory(location: object, size: int) -> None:
 
 
 def check_numeric_dtype(location: object, dtype: np.dtype[Any]) -> None:
-    """DataError for an array of anything but real numbers."""
+    """Raise `DataError` unless the dtype is boolean, integer or floating point."""
     if dtype.kind not in "biuf":
         raise DataError(
             f"{location} holds {_describe_dtype(dtype)}; accepted: whole numbers and floats",
@@ -69,7 +69,7 @@ def _describe_dtype(dtype: np.dtype[Any]) -> str:
 
 
 def to_torch_compatible(location: object, array: Array) -> Array:
-    """The array in the machine's byte order and a dtype that torch computes with. DataError for other values than real numbers."""
+    """Return the array in native byte order and a dtype that torch supports. Raise `DataError` if it is not numeric."""
     import numpy as np
 
     check_numeric_dtype(location, array.dtype)
@@ -96,14 +96,14 @@ def to_torch_compatible(location: object, array: Array) -> Array:
 
 
 def fits_float32(x: Array) -> bool:
-    """Whether float32, in which models compute, holds all values: no NaN, no infinity, nothing beyond its range."""
+    """Whether all values are finite and within the range of float32, in which models compute."""
     return (
         x.dtype.kind != "f" or not x.size or bool(x.min() >= -FLOAT32_MAX and x.max() <= FLOAT32_MAX)
     )  # false for NaN, too
 
 
 def float32_problem(value: str | float) -> str | None:
-    """Reason for which float32 does not hold a value: 'not a number'; None if it does."""
+    """Return why a value does not fit float32, such as 'not a number', or None if it fits."""
     try:
         number = float(value)
     except ValueError:
@@ -114,7 +114,7 @@ def float32_problem(value: str | float) -> str | None:
 
 
 def check_fits_float32(location: object, x: Array, offset: int = 0) -> None:
-    """DataError with value and place of the first one that float32 does not hold. x: (rows, …), from row `offset` on."""
+    """Raise `DataError` with the first value that does not fit float32. `offset` is the row number of `x[0]`."""
     import numpy as np
 
     if fits_float32(x):
@@ -131,7 +131,11 @@ def check_fits_float32(location: object, x: Array, offset: int = 0) -> None:
 
 
 def smallest_float_dtype(x: Array) -> str:
-    """float32 for (rows, columns) in float64, unless a column lies so far from zero that its differences would be lost."""
+    """Choose the dtype for a float64 matrix of shape (rows, columns).
+
+    The result is float32, unless a column lies so far from zero that float32 would lose the differences between its
+    values.
+    """
     import numpy as np
 
     low, high = x.min(0), x.max(0)
@@ -140,7 +144,7 @@ def smallest_float_dtype(x: Array) -> str:
 
 
 def transpose_in_place(x: Array, axes: Sequence[int]) -> Array:
-    """x with its axes in this order, the first one in place, in the memory of x."""
+    """Transpose `x` within its own memory, overwriting it. The first axis must stay first."""
     shape = tuple(x.shape[axis] for axis in axes)
     result = x.reshape(shape)
     for first in range(0, len(x), BLOCK_ROWS):
@@ -149,7 +153,10 @@ def transpose_in_place(x: Array, axes: Sequence[int]) -> Array:
 
 
 def split_rows_in_place(x: Array, train_rows: Array, test_rows: Array) -> tuple[Array, Array]:
-    """(x[rows], x[held]), the former in the memory of x. rows: in rising order, so that no row is overwritten before it has moved."""
+    """Return `x[train_rows]` and `x[test_rows]`, reusing the memory of `x` for the former.
+
+    `train_rows` must be ascending, so that no row is overwritten before it has been moved.
+    """
     test = x[test_rows]
     if isinstance(x, LazyRows):
         return x[train_rows], test

@@ -1,4 +1,4 @@
-"""A data set, and what a job says about reading it."""
+"""The `Dataset` that every loader returns, and the `LoadOptions` that tell a loader how to read the files."""
 
 from __future__ import annotations
 
@@ -23,54 +23,68 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class LoadOptions:
-    """What is learned of a data set, and from what."""
+    """The settings of a job that decide how a data set is read: its label, its features and its format."""
 
     label: str | None = None
-    """Name of the column or array that is learned; None: the usual names, if only one of them is there."""
+    """The column or array to predict. If None, a conventional name such as `label` is used, provided only one is
+    present.
+    """
     features: tuple[str, ...] = ()
-    """Names of the columns from which it is learned, in the model's order; (): all others, in the natural order of their names."""
+    """The feature columns, in the model's order. If empty, all other columns are used, in the natural order of their
+    names.
+    """
     by_position: bool = field(default=False, kw_only=True)
-    """Without `features`, a finished model takes the columns of a table in the order of the file, as in format version 1."""
+    """Whether a trained model without `features` takes a table's columns in file order, as in format version 1."""
     with_ids: bool = field(default=True, kw_only=True)
-    """False: the ids of arrays and images are not read, as in format version 1."""
+    """Whether to read the ids of arrays and images. Format version 1 did not."""
     ignore: tuple[str, ...] = ()
     """Names of columns that are left out."""
     regression: bool = False
     """The labels are numbers to be predicted, not classes."""
     id: str | None = None
-    """Name of the column or array with the ids of the rows; None: one called `id`."""
+    """The column or array that holds the row ids. If None, one called `id` is used."""
     use_all_columns: bool = False
-    """Every column but the label is a feature, in the file's order; of several usual names for the label the first counts."""
+    """Whether every column but the label is a feature, in file order. If several columns have a conventional label
+    name, the first such name wins.
+    """
     labelled: bool = field(default=True, kw_only=True)
-    """False: the rows need no labels, and all get the class 0."""
+    """Whether the rows need labels. If not, every row gets class 0."""
     missing: Literal["refuse", "drop", "keep"] = field(default="refuse", kw_only=True)
     """What happens to a row of a table that lacks a value; with `keep` the value is NaN."""
     kinds: tuple[tuple[str, ColumnKind], ...] = field(default=(), kw_only=True)
-    """(name, kind) of the feature columns whose kind is not inferred."""
+    """Pairs of name and kind for the feature columns whose kind the job declares. The others are inferred."""
     format: TableFormat = field(default=TableFormat(), kw_only=True)
     """How the files of a table are written."""
     windows: Windowing | None = field(default=None, kw_only=True)
-    """How the rows of a table become examples; None: each is one."""
+    """How the rows of a time series are cut into windows. If None, each row is one example."""
     image: ImageSection = field(default=ImageSection(), kw_only=True)
     """The job's `data.image`."""
     image_input: ImageInput | None = field(default=None, kw_only=True)
-    """What the model demands of images. It overrides the size and the fit of `image`."""
+    """The image format that the model requires. It overrides the size and the fit in `image`."""
     input_shape: tuple[int, ...] = field(default=(), kw_only=True)
     """The job's `model.input_shape`, to which images are resized."""
     read_mode: Literal["whole", "lazy", "headers"] = field(default="whole", kw_only=True)
-    """With `lazy`, the x of images and large arrays may be LazyRows. With `headers` it is not even checked, and only tells its shape."""
+    """How much is read at once. `whole` loads everything into memory. With `lazy`, images and large arrays may come as
+    `LazyRows`. With `headers` their content is not even checked, and only their shape is usable.
+    """
     hold_out_test: bool = field(default=True, kw_only=True)
-    """False: files without a test part get an empty one."""
+    """Whether to hold out test rows if the files have no test part. If not, the test part is empty."""
     private: bool = field(default=False, kw_only=True)
-    """The names of the columns leave the node, and no row may: a table whose header may be a row is refused unless `features` names them."""
+    """Whether the rows must stay on the node. Column names do leave it, so a table whose header may really be a data
+    row is refused unless `features` names the columns.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Dataset:
-    """A data set. x: (rows, *input_shape), channels first, as stored (uint8 takes a quarter of the memory); y: int64 in 0..classes-1, or
-    numbers to be predicted: float64 (rows,) or (rows, classes).
+    """A data set, divided into a training part and a test part.
 
-    DataError if the arrays do not fit each other or hold NaN or infinity.
+    The `x` arrays have shape (rows, *input_shape) with channels first. They keep the stored dtype, since uint8 takes a
+    quarter of the memory of float32. The `y` arrays hold either int64 class indices in 0..classes-1, or float64
+    regression targets of shape (rows,) or (rows, classes).
+
+    Raises:
+        DataError: The arrays do not match each other, or hold NaN or infinity.
     """
 
     name: str
@@ -79,33 +93,41 @@ class Dataset:
     test_x: Array
     test_y: Array
     classes: int
-    """Outputs of a model: one per class, or per number to be predicted."""
+    """The number of model outputs: one per class, or one per regression target."""
     scale: Scale | None = None
-    """Constant scale of a known set in its usual form; None: measured."""
+    """The fixed input scale of a well-known data set in its standard form. If None, the scale is measured."""
     class_names: tuple[str, ...] = ()
-    """In the order of the labels; () = labels are plain numbers, which mean the same on every node."""
+    """The name of each class index. Empty if the labels are plain integers, which mean the same on every node."""
     ids: Array | None = None
-    """Of the training rows, int64, each once: nodes know the same example by its id. None: see `no_ids_reason`."""
+    """Unique int64 ids of the training rows, by which nodes match examples. If None, see `no_ids_reason`."""
     test_ids: Array | None = None
-    """Of the test rows; None without `ids`."""
+    """The ids of the test rows, or None if the rows have no ids."""
     no_ids_reason: str | None = None
-    """Why the rows have no ids, for a person; None if the files hold none."""
+    """An explanation for the user of why the rows have no ids, or None if the files simply hold none."""
     origin: str = ""
-    """Source of the set, for a person."""
+    """Where the data set was read from, for use in messages."""
     features: tuple[str, ...] = ()
-    """Names of the columns of x, in order; () for arrays and images."""
+    """The names of the columns of x, in order. Empty for arrays and images."""
     notes: tuple[str, ...] = ()
-    """Sentences for a person about what was read otherwise than it may seem: an ignored column, a constant one."""
+    """Notes for the user about anything surprising in the files, such as an ignored or constant column."""
     public_x: Array | None = None
-    """Rows without labels, as stored, of a job with `data.public`."""
+    """The unlabelled public rows of a job with `data.public`, as stored."""
     columns: tuple[InputColumn, ...] = ()
-    """One for each of `features`, with all words of the files; (): all are numbers, of which none is missing. x then holds raw values: the place
-    of a word in its column's `words`, and NaN for a missing value. `fog_learning.data.tables.encoding.encode_raw_rows` makes a model's numbers of them."""
+    """A description of each of `features`, with all the words (categorical values) found in the files.
+
+    It is empty if all columns are numeric and no value is missing. Otherwise x holds raw values: a word is stored as
+    its index in the column's `words`, and a missing value as NaN. `fog_learning.data.tables.encoding.encode_raw_rows`
+    turns them into model inputs.
+    """
     windows: Windowing | None = None
-    """How the rows of a table became the examples; None: each is one."""
+    """How the rows of a time series were cut into windows. If None, each row is one example."""
     train_spans: Array | None = None
-    """Of windows, int64 (training examples, 3): the number of its group, its first row and the end of its rows, those of a forecast included. Rows
-    are counted by group, then by time. Whoever holds some of them out does so with `fog_learning.data.series.holdout`."""
+    """The table rows that each training window covers, as int64 (training examples, 3).
+
+    Each entry holds the window's group index, its first row and its exclusive end row, including the rows of a
+    forecast. Rows are numbered by group, then by time. Windows overlap, so use `fog_learning.data.series.holdout` to
+    hold some out.
+    """
     image: ImageInput | None = None
     """How image files became the examples."""
     text: TextInput | None = None
@@ -148,11 +170,11 @@ class Dataset:
 
     @property
     def has_class_names(self) -> bool:
-        """Whether labels stand for names, which each node numbers by itself; plain numbers mean the same on every node."""
+        """Whether the labels stand for names, which each node numbers by itself."""
         return bool(self.class_names)
 
     def with_row_ids(self) -> Dataset:
-        """The set with the numbers of its rows as ids where it has none: first the training rows, then the test rows."""
+        """Return a copy that uses row numbers in place of missing ids, counting the training rows first."""
         import numpy as np
 
         train, test = np.split(np.arange(len(self.train_y) + len(self.test_y)), [len(self.train_y)])
@@ -161,12 +183,15 @@ class Dataset:
         )
 
     def select_training_rows(self, rows: Array) -> Dataset:
-        """The set with these of its training rows. DataError if there is none."""
+        """Return a copy with only these training rows. Raise `DataError` if there are none."""
         ids, spans = (None if each is None else each[rows] for each in (self.ids, self.train_spans))
         return replace(self, train_x=self.train_x[rows], train_y=self.train_y[rows], ids=ids, train_spans=spans)
 
     def limit_rows(self, train_limit: int | None, test_limit: int | None, seed: int) -> Dataset:
-        """The set with the first examples after a seeded shuffle, up to each limit; None: all, in their order."""
+        """Return a copy in which each part is cut to its limit, after a seeded shuffle.
+
+        A part whose limit is None or is not exceeded keeps all its rows in their order.
+        """
         dataset = self
         if train_limit is not None and train_limit < len(self.train_y):
             dataset = self.select_training_rows(
@@ -182,8 +207,17 @@ class Dataset:
 def stratified_split(
     labels: Array, fraction: float, *stream_key: int | str, order: Array | None = None
 ) -> tuple[Array, Array]:
-    """Sorted (training rows, test rows): `fraction` of each class, rounded, is held out: the first by `order` (a number for each row), or drawn from
-    stream(*name)."""
+    """Hold out the same fraction of each class.
+
+    Args:
+        labels: The class of each row.
+        fraction: The share of each class to hold out, rounded to whole rows.
+        stream_key: The key of the random stream that chooses the rows.
+        order: A sort key for each row. If given, the rows with the lowest keys are held out instead of random ones.
+
+    Returns:
+        The sorted indices of the training rows and of the test rows.
+    """
     import numpy as np
 
     rng, held_out = stream(*stream_key), []

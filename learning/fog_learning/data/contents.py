@@ -1,6 +1,6 @@
-"""`python -m fog_learning.data.contents NAME PATH [headers]`: what a data set holds, as JSON on standard output.
+"""Print a JSON summary of a data set: `python -m fog_learning.data.contents NAME PATH [headers]`.
 
-With `headers_only` it is for the agent's announcement, which is not sealed.
+The agent passes `headers` to get a summary for its announcement, which is not encrypted.
 """
 
 from __future__ import annotations
@@ -28,12 +28,14 @@ from fog_learning.data.tables.files import find_table_files
 from fog_learning.data.tables.reader import open_table
 
 MAX_NAMES_SHOWN: Final = 10
-"""Classes and columns that are named."""
+"""The maximum number of classes, and of columns, that the summary names."""
 
 
 def describe_dataset(name: str, path: str, headers_only: bool = False) -> DatasetContents:
-    """Of the files at `path`, read as a job reads them that says nothing of columns. headers: leave images and large arrays unread,
-    and quote no value in an error."""
+    """Summarise the files at `path`, reading them as a job with default settings would.
+
+    With `headers_only`, images and large arrays are not read, and errors quote no data values.
+    """
     try:
         dataset = load_dataset(
             name,
@@ -68,7 +70,7 @@ def describe_dataset(name: str, path: str, headers_only: bool = False) -> Datase
 
 
 def with_default_image_size(name: str, path: str, options: LoadOptions) -> LoadOptions:
-    """The columns with a size for large photos, where no job gives one."""
+    """Return the options with a default input shape if `path` holds large photos. For use where no job sets a size."""
     try:
         dataset = load_image_folders(name, innermost_folder(Path(path).expanduser()), LoadOptions(read_mode="headers"))
     except (DataError, OSError):  # the data set may be of another kind
@@ -82,7 +84,7 @@ def with_default_image_size(name: str, path: str, options: LoadOptions) -> LoadO
 
 
 def _describe_table(path: Path, for_announcement: bool) -> tuple[str, ...]:
-    """What a person needs to know of a table to say in a job how it is read; () for other files, and for a table that cannot be read."""
+    """Return notes that help the user configure an ambiguous table, or () if `path` is not a readable table."""
     try:
         if (files := find_table_files(path)) is None:
             return ()

@@ -1,4 +1,4 @@
-"""What is wrong with a data set. Both `fog_learning.data` and the reader of tables below it raise these."""
+"""The errors raised for unusable data sets, both by `fog_learning.data` and by its table reader."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ UNREADABLE_MESSAGE: Final = "a file cannot be read; check that it is complete, a
 
 
 class DataError(ConfigError):
-    """A data set is missing or malformed; the text names the places searched and the content found.
+    """A data set is missing or malformed. The message says where the loader looked and what it found.
 
     Args:
-        text: The whole message. Write each value with `!r`, or as a number, so that it is removed where it would travel unsealed.
-            For a value that is written otherwise, pass a `Problem`, which keeps its own forms.
-        fault: All that a node with private rows reports: the column, the kind of fault and the remedy, but no value, place or file name.
+        text: The full message. Format each data value with `!r` or as a number, so that it can be redacted before the
+            message travels unencrypted. If a value must be formatted otherwise, pass a `Problem` with its own redacted
+            forms.
+        public_message: What a node with private rows reports instead. It may name the column, the kind of fault and the
+            remedy, but no value, position or file name.
     """
 
     def __init__(self, text: str, public_message: str = "its files cannot be used as they are") -> None:
@@ -29,9 +31,9 @@ class NoData(DataError):
 
 
 class Unclear(DataError):
-    """The files can be read in several ways, of which the job must name one."""
+    """The files can be read in several ways, and the job must say which one is meant."""
 
 
 def _printable(text: str) -> str:
-    """Names in files may hold anything."""
+    """Replace unprintable characters, since names from files may contain anything."""
     return "".join(character if character.isprintable() else "?" for character in text)

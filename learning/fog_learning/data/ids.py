@@ -1,4 +1,4 @@
-"""Ids of rows, by which nodes know the same example: whole numbers, as they are or made of texts, the same on every node."""
+"""Row ids, by which nodes recognise the same example. An id is an int64 that every node derives in the same way."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ _INTEGER_PATTERN: Final = re.compile(r"([+-]?[0-9]{1,19})(\.0*)?")
 
 
 def try_parse_ids(location: object, values: Sequence[str] | Array, required: bool) -> tuple[Array | None, str | None]:
-    """(ids, None), or (None, why the values are none). named: the job says that they are: DataError where they are none."""
+    """Return `(ids, None)`, or `(None, reason)` if the values are not valid ids.
+
+    If the job has named this column as its ids (`required`), raise `DataError` instead of returning a reason.
+    """
     try:
         return parse_ids(location, values), None
     except DataError as error:
@@ -30,8 +33,13 @@ def try_parse_ids(location: object, values: Sequence[str] | Array, required: boo
 
 
 def parse_ids(location: object, values: Sequence[str] | Array) -> Array:
-    """int64 (rows,): whole numbers that fit are ids as they are, any other text becomes 63 bits of its BLAKE3 hash. DataError for a missing id,
-    and for one that stands twice. values: a text or a value of an array for each row."""
+    """Convert one value per row to int64 ids.
+
+    An integer that fits is used as it is. Any other text is replaced by 63 bits of its BLAKE3 hash.
+
+    Raises:
+        DataError: An id is missing or appears twice.
+    """
     texts = id_texts(location, values)
     if "" in texts:
         raise DataError(
@@ -53,7 +61,7 @@ def parse_ids(location: object, values: Sequence[str] | Array) -> Array:
 
 
 def id_texts(location: object, values: Sequence[str] | Array) -> list[str]:
-    """Ids as texts. DataError for an array of anything else than a whole number or a text per row."""
+    """Return the ids as stripped strings. Raise `DataError` unless there is one number or string per row."""
     if isinstance(values, np.ndarray):
         values = values[:, 0] if values.shape[1:] == (1,) else values
         if values.ndim != 1 or values.dtype.kind not in "iufUS":
@@ -74,7 +82,7 @@ def _id_from_text(text: str) -> int:
 
 
 def splitmix64(ids: Array) -> Array:
-    """uint64 (rows,): each id as a number that looks drawn at random, by the id alone (the mixer of SplitMix64, Steele et al. 2014)."""
+    """Hash each id to a pseudo-random uint64 with the mixer of SplitMix64 (Steele et al. 2014)."""
     value: Array = ids.astype(np.uint64)
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
         value = (value ^ (value >> np.uint64(shift))) * np.uint64(factor)

@@ -1,6 +1,6 @@
-"""The inputs of a job of format version 1, measured again on its data set.
+"""Reconstruct the model inputs of a job of format version 1 by measuring its data set again.
 
-That version took the columns of a table in the order of the file, and ids had no part in which rows were held out.
+That version took the columns of a table in file order, and ignored ids when it chose the held-out rows.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ def measure_v1_inputs(name: str, path: Path) -> tuple[Inputs, int]:
 
     Args:
         name: The job's `data.name`, which seeds the choice of the held-out rows.
-        place: The file or folder of the data set.
+        path: The file or folder of the data set.
 
     Returns:
         The inputs of the model, and the number of classes.
 
     Raises:
-        DataError: The place holds no data set.
+        DataError: The path holds no data set.
     """
     if not path.exists():
         raise DataError(f"data set {name}: {path} does not exist")

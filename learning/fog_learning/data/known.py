@@ -1,4 +1,7 @@
-"""Data sets whose facts are known without their files. Imports neither numpy nor torch, because the coordinator reads it."""
+"""Shapes and sizes of well-known data sets, available without their files.
+
+The coordinator uses this module, so it imports neither numpy nor torch.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +18,13 @@ class DatasetEntry(Struct, frozen=True):
     title: str
     input_shape: tuple[int, ...]
     classes: int
-    """0: each row has a number to be learned (`loss: mse`)."""
+    """The number of classes, or 0 for a regression data set (`loss: mse`)."""
     scale: tuple[tuple[float, ...], tuple[float, ...]] | None = None
-    """(shift, divide) of the usual uint8 files, see base.Scale; None: measured on the training part."""
+    """The `shift` and `divide` of a `Scale` for the standard uint8 files. If None, the scale is measured."""
     test_examples: int = 0
-    """Examples of the published test part; 0 = unknown."""
+    """The size of the published test part, or 0 if it is unknown."""
     train_examples: int = 0
-    """The same of the training part."""
+    """The size of the published training part, or 0 if it is unknown."""
 
 
 DATASETS: Final[dict[str, DatasetEntry]] = {
@@ -77,28 +80,33 @@ DATASETS: Final[dict[str, DatasetEntry]] = {
     ),
     "uci-har": DatasetEntry("accelerometer and gyroscope windows of 30 persons, npz", (9, 128), 6),
 }
-"""Names with a known shape. Any other name works if the nodes have its files; then only they know its shape."""
+"""The known data sets. Any other name works if the nodes have its files, but then only they know its shape."""
 
 
 def known_shape(name: str, regression: bool = False, view: View = FULL_VIEW) -> tuple[tuple[int, ...], int] | None:
-    """(input shape, classes) of a data set, or of the set of which it is a `-subset`, by its name alone; None if unknown. regression: with the
-    one number in place of the classes. view: through which the model sees the examples."""
+    """Return the input shape and the number of outputs of a known data set, or None if the name is unknown.
+
+    Args:
+        name: The name of the data set, optionally followed by `-subset`.
+        regression: Whether the model predicts one number instead of a class.
+        view: The view through which the model sees the examples.
+    """
     entry = find_known_dataset(name)
     return None if entry is None else (view.shape(entry.input_shape), 1 if regression else entry.classes)
 
 
 def known_test_examples(name: str) -> int:
-    """Examples of a data set's test part by its name alone; 0 if unknown (a `-subset` has fewer)."""
+    """Return the size of a known data set's test part. Return 0 for an unknown name or a `-subset`."""
     entry = DATASETS.get(name)
     return 0 if entry is None else entry.test_examples
 
 
 def known_value_bytes(name: str) -> int | None:
-    """Bytes of one stored value of a data set, by its name alone; None if unknown."""
+    """Return the size in bytes of one stored value of a known data set, or None if it is unknown."""
     entry = find_known_dataset(name)
     return 1 if entry is not None and entry.scale is not None else None
 
 
 def find_known_dataset(name: str) -> DatasetEntry | None:
-    """The entry of that name, or of the set of which it is a `-subset`."""
+    """Return the entry for a name, ignoring a `-subset` suffix."""
     return DATASETS.get(name) or DATASETS.get(name.removesuffix("-subset"))

@@ -1,7 +1,7 @@
-"""Labels: what files say of each row, numbered as the outputs of a model.
+"""Convert the labels in files to class indices or regression targets.
 
-Whole numbers from 0 keep their value, since a node may lack some classes. All others are names, which each node numbers by itself in the same
-order; nodes compare them before they train.
+Small non-negative integers are used as class indices directly, since a node may lack some classes. All other labels are
+class names, which each node sorts and numbers by itself. Nodes compare their class names before they train.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]
 
 CLASS_INDEX_LIMIT: Final = 10_000
-"""Whole numbers below this are numbers of classes; larger ones are names."""
+"""Integer labels below this are class indices. Larger ones are treated as class names."""
 _INTEGER_PATTERN: Final = re.compile(r"-?[0-9]{1,100}")
 
 
 @dataclass(frozen=True, slots=True)
 class Labels:
-    """Classes of rows. index: (rows,) int64, positions in `words`."""
+    """The class of each row. `index` is an int64 array of shape (rows,) that points into `names`."""
 
     index: Array
     names: tuple[str, ...]
 
 
 def normalise_label(text: str) -> str:
-    """A label in its shortest form: 07 and 7.0 become 7. '' for one that is missing."""
+    """Return a label in its shortest form, so that 07 and 7.0 become 7. A missing label becomes an empty string."""
     text = " ".join(text.split())
     if _INTEGER_PATTERN.fullmatch(text):
         return str(int(text))
@@ -54,7 +54,7 @@ def _parse_float(text: str) -> float | None:
 
 
 def natural_sort_key(name: str) -> tuple[Any, ...]:
-    """Key of the order in which t2 stands before t10."""
+    """Return a sort key that orders digits by their value, so that t2 comes before t10."""
     parts = re.split(r"([0-9]+)", name)
     return (
         *((part,) if index % 2 == 0 else (len(part.lstrip("0")), part.lstrip("0")) for index, part in enumerate(parts)),
@@ -63,7 +63,11 @@ def natural_sort_key(name: str) -> tuple[Any, ...]:
 
 
 def class_names(location: object, label_names: Iterable[str]) -> tuple[tuple[str, ...], int]:
-    """(names of the classes in order, their number); names: () if they are plain numbers. DataError for numbers that are no classes."""
+    """Return the ordered class names and the number of classes. The names are empty if the labels are class indices.
+
+    Raises:
+        Unclear: The labels are numbers but not all integers, which suggests a regression.
+    """
     names = set(label_names)
     if all(_INTEGER_PATTERN.fullmatch(name) for name in names):
         values = sorted(map(int, names))
@@ -80,12 +84,12 @@ def class_names(location: object, label_names: Iterable[str]) -> tuple[tuple[str
 
 
 def labels_from_array(location: object, y: Array, regression: bool) -> Labels | Array:
-    """The labels of an array; numbers: as numbers to be learned, not as classes. DataError for others."""
+    """Read an array as regression targets or as class labels. Raise `DataError` if it is unsuitable."""
     return regression_targets(location, y) if regression else class_labels_from_array(location, y)
 
 
 def class_labels_from_array(location: object, y: Array) -> Labels:
-    """Classes of an array: whole numbers or words (rows,), or one 1 per row (rows, classes). DataError for others."""
+    """Read classes from integers or strings of shape (rows,), or from one-hot rows. Raise `DataError` otherwise."""
     import numpy as np
 
     if y.ndim == 2 and y.shape[1] == 1:
@@ -120,7 +124,7 @@ def class_labels_from_array(location: object, y: Array) -> Labels:
 
 
 def regression_targets(location: object, y: Array) -> Array:
-    """Numbers to be learned, as float64 (rows,) or (rows, outputs). DataError for others."""
+    """Return the targets as float64 of shape (rows,) or (rows, outputs). Raise `DataError` if they are unsuitable."""
     import numpy as np
 
     if y.dtype.kind not in "biuf" or y.ndim not in (1, 2) or y.shape[1:] == (0,):
@@ -135,7 +139,7 @@ def regression_targets(location: object, y: Array) -> Array:
 
 
 def labels_as_targets(location: object, labels: Labels) -> Array:
-    """The numbers that names of classes stand for, as float64 (rows,). DataError for words."""
+    """Parse class names as float64 regression targets. Raise `DataError` if a name is not a number."""
     import numpy as np
 
     for name in labels.names:
@@ -148,7 +152,11 @@ def labels_as_targets(location: object, labels: Labels) -> Array:
 
 
 def encode_labels(location: object, parts: Sequence[Labels]) -> tuple[list[Array], int, tuple[str, ...]]:
-    """(labels of each part as int64 in 0..classes-1, classes, names of the classes or () for plain numbers)."""
+    """Number the classes of all parts consistently.
+
+    Returns:
+        The int64 class indices of each part, the number of classes, and the class names (empty for plain indices).
+    """
     import numpy as np
 
     names, classes = class_names(location, (name for part in parts for name in part.names))

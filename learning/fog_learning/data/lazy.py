@@ -1,4 +1,4 @@
-"""Rows that are read when a batch needs them. Choosing some of them copies only their numbers."""
+"""Array-like rows that are read only when a batch needs them. Selecting rows copies just their indices."""
 
 from __future__ import annotations
 
@@ -13,26 +13,29 @@ if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]
 
 LARGE_BYTES: Final = 64 << 20
-"""A job holds smaller data sets as plain arrays, from which batches are taken faster."""
+"""Data sets up to this size are kept as plain arrays, from which batches are taken faster."""
 BLOCK_VALUES: Final = 1 << 20
 
 
 class RowReader(Protocol):
-    """Gives rows by their numbers."""
+    """A source of rows that can be read by index."""
 
     row_shape: tuple[int, ...]
     dtype: np.dtype[Any]
     augments: bool
-    """Whether seeds change the rows."""
+    """Whether `read` augments the rows when it is given seeds."""
 
     def read(self, rows: Array, seeds: Array | None = None) -> Array:
-        """Return a new array (rows, *row_shape). seeds: one for each row of a training batch, which alone decides its augmentation."""
+        """Return a new array of shape (rows, *row_shape).
+
+        For a training batch, `seeds` holds one seed per row, which fully determines that row's augmentation.
+        """
         ...
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class LazyRows:
-    """Stands for an array (rows, *row_shape) in a Dataset. index: the numbers that its rows have in the reader."""
+    """A stand-in for an array of shape (rows, *row_shape) in a `Dataset`. `index` selects rows of `reader`."""
 
     reader: RowReader
     index: Array
@@ -56,7 +59,7 @@ class LazyRows:
         return LazyRows(self.reader, self.index[selection])
 
     def read(self, seeds: Array | None = None) -> Array:
-        """Read all of these rows. seeds: as of RowReader."""
+        """Read all these rows into memory. See `RowReader.read` for `seeds`."""
         return self.reader.read(self.index, seeds)
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> Array:
@@ -64,7 +67,7 @@ class LazyRows:
 
 
 def lazy_rows(reader: RowReader, count: int) -> Any:
-    """All rows of a reader, for a field that is typed as an array."""
+    """Return all rows of a reader as `LazyRows`, typed as `Any` so that they can be used in place of an array."""
     import numpy as np
 
     return LazyRows(reader, np.arange(count))
@@ -81,7 +84,7 @@ class _InMemoryReader:
 
 
 def lazy_if_large(x: Array) -> Any:
-    """A large array as LazyRows, so that choosing most of its rows does not double its memory."""
+    """Wrap a large array in `LazyRows`, so that selecting most of its rows does not double its memory."""
     return x if isinstance(x, LazyRows) or x.nbytes <= LARGE_BYTES else lazy_rows(_InMemoryReader(x), len(x))
 
 
@@ -109,12 +112,12 @@ class _ConcatenatedReader:
 
 
 def concatenate_lazily(first: Array | LazyRows, second: Array | LazyRows) -> Any:
-    """The rows of both, one after the other, without a copy."""
+    """Concatenate two sets of rows without copying them."""
     return lazy_rows(_ConcatenatedReader(first, second), len(first) + len(second))
 
 
 def iter_row_blocks(x: Array | LazyRows) -> Iterator[Array]:
-    """All rows, a few megabytes at a time."""
+    """Iterate over all rows in blocks of a few megabytes."""
     import numpy as np
 
     step = max(1, BLOCK_VALUES // max(1, prod(x.shape[1:])))

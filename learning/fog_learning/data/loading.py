@@ -1,10 +1,11 @@
-"""Finds a data set by its name, and reads it with the reader of its format.
+"""Find a data set by its name, and read it with the loader for its format.
 
-A name is looked up in the agent's `datasets:` (name: path), then in $FOGLEARN_DATA/NAME; `digits` and `diabetes` come with scikit-learn.
-A place may hold idx files (MNIST and relatives), npz, CSV, or a folder of images per class; the file names decide.
+A name is looked up in the agent's `datasets:` mapping, then in $FOGLEARN_DATA/NAME. `digits` and `diabetes` come with
+scikit-learn. A path may hold idx files (MNIST and its relatives), npz files, tables, or one folder of images per class.
+The file names decide which loader is used.
 
-Rows stay as stored. The scale of a model's inputs is a part of the model (`scaling`): constant for the sets in `find_known_dataset`, for all others
-measured on the training rows of all nodes.
+Rows are returned unscaled, because the input scale is part of the model (see `scaling`). It is fixed for the data sets
+in `known`, and is measured on the training rows of all nodes for the others.
 """
 
 from __future__ import annotations
@@ -52,7 +53,18 @@ def _known_scale(dataset: Dataset) -> Scale | None:
 def load_dataset(
     name: str, paths: Mapping[str, str], env: Mapping[str, str], options: LoadOptions = LoadOptions()
 ) -> Dataset:
-    """The data set, as stored. paths: the agent's `datasets:`; env: for FOGLEARN_DATA. DataError names the places searched, or what is wrong there."""
+    """Load a data set, without scaling it.
+
+    Args:
+        name: The name of the data set.
+        paths: The agent's `datasets:` mapping from names to paths.
+        env: The environment, from which FOGLEARN_DATA is read.
+        options: How the files are read.
+
+    Raises:
+        NoData: The data set was not found. The message lists the paths that were searched.
+        DataError: Its files cannot be used.
+    """
     search_paths = dataset_search_paths(name, paths, env)
     for path in search_paths:
         try:
@@ -87,7 +99,7 @@ def load_dataset(
 
 
 def _with_dataset_name(name: str, error: DataError) -> DataError:
-    """Put the data set's name before the error's public form, which names no file."""
+    """Prefix the error's public message, which names no file, with the name of the data set."""
     problem, title = problem_of(error), f"data set {name}"
     return type(error)(
         Problem(
@@ -128,7 +140,7 @@ def _refuse_image_section(name: str, options: LoadOptions) -> None:
 
 
 def _drop_unused_labels(dataset: Dataset, options: LoadOptions) -> Dataset:
-    """Without its labels if the job reads none: idx files, folders of images and the built-in sets always have some."""
+    """Drop the labels if the job uses none. Idx files, image folders and built-in sets always come with labels."""
     if options.labelled:
         return dataset
     return replace(
@@ -141,13 +153,13 @@ def _drop_unused_labels(dataset: Dataset, options: LoadOptions) -> Dataset:
 
 
 def _name_with_first_file(entry: Path) -> str:
-    """Name of an entry; of a folder with its first file, since that is what could not be read."""
+    """Return the entry's name. For a folder, append its first file, since that is what could not be read."""
     first_files = list_visible(entry)[:1] if entry.is_dir() else []
     return "/".join((entry.name, *(file.name for file in first_files)))
 
 
 def innermost_folder(path: Path) -> Path:
-    """The innermost folder, where an archive or a library put folders around the files: MNIST/raw, animals/animals/cat and dog."""
+    """Descend through wrapper folders that an archive or a library created, as in `MNIST/raw` or `animals/animals`."""
     while (
         path.is_dir()
         and len(entries := list_visible(path)) == 1
@@ -160,7 +172,7 @@ def innermost_folder(path: Path) -> Path:
 
 
 def _add_quality_notes(dataset: Dataset) -> Dataset:
-    """With sentences about doubtful labels, which come first since a job reports only a few, and about columns from which nothing can be learned."""
+    """Add notes about suspicious labels and constant columns. Label notes go first, since a job reports only a few."""
     dataset = (
         replace(dataset, notes=(*label_warnings, *dataset.notes))
         if (label_warnings := likely_label_mistakes(dataset))

@@ -1,4 +1,7 @@
-"""Moments of rows: count, mean and sum of squared deviations, in float64 whatever the rows are stored as."""
+"""Measure the moments of a node's rows, from which the job's input scale is derived.
+
+The moments are the count, the mean and the sum of squared deviations (`m2`). They are always computed in float64.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ Array = np.ndarray[Any, Any]
 
 
 def describe_examples(dataset: Dataset, data: Data) -> ExampleSummary:
-    """Form and numbers of a data set's training part, as far as the job's `data` section needs them for its scale."""
+    """Summarise the training part: its shape, its names, and the moments that the job's `data.scale` needs."""
     known_scale = dataset.scale if data.scale == "shared" else None
     needs_moments = known_scale is None and data.scale in ("shared", "per_node")
     if dataset.columns:
@@ -44,7 +47,7 @@ def describe_examples(dataset: Dataset, data: Data) -> ExampleSummary:
 
 
 def _describe_raw_examples(dataset: Dataset, data: Data, needs_moments: bool) -> ExampleSummary:
-    """As `describe_examples`, of a data set with `columns`. Words and times are not measured."""
+    """Summarise a data set that has raw `columns`. Columns of words and times get no moments."""
     columns, means, m2_values = [], [], []
     for index, column in enumerate(dataset.columns):
         values = dataset.train_x[:, index].astype(np.float64)
@@ -72,7 +75,7 @@ def _describe_raw_examples(dataset: Dataset, data: Data, needs_moments: bool) ->
 
 
 def compute_moments(x: Array | None, y: Array) -> Moments:
-    """Of x (rows, channels or features, …), or of the targets alone (x None); of y (rows, …) only if it holds the targets of a regression."""
+    """Compute the per-channel moments of `x` unless it is None, and those of `y` if it holds regression targets."""
     mean, m2 = _channel_moments(x) if x is not None else ((), ())
     regression = y.dtype.kind == "f"
     target_mean, target_m2 = _channel_moments(y.reshape(len(y), -1)) if regression else ((), ())
@@ -81,7 +84,10 @@ def compute_moments(x: Array | None, y: Array) -> Moments:
 
 
 def _channel_moments(x: Array) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    """(means, sums of squared deviations) per channel. Values are taken relative to the first ones, so that a constant channel has exactly 0."""
+    """Return the mean and the sum of squared deviations of each channel.
+
+    Values are taken relative to the channel's first value, so that a constant channel has a deviation of exactly 0.
+    """
     channels = x.shape[1]
     origin = np.asarray(x[:1]).reshape(channels, -1)[:, :1].astype(np.float64)
     mean, m2, count = np.zeros(channels), np.zeros(channels), 0

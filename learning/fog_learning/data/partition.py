@@ -1,4 +1,8 @@
-"""Partition of a training set over the roster's slots: a function of (labels, slots, partition, seed), the same on every node."""
+"""Partition a training set among a job's slots. A slot is one node's numbered share of the data.
+
+The result depends only on the labels, the number of slots, the settings and the seed, so every node computes the same
+one.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def check_partition(spec: Partition) -> None:
-    """ConfigError for values that fit no data set."""
+    """Raise `ConfigError` for settings that are invalid for any data set."""
     if not (isfinite(spec.alpha) and spec.alpha > 0):
         raise ConfigError(f"data.partition.alpha must be a number above 0, got {spec.alpha}")
     if spec.shards_per_node < 1:
@@ -24,13 +28,28 @@ def check_partition(spec: Partition) -> None:
 
 
 def partition(labels: Array, slots: int, spec: Partition, seed: int) -> list[Array]:
-    """Sorted row numbers per slot: disjoint, together all rows, at least one each. ConfigError if there are too few rows.
+    """Assign every row to exactly one slot, giving each slot at least one row.
 
-    labels: (rows,) classes; or (rows,) or (rows, outputs) numbers to be learned, which are sorted by the first and have neither
-    dirichlet nor labels.
-    iid: shuffled and cut evenly. dirichlet: of each class, shares drawn from Dir(alpha) (Hsu et al. 2019); an empty slot takes one row
-    from the largest. shards: sorted by class, cut into slots x shards_per_node pieces, dealt at random (McMahan et al. 2017).
-    labels: each slot has labels_per_node labels, all labels about equally often, and the rows of a label are cut evenly among its slots.
+    `spec.kind` chooses the method:
+    - `iid` shuffles the rows and divides them evenly.
+    - `dirichlet` divides each class in shares drawn from Dir(alpha) (Hsu et al. 2019). An empty slot takes one row from
+      the largest.
+    - `shards` sorts by class, cuts `shards_per_node` shards per slot and deals them at random (McMahan et al. 2017).
+    - `labels` gives each slot `labels_per_node` labels, using all labels about equally often. The rows of a label are
+      divided evenly among its slots.
+
+    Args:
+        labels: The class of each row, or regression targets of shape (rows,) or (rows, outputs). Targets are sorted by
+            their first output, and cannot be used with `dirichlet` or `labels`.
+        slots: The number of slots.
+        spec: The job's `data.partition`.
+        seed: The seed of the random choices.
+
+    Returns:
+        The sorted row indices of each slot.
+
+    Raises:
+        ConfigError: There are too few rows, or the settings do not suit the labels.
     """
     import numpy as np
 

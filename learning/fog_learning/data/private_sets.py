@@ -1,4 +1,4 @@
-"""A node's own data set under differential privacy, where no row may decide anything about another."""
+"""Load a node's local data set under differential privacy, where no row may influence what happens to another."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from fog_learning.data.lazy import iter_row_blocks
 def load_without_holdout(
     read: Callable[..., Dataset], name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions
 ) -> Dataset:
-    """Read a data set without making a test part of it. Holding out a fifth of each class would let one row move others."""
+    """Read a data set without holding out test rows. A stratified split would let one row move others."""
     return read(name, paths, env, replace(columns, hold_out_test=False))
 
 

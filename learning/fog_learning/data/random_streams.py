@@ -1,4 +1,4 @@
-"""Random numbers that are a function of their name: (seed, purpose, slot, step …) -> the same stream on every node."""
+"""Keyed random streams. The same key, such as (purpose, seed, slot), gives the same numbers on every node."""
 
 from __future__ import annotations
 
@@ -10,10 +10,12 @@ if TYPE_CHECKING:
 
 
 def stream(*key: int | str, reuse: np.random.RandomState | None = None) -> np.random.RandomState:
-    """A generator named by whole numbers and words. reuse: a generator that becomes this one, which is much cheaper than a new one.
+    """Return a random generator that is seeded by a key of integers and strings.
 
-    RandomState on purpose: numpy promises never to change its streams, and nodes with different numpy versions must agree
-    on partitions, batches and first weights.
+    If `reuse` is given, it is reseeded and returned, which is much cheaper than creating a generator.
+
+    `RandomState` is used on purpose: numpy promises never to change its streams, and nodes with different numpy
+    versions must agree on partitions, batches and initial weights.
     """
     import numpy as np
 

@@ -1,4 +1,8 @@
-"""The scale of a model's inputs, and of the targets of a regression: from constants, given numbers, or moments of the nodes' rows. Pure."""
+"""Derive how a model's inputs and regression targets are scaled. This module does no I/O.
+
+A value is scaled as (value - shift) / divide. The two numbers are constants of a known data set, are given by the job,
+or are computed from the moments that the nodes report.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +20,17 @@ from fog_learning.job.sections import Data, FixedScale
 
 IDENTITY_SCALE = Scale((0.0,), (1.0,))
 FLOAT32_EPSILON: Final = 2.0**-23
-"""Distance of a float32 from the next one, relative to it."""
+"""The relative distance between neighbouring float32 values."""
 
 
 def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary]) -> Inputs:
-    """Inputs of a job whose nodes have these examples, at least one. ConfigError if none of them may tell its moments, and one must.
+    """Derive a job's model inputs from the summaries of its nodes, of which there must be at least one.
 
-    With `columns`, they are the inputs of raw rows, which `fog_learning.data.tables.columns.with_encoded_columns` completes.
+    If the summaries have `columns`, the result describes raw rows, and
+    `fog_learning.data.tables.columns.with_encoded_columns` completes it.
+
+    Raises:
+        ConfigError: The scale needs moments, but no node has enough rows to be allowed to share them.
     """
     example_sets = list(examples)
     first, reported_moments = example_sets[0], [each.moments for each in example_sets if each.moments is not None]
@@ -54,7 +62,7 @@ def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary]) -> Input
 
 
 def _with_columns(inputs: Inputs, data: Data, example_sets: list[ExampleSummary]) -> Inputs:
-    """Add the columns with what fills their gaps. Each column has its own count of values, so its scale is merged by itself."""
+    """Add the columns and their fill values. Each column has its own value count, so each is merged separately."""
     width = len(inputs.features)
     if any(
         (len(each.columns or ()), *each.shape) != (width, width)
@@ -97,7 +105,10 @@ def _with_columns(inputs: Inputs, data: Data, example_sets: list[ExampleSummary]
 
 
 def columns_losing_precision(examples: ExampleSummary, inputs: Inputs) -> tuple[str, ...]:
-    """Columns that vary in these rows by less than float32 tells apart under the job's scale, because other nodes' values lie far away."""
+    """Return the columns whose variation on this node is lost in float32 under the job's scale.
+
+    This happens when the values of other nodes lie far away and pull the shared shift with them.
+    """
     node_moments = examples.moments
     if node_moments is None or len(node_moments.mean) != len(inputs.shift):
         return ()
@@ -111,18 +122,18 @@ def columns_losing_precision(examples: ExampleSummary, inputs: Inputs) -> tuple[
 
 
 def local_scale(examples: ExampleSummary) -> Scale:
-    """Scale of a node by its own rows (data.scale: per_node)."""
+    """Return the scale that a node computes from its own rows, for `data.scale: per_node`."""
     assert examples.moments is not None, "rows are measured for this scale"
     return scale_from_moments(examples.moments)
 
 
 def scale_from_moments(moments: Moments) -> Scale:
-    """To mean 0 and deviation 1; a constant channel is only shifted."""
+    """Return the scale that gives mean 0 and standard deviation 1. A constant channel is only shifted."""
     return _standardising_scale(moments.mean, moments.m2, moments.value_count)
 
 
 def target_scale(moments: Moments) -> Scale:
-    """As scale_of, of the targets of a regression; empty for classes."""
+    """Return the scale that standardises regression targets. It is empty for classification."""
     return _standardising_scale(moments.target_mean, moments.target_m2, moments.rows)
 
 
@@ -131,7 +142,11 @@ def _standardising_scale(means: tuple[float, ...], squares: tuple[float, ...], c
 
 
 def merge_moments(one: Moments, other: Moments) -> Moments:
-    """Moments of the rows of both (Chan, Golub and LeVeque 1983). ConfigError if one has more columns or targets."""
+    """Merge the moments of two sets of rows (Chan, Golub and LeVeque 1983).
+
+    Raises:
+        ConfigError: They have different numbers of columns or targets.
+    """
     if (len(one.mean), len(one.target_mean)) != (len(other.mean), len(other.target_mean)):
         counts = " and ".join(f"{len(each.mean)} columns with {len(each.target_mean)} targets" for each in (one, other))
         raise ConfigError(
@@ -145,7 +160,7 @@ def merge_moments(one: Moments, other: Moments) -> Moments:
 
 
 _PartialMoments = tuple[int, tuple[float, ...], tuple[float, ...]]
-"""(values behind each mean, means, sums of squared deviations)."""
+"""The number of values behind each mean, the means, and the sums of squared deviations."""
 
 
 def _merge_partial_moments(one: _PartialMoments, other: _PartialMoments) -> tuple[tuple[float, ...], tuple[float, ...]]:

@@ -19,15 +19,17 @@ PCM, FLOAT, EXTENSIBLE = 1, 3, 0xFFFE
 """Tags of WAV formats."""
 MAX_CHUNKS: Final = 1000
 MAX_RATE_RATIO: Final = 64
-"""Of a file's rate to the model's. The low-pass filter grows with it."""
+"""The maximum ratio of a file's sample rate to the model's. The low-pass filter grows with it."""
 UNKNOWN_SIZE: Final = 0x7FFF0000
-"""A recorder that writes into a pipe cannot go back to fill in the size, and leaves 0 or one of at least this."""
+"""A recorder that writes to a pipe cannot fill in the size afterwards, and leaves either 0 or at least this value."""
 MAX_PEAK: Final = 16.0
-"""Float samples lie from -1 to 1, and a little beyond where they would clip."""
+"""The largest accepted float sample. Samples normally lie in -1..1, but may overshoot where they would clip."""
 ZERO_CROSSINGS, ROLLOFF, KAISER_BETA = 32, 0.94, 9.0
 """Of the resampling filter. It is flat up to 85 % of the lower Nyquist frequency, and damps by 80 dB from 103 %."""
 MAX_PHASES: Final = 1024
-"""Positions between two samples for which the filter is computed. Usual pairs of rates need fewer; others take the nearest."""
+"""The maximum number of positions between two samples for which the filter is computed. Common pairs of rates need
+fewer, and others use the nearest position.
+"""
 BLOCK_VALUES: Final = 1 << 18
 
 _OTHER_FORMATS: Final = {
@@ -44,11 +46,11 @@ _CONVERT_HINT: Final = "convert it, as with `ffmpeg -i FILE out.wav`"
 
 
 class BadSound(DataError):
-    """The text goes on after the recording's name, and quotes nothing of its samples."""
+    """A recording cannot be used. The message is meant to follow the recording's name, and quotes no samples."""
 
 
 class Recording(NamedTuple):
-    """A WAV file whose header is checked."""
+    """A WAV file with a validated header. `data` holds its undecoded samples."""
 
     rate: int
     channels: int
@@ -66,7 +68,14 @@ class Recording(NamedTuple):
 
 
 def decode_sound(content: bytes, sound_input: SoundInput) -> Array:
-    """Return `wanted.length` float32 samples from -1 to 1: the file's start in mono at the wanted rate, then silence. Raises BadSound."""
+    """Decode the start of a WAV file to mono at the model's sample rate.
+
+    Returns:
+        `sound_input.length` float32 samples in -1..1, padded with silence.
+
+    Raises:
+        BadSound: The file is not a usable WAV file.
+    """
     recording = read_wav(content)
     if recording.rate > MAX_RATE_RATIO * sound_input.rate:
         raise BadSound(
@@ -115,7 +124,7 @@ def _describe_non_wav(content: bytes) -> str:
 
 
 def _sample_data(rest: memoryview, size: int) -> memoryview:
-    """rest: the file behind the header of the data chunk, which gives that size."""
+    """Return the sample bytes. `rest` is the file after the data chunk's header, and `size` is what that declares."""
     only_tags_follow = bytes(rest[:4]).lower() in (b"list", b"id3 ")
     if size >= UNKNOWN_SIZE or (size == 0 and not only_tags_follow):
         return rest
@@ -147,7 +156,7 @@ def _parse_recording(header: bytes, data: memoryview) -> Recording:
 
 
 def _mix_to_mono(recording: Recording, frames: int) -> Array:
-    """The mean of the channels in the first frames, as float32."""
+    """Return the mean over the channels for the first `frames` frames, as float32."""
     width, count = recording.sample_bytes, frames * recording.channels
     if recording.is_float:
         values = np.frombuffer(recording.data, f"<f{width}", count)
@@ -166,7 +175,7 @@ def _mix_to_mono(recording: Recording, frames: int) -> Array:
 
 
 def _resample(samples: Array, rate: int, new_rate: int, max_length: int) -> Array:
-    """Each new sample is the sum of the old ones around its position, weighted by a windowed sinc that is also the low-pass."""
+    """Resample by weighting the neighbouring samples with a windowed sinc, which also acts as the low-pass filter."""
     filters, radius = _polyphase_filters(rate, new_rate), _filter_radius(rate, new_rate)
     phases = len(filters)
     windows = sliding_window_view(np.pad(samples, (radius, radius + 1)), 2 * radius + 1)
@@ -180,13 +189,16 @@ def _resample(samples: Array, rate: int, new_rate: int, max_length: int) -> Arra
 
 
 def _filter_radius(rate: int, new_rate: int) -> int:
-    """Old samples on each side that count for a new one."""
+    """Return how many input samples on each side contribute to one output sample."""
     return ceil(ZERO_CROSSINGS * max(1.0, rate / new_rate) / ROLLOFF)
 
 
 @lru_cache(maxsize=4)
 def _polyphase_filters(rate: int, new_rate: int) -> Array:
-    """(phases, taps): the weights for each position between two old samples. The more a filter damps, the fewer positions it needs."""
+    """Return the filter weights for each position between two input samples, with shape (phases, taps).
+
+    The lower the cutoff is, the fewer positions are needed.
+    """
     radius, cutoff = _filter_radius(rate, new_rate), ROLLOFF * min(1.0, new_rate / rate)
     phases = min(new_rate // gcd(rate, new_rate), MAX_PHASES // max(1, rate // new_rate))
     distances = np.arange(-radius, radius + 1) - np.arange(phases)[:, None] / phases

@@ -13,11 +13,15 @@ from fog_common.wire.data.media import PADDING_TOKEN
 from fog_learning.data.errors import DataError
 
 CHARACTERS_PER_TOKEN: Final = 64
-"""A text is cut at so many characters for each token before it is tokenised, which bounds the work."""
+"""To bound the work, a text is truncated to this many characters per allowed token before it is tokenised."""
 
 
 class TextTokenizer:
-    """definition: the content of a `tokenizer.json`. DataError if it is malformed, or without the package."""
+    """Turns texts into padded rows of `max_tokens` token ids. `definition` is the content of a `tokenizer.json`.
+
+    Raises:
+        DataError: The definition is malformed, or the package `tokenizers` is not installed.
+    """
 
     def __init__(self, definition: str, max_tokens: int) -> None:
         try:
@@ -41,7 +45,7 @@ class TextTokenizer:
         self.max_tokens = max_tokens
 
     def __call__(self, texts: Sequence[str]) -> np.ndarray[Any, Any]:
-        """Return int32 (texts, max_tokens). Each text is first stripped and normalised, as the reader of tables does it."""
+        """Return int32 ids of shape (texts, max_tokens). Texts are stripped and normalised as in the table reader."""
         rows = np.full((len(texts), self.max_tokens), PADDING_TOKEN, np.int32)
         for row, text in zip(rows, texts, strict=True):
             try:

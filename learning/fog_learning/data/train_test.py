@@ -1,4 +1,4 @@
-"""The parts of a data set: one file or two, what is held out where there is no test part."""
+"""Assemble a data set from its training and test files, holding out test rows if there is no test file."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SYSTEM_FOLDER_NAMES: Final = {"lost+found", "@eadir", "$recycle.bin", "system vo
 
 
 def list_visible(folder: Path) -> list[Path]:
-    """Entries of a folder by name, without hidden ones and those of operating systems."""
+    """Return a folder's entries sorted by name, without hidden entries and those that operating systems create."""
     names = sorted(
         name
         for name in os.listdir(folder)
@@ -41,7 +41,10 @@ def list_visible(folder: Path) -> list[Path]:
 
 
 def group_by_train_test(entries: list[Path]) -> tuple[list[Path], list[Path], list[Path]]:
-    """(those named as training data, those named as test data, the others). A word that stands in all names, as in `test-rig-1`, says nothing."""
+    """Sort paths by their names into training data, test data and others.
+
+    A word that appears in every name, such as `test` in `test-rig-1` and `test-rig-2`, is ignored.
+    """
     stems = [entry.stem.lower().replace("latest", "") for entry in entries]
     if len(entries) == 2:  # also names that run their words together, such as mytrain and mytest
         train, test = (
@@ -65,7 +68,14 @@ def group_by_train_test(entries: list[Path]) -> tuple[list[Path], list[Path], li
 
 
 def find_train_test_files(path: Path, suffix: str) -> tuple[Path, Path | None] | None:
-    """(file, None), or (training file, test file), of those with this suffix; None without one. DataError for other numbers of files."""
+    """Find the files with this suffix at `path`.
+
+    Returns:
+        The training file and the test file, `(file, None)` if there is only one file, or None if there is none.
+
+    Raises:
+        DataError: There are several files, and they are not one training and one test file.
+    """
     files = [
         file
         for file in ([path] if path.is_file() else list_visible(path))
@@ -86,7 +96,7 @@ def find_train_test_files(path: Path, suffix: str) -> tuple[Path, Path | None] |
 
 
 def refuse_column_keys(location: object, options: LoadOptions) -> None:
-    """DataError if the job names columns of files that have none."""
+    """Raise `DataError` if the job names columns. Loaders of formats without named columns call this."""
     for key in ("label", "features", "ignore", "id"):
         if getattr(options, key):
             raise DataError(
@@ -97,20 +107,20 @@ def refuse_column_keys(location: object, options: LoadOptions) -> None:
 
 @dataclass(frozen=True, slots=True)
 class LabelledRows:
-    """Rows of one file or folder. where: it, for messages."""
+    """The rows read from one file or folder, which `location` names in messages."""
 
     location: object
     x: Array
     y: Labels | Array | None
-    """Classes, or numbers to be learned: float64 (rows,) or (rows, outputs). None: rows about which a finished model is asked."""
+    """Class labels, or float64 regression targets of shape (rows,) or (rows, outputs). None for unlabelled rows."""
     groups: Array | None = None
-    """The person (subject, writer) behind each row."""
+    """The person, such as a subject or a writer, from whom each row comes."""
     ids: Array | None = None
-    """int64, each once; None: see `no_ids_reason`."""
+    """Unique int64 row ids. If None, see `no_ids_reason`."""
     no_ids_reason: str | None = None
-    """Why the rows have no ids, for a person."""
+    """An explanation for the user of why the rows have no ids."""
     columns: tuple[InputColumn, ...] = ()
-    """As `Dataset.columns`; those of a test part also have the words of the training part."""
+    """See `Dataset.columns`. The columns of a test part also include the words of the training part."""
 
     def __post_init__(self) -> None:
         if self.x.ndim < 2 or 0 in self.x.shape[1:]:
@@ -138,8 +148,12 @@ def assemble_dataset(
     notes: tuple[str, ...] = (),
     hold_out_test: bool = True,
 ) -> Dataset:
-    """The data set of these parts. Without a test part, whole groups are held out if the rows have any (windows of one person overlap), otherwise a fifth
-    of each class, chosen by the ids if the rows have any, so that nodes with the same examples hold the same ones out."""
+    """Build a `Dataset` from a training part and an optional test part.
+
+    Without a test part, rows are held out if `hold_out_test` is set. If the rows have groups, entire groups are held
+    out, because the windows of one person overlap. Otherwise a fifth of each class is held out. It is chosen by id
+    where possible, so that nodes with the same examples hold out the same ones.
+    """
     part_labels = [part.y for part in (train, test) if part is not None and part.y is not None]
     if not part_labels:
         labels, outputs, names = (
@@ -183,12 +197,12 @@ def assemble_dataset(
 
 
 def placeholder_labels(rows: int) -> Array:
-    """The labels of rows that have none: all are of class 0."""
+    """Return labels for unlabelled rows, all of class 0."""
     return np.zeros(rows, np.int64)
 
 
 def _split_train_test(name: str, y: Array, groups: Array | None, ids: Array | None) -> tuple[Array, Array]:
-    """Sorted (training rows, test rows)."""
+    """Return the sorted indices of the training rows and of the test rows."""
     if groups is not None and len(group_ids := np.unique(groups)) > 1:
         held_out = np.array(UCI_HAR_TEST_SUBJECTS)
         if "har" not in name or group_ids.tolist() != list(range(1, 31)):

@@ -1,4 +1,9 @@
-"""The table of models, and the spec of a job file's `model:` section. Torch-free. Read `spec.py` first; `build.py` makes torch modules."""
+"""The catalogue of models, and the parsing of a job's `model:` section into a `ModelSpec`.
+
+Read `spec.py` first. This module does not import torch, and `build.py` makes the torch modules. The built-in models are
+called the zoo. A custom module is a user's `nn.Module`, which is either installed on the nodes (`import`) or shipped to
+them from the coordinator's registry (`module`).
+"""
 
 from __future__ import annotations
 
@@ -42,16 +47,16 @@ __all__ = ["MODELS", "Block", "BlockFacts", "ModelEntry", "ModelSpec", "Shape", 
 
 
 class ModelEntry(Struct, frozen=True):
-    """A model of the table. spec: (parameters, input shape, classes) -> ModelSpec."""
+    """One model of the catalogue. `make_spec` takes the parameters, the input shape and the number of classes."""
 
     title: str
     parameters: type[Struct]
     """Type of the `model` section without `name`, `classes` and `input_shape` (frozen, strict)."""
     make_spec: Callable[[Any, Shape, int], ModelSpec]
     example_shape: Shape = (1, 28, 28)
-    """Input shape for which the model is made; default of `fogctl models show`."""
+    """The input shape for which the model is designed, and the default of `fogctl models show`."""
     reconstructs: bool = False
-    """Its outputs are its inputs again, whatever classes the data has."""
+    """Whether the model reconstructs its inputs, so that the data's classes do not matter."""
 
 
 MODELS: dict[str, ModelEntry] = {
@@ -75,7 +80,10 @@ _FACTORY_PATTERN = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
 
 
 def is_custom_model(model: Mapping[str, Any]) -> bool:
-    """Whether only torch knows what a `model:` section trains: a user's module, installed or shipped, or more of a pretrained one than its head."""
+    """Whether torch is needed to find out what a `model:` section trains.
+
+    That is the case for a custom module, and for a pretrained model of which more than the head is trained.
+    """
     return "import" in model or "module" in model or (is_pretrained(model) and model.get("train", "head") != "head")
 
 
@@ -85,27 +93,33 @@ def needs_torch_to_export(model: Mapping[str, Any]) -> bool:
 
 
 def model_name(model: Mapping[str, Any]) -> str:
-    """'mlp', 'pkg.mod:Factory' or, of a shipped module, 'gait:2'."""
+    """Return the model's display name, such as 'mlp', 'pkg.mod:Factory', or 'gait:2' for a shipped module."""
     if (module := pinned_module(model)) is not None:
         return module.reference
     return str(model.get("name") or model.get("import") or model.get("module") or "")
 
 
 def check_model(model: dict[str, Any]) -> None:
-    """ConfigError for a `model:` section that is wrong with any data."""
+    """Raise `ConfigError` if a `model:` section is invalid regardless of the data."""
     _parse_model_section(model)
 
 
 def resolve_model(
     model: dict[str, Any], input_shape: Shape | None, classes: int | None, allow_models: Sequence[str] | None = None
 ) -> ModelSpec:
-    """The spec of a job's `model:` section on data of this shape.
+    """Return the spec of a job's `model:` section for data of this shape. The user's factory is not loaded.
 
-    model: {name: mlp, …parameters}, {import: "pkg.mod:Factory", arguments: {…}} or {module: …, arguments: {…}}; all may hold `classes` and
-        `input_shape`, which replace those of the data (and are needed without data), and `weights`. A model of the zoo may have side heads
-        (`fog_learning.models.exits`).
-    allow_models: "pkg.mod:Factory" or "pkg.mod" that this node may import; None: no check. Nothing is imported here.
-    ConfigError: unknown name or parameter, a shape that does not fit or is unknown. Refused: import not on the list.
+    Args:
+        model: The section. It has `name` with that model's parameters, or `import` or `module` with `arguments`. It may
+            also have `weights`, and `classes` and `input_shape`, which override those of the data. A zoo model may have
+            side heads (see `fog_learning.models.exits`).
+        input_shape: The shape of one example, or None if it is unknown.
+        classes: The number of classes in the data, or None if it is unknown.
+        allow_models: The entries "pkg.mod:Factory" or "pkg.mod" that this node may import. None skips the check.
+
+    Raises:
+        ConfigError: A name or parameter is unknown, or the shape is unknown or does not fit.
+        Refused: The import is not in `allow_models`.
     """
     entry, parameters, declared_shape, declared_classes = _parse_model_section(model)
     shape, outputs = (
@@ -144,7 +158,10 @@ def resolve_model(
 
 
 def is_factory_allowed(factory: str, allow_models: Collection[str]) -> bool:
-    """Whether a list of "pkg.mod:Factory" and "pkg.mod" holds this factory or its module. "…@DIGEST" holds it only while its file has this SHA-256."""
+    """Whether `allow_models` lists this factory ("pkg.mod:Factory") or its module ("pkg.mod").
+
+    An entry that ends in "@DIGEST" matches only while the module's file has that SHA-256.
+    """
     for name, _, digest in (entry.partition("@") for entry in allow_models):
         if name in (factory, factory.partition(":")[0]) and (
             not digest or digest == _file_digest(factory.partition(":")[0])
@@ -154,7 +171,7 @@ def is_factory_allowed(factory: str, allow_models: Collection[str]) -> bool:
 
 
 def _file_digest(module: str) -> str:
-    """SHA-256 of a module's file, which is not run for it; '' without one."""
+    """Return the SHA-256 of a module's file without running it, or an empty string if there is no file."""
     try:
         module_spec = importlib.util.find_spec(module)
         return (
@@ -167,7 +184,7 @@ def _file_digest(module: str) -> str:
 
 
 def placeholder_spec(model: dict[str, Any]) -> ModelSpec:
-    """The spec of a zoo model on data of an arbitrary shape, for facts that do not depend on the data, such as block names."""
+    """Return a zoo model's spec for an arbitrary input shape, to look up what does not depend on the data."""
     with_classes = {"classes": 10, **model}
     return resolve_model(with_classes, tuple(model.get("input_shape") or (3, 32, 32)), with_classes["classes"])
 

@@ -6,9 +6,10 @@ from torch import Tensor
 
 
 def anomaly_scores(reconstructed: Tensor, x: Tensor) -> Tensor:
-    """float64 (B,): the mean squared error of the column or channel that is reconstructed worst. x: the model's inputs, (B, columns, …).
+    """Return each example's mean squared error in its worst reconstructed column or channel, as float64 (B,).
 
-    A mean over all columns would let the many that behave hide the one that does not.
+    `x` holds the model's inputs, with shape (B, columns, …). A mean over all columns would let the many normal ones
+    hide a single anomalous one.
     """
     errors = (reconstructed.reshape(x.shape) - x).double().square()
     return errors.unsqueeze(-1).flatten(2).mean(2).amax(1)

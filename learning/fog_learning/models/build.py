@@ -1,4 +1,8 @@
-"""Torch modules from specs. First weights are a function of (seed, block name): a cut model starts as the whole one does."""
+"""Build torch modules from model specs.
+
+Initial weights depend only on the seed and the block's name, so the parts of a split model start with the same weights
+as the full model.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,10 @@ from fog_learning.models.user_code import import_factory
 
 
 class BranchedNetwork(nn.Module):
-    """Its output is that of the main head. parts: by name, the blocks of the model and of its side heads."""
+    """A model with side heads for early exit. `forward` returns the output of the main head.
+
+    `parts` maps names to the blocks of the model and of its side heads.
+    """
 
     def __init__(self, spec: ModelSpec, parts: Mapping[str, nn.Module]) -> None:
         super().__init__()
@@ -33,7 +40,7 @@ class BranchedNetwork(nn.Module):
         return value
 
     def weighted_outputs(self, value: Tensor) -> Iterator[tuple[float, Tensor]]:
-        """(weight of its loss, (B, classes) scores) of each side head, and at last of the main head."""
+        """Yield the loss weight and the (B, classes) scores of each side head, and finally those of the main head."""
         for name in self._blocks:
             value = self.get_submodule(name)(value)
             if (head := self._heads.get(name)) is not None:
@@ -49,11 +56,21 @@ def build_module(
     dtype: torch.dtype = torch.float32,
     training: bool = True,
 ) -> nn.Module:
-    """Blocks first..last-1 of a model (last None: to the end), on the CPU, with their first weights.
+    """Build a range of a model's blocks on the CPU, with their initial weights.
 
-    Parameter names are `{block}.{layer}.weight` for any range. torch's global generator is neither read nor moved. ConfigError for an
-    impossible range, or a user's own module that cannot be imported, built or cut. Refused: a shipped module that was not admitted.
-    training: the mode in which a custom module is cut, and which its parts keep.
+    Parameters are named `{block}.{layer}.weight` for any range. torch's global random generator is left untouched.
+
+    Args:
+        spec: The model.
+        first: The index of the first block.
+        last: The index after the last block, or None to build to the end.
+        seed: The seed of the initial weights.
+        dtype: The dtype of the parameters.
+        training: The mode in which a custom module is split. Its parts stay in that mode.
+
+    Raises:
+        ConfigError: The range is invalid, or a custom module cannot be imported, built or split.
+        Refused: The module is shipped, and this process does not trust it.
     """
     if spec.factory:
         module = (_build_pretrained if is_full_pretrained_network(spec) else _build_custom)(spec, seed).to(dtype)
@@ -116,7 +133,7 @@ def _build_pretrained(spec: ModelSpec, seed: int) -> nn.Module:
 
 
 def _build_custom(spec: ModelSpec, seed: int) -> nn.Module:
-    """A user's own module: Factory(input_shape=…, classes=…, **arguments)."""
+    """Build a custom module by calling `Factory(input_shape=…, classes=…, **arguments)`."""
     factory = import_factory(spec)
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)

@@ -1,4 +1,7 @@
-"""Demands on a user's own nn.Module, whatever the method is. The texts of errors go on after `model NAME`. Imports torch."""
+"""The checks that a custom `nn.Module` must pass for any training method. Imports torch.
+
+The error messages are meant to follow the words `model NAME`.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,11 @@ from fog_learning.models.layers import Shape
 
 
 def prepare_custom_module(module: nn.Module, input_shape: Shape) -> None:
-    """Give lazy layers their weights, and an embedding whole numbers. ConfigError if the module cannot be trained on several nodes."""
+    """Initialise lazy layers, and cast the inputs to integers if an embedding needs that.
+
+    Raises:
+        ConfigError: The module cannot be trained across several nodes.
+    """
     if _first_lazy_tensor(module) or any(
         isinstance(layer, nn.Embedding | nn.EmbeddingBag) for layer in module.modules()
     ):
@@ -48,7 +55,10 @@ def takes_integer_inputs(module: nn.Module) -> bool:
 
 
 def _run_first_forward(module: nn.Module, input_shape: Shape) -> None:
-    """Run it on zeros. If it takes no others than whole numbers, its inputs become such from here on. ConfigError if it takes neither."""
+    """Run the module on zeros. If it accepts only integers, install a hook that casts all its future inputs.
+
+    Raise `ConfigError` if it accepts neither floats nor integers.
+    """
     try:
         module(torch.zeros(2, *input_shape))
     except Exception as error:  # a user's module may raise any exception
@@ -65,7 +75,7 @@ def _cast_inputs_to_long(module: nn.Module, inputs: tuple[Tensor, ...]) -> tuple
 
 
 def _first_lazy_tensor(module: nn.Module) -> str:
-    """Name of a tensor that has no shape yet; '' without any."""
+    """Return the name of a tensor that has no shape yet, or an empty string if there is none."""
     return next((name for name, tensor in (*module.named_parameters(), *module.named_buffers()) if is_lazy(tensor)), "")
 
 

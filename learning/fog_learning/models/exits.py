@@ -1,4 +1,7 @@
-"""The keys of a `model:` section that add side heads to a model of the zoo (docs/methods/early-exit.md). Torch-free."""
+"""Add side heads for early exit to a built-in model (docs/methods/early-exit.md). Does not import torch.
+
+A side head is a small classifier on the output of an inner block.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from fog_learning.models.layers import Flatten, Layer, Linear, MaxPool
 from fog_learning.models.spec import Block, ModelSpec, SideHead
 
 MAX_POOLED_SIDE: Final = 7
-"""A side head pools images to at most so many pixels a side."""
+"""A side head pools its input down to at most this many pixels per side."""
 DEFAULT_EXIT_WEIGHT: Final = 1.0
 
 
@@ -35,7 +38,7 @@ EXIT_KEYS: Final = ExitKeys.__struct_fields__
 
 
 def parse_exit_keys(model: Mapping[str, Any]) -> ExitKeys:
-    """Of a `model:` section. ConfigError names the key at fault."""
+    """Parse the early-exit keys of a `model:` section. Raise `ConfigError` naming any invalid key."""
     present_keys = {key: model[key] for key in EXIT_KEYS if key in model}
     keys = config.convert(present_keys, ExitKeys, key="model") if present_keys else ExitKeys()
     if not keys.exits and (ineffective_keys := present_keys.keys() - {"exits"}):
@@ -52,7 +55,7 @@ def parse_exit_keys(model: Mapping[str, Any]) -> ExitKeys:
 
 
 def with_exits(spec: ModelSpec, keys: ExitKeys) -> ModelSpec:
-    """The model with its side heads, in the order of its blocks. ConfigError for a block that it lacks, or its last one."""
+    """Return the spec with side heads added in block order. Raise `ConfigError` for an unknown or last block."""
     inner_blocks = spec.block_names[:-1]
     if unknown := [name for name in keys.exits if name not in inner_blocks]:
         raise ConfigError(

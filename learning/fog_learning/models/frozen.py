@@ -1,4 +1,4 @@
-"""Which tensors of a user's module training never changes. Imports torch."""
+"""Find the tensors of a custom module that training never changes. Imports torch."""
 
 from __future__ import annotations
 
@@ -15,16 +15,17 @@ from fog_learning.models.module_cuts import probe_examples
 def frozen_names(module: nn.Module, input_shape: Shape, initial_weights: Mapping[str, Tensor]) -> frozenset[str]:
     """Find the frozen parameters and buffers that forward passes in training mode leave unchanged.
 
-    A buffer counts only inside a submodule whose parameters are all frozen: others may well change later, as a moving average does.
-    If one buffer of a layer changes, as BatchNorm's counter does, none of that layer's buffers counts as frozen.
+    A buffer counts only inside a submodule whose parameters are all frozen, because others may change later, as a
+    moving average does. If one buffer of a layer changes, as BatchNorm's counter does, none of that layer's buffers
+    counts as frozen.
 
     Args:
         module: A module on the CPU, whose weights are overwritten.
-        input_shape: Shape of one example.
-        first: The module's first weights.
+        input_shape: The shape of one example.
+        initial_weights: The module's initial `state_dict`.
 
     Returns:
-        Keys of the module's `state_dict`; a tied tensor is there under each of its names.
+        Keys of the module's `state_dict`. A tied tensor appears under each of its names.
     """
     trainable = trainable_names(module)
     with torch.no_grad():
@@ -65,5 +66,5 @@ def trainable_names(module: nn.Module) -> set[str]:
 
 
 def is_bitwise_equal(one: Tensor, other: Tensor) -> bool:
-    """Compare two tensors on the CPU; unlike `torch.equal`, take NaN for equal to itself."""
+    """Whether two CPU tensors are equal. Unlike `torch.equal`, this treats identical NaNs as equal."""
     return torch.equal(one, other) or (one.shape == other.shape and one.numpy().tobytes() == other.numpy().tobytes())

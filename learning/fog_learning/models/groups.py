@@ -1,4 +1,7 @@
-"""The job's section `models`: groups of nodes that have another model than the job's (ADR 44). Pure, without numpy."""
+"""The job's `models` section, which gives groups of nodes a different model from the job's (ADR 44).
+
+This module does no I/O and does not import numpy.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +15,13 @@ from fog_learning.job.sections import GroupSelector, JobFile
 from fog_learning.models import check_model
 
 MODEL_GROUP_PARAM: Final = "model_group"
-"""Among the numbers of an op: the group of its task. Absent: the task has the job's model."""
+"""The op parameter that names the task's model group. It is absent if the task uses the job's model."""
 SHARED_MODEL_KEYS: Final = ("input_shape", "classes")
 """Keys of the job's `model` that hold for all groups."""
 
 
 def model_group_of(job: JobFile, slot: int, node: str, tier: str, site: str, labels: Mapping[str, str]) -> str:
-    """The first group that selects the node of a slot; '' if none does."""
+    """Return the first group that selects this slot and its node, or an empty string if none does."""
     groups = (job.models or {}).items()
     return next(
         (
@@ -31,7 +34,7 @@ def model_group_of(job: JobFile, slot: int, node: str, tier: str, site: str, lab
 
 
 def job_for_group(job: JobFile, group: str) -> JobFile:
-    """The job as if all its nodes had the model of this group. group: '' for the job's own model."""
+    """Return the job as if all its nodes had this group's model. An empty `group` means the job's default model."""
     if not group or job.models is None:
         return job
     return replace(
@@ -40,12 +43,12 @@ def job_for_group(job: JobFile, group: str) -> JobFile:
 
 
 def model_sections(job: JobFile) -> dict[str, dict[str, Any]]:
-    """Key in the job file -> section, of all models of the job."""
+    """Return all model sections of the job, keyed by their path in the job file."""
     return {"model": job.model, **{f"models.{name}.model": group.model for name, group in (job.models or {}).items()}}
 
 
 def check_groups(job: JobFile) -> None:
-    """ConfigError for groups that fit no fleet."""
+    """Raise `ConfigError` if the groups are invalid for any fleet."""
     if job.models is None:
         return
     if not job.models:
@@ -66,7 +69,10 @@ def check_groups(job: JobFile) -> None:
 
 
 def check_groups_match_fleet(job: JobFile, node_locations: Mapping[str, tuple[str, str]]) -> None:
-    """ConfigError for a group that would wait for ever in a fleet that is made for the job. places: node -> (tier, site)."""
+    """Raise `ConfigError` if a group matches no node of a fleet created for this job, and so would wait for ever.
+
+    `node_locations` maps each node to its tier and site.
+    """
     for name, group in (job.models or {}).items():
         if min(group.select.slots, default=0) >= len(node_locations) or not any(
             group.select.admits(node, *location, {}) for node, location in node_locations.items()
@@ -80,7 +86,7 @@ def check_groups_match_fleet(job: JobFile, node_locations: Mapping[str, tuple[st
 
 
 def check_model_section(key_path: str, model: dict[str, Any]) -> None:
-    """As check_model, for a section `model` under the key `key_path`."""
+    """Run `check_model`, prefixing its error with `key_path`."""
     try:
         check_model(model)
     except ConfigError as error:

@@ -1,4 +1,4 @@
-"""First weights of the models of the zoo: a function of (seed, block name). Imports no torch."""
+"""The initial weights of built-in models, which depend only on the seed and block name. Does not import torch."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ DRAW_CHUNK_VALUES: Final = 1 << 17
 
 
 def initial_weights(spec: ModelSpec, seed: int = 0) -> dict[str, np.ndarray[Any, Any]]:
-    """Parameter name -> float64 values, drawn block by block from stream("weights", seed, block name)."""
+    """Return the initial float64 values of each parameter, by name. Each block draws from its own random stream."""
     weights: dict[str, np.ndarray[Any, Any]] = {}
     fill_initial_weights(spec, lambda name, shape: weights.setdefault(name, np.empty(shape)), seed=seed)
     return weights
@@ -30,7 +30,10 @@ def fill_initial_weights(
     last: int | None = None,
     seed: int = 0,
 ) -> None:
-    """As `initial_weights`, without a copy of the model. place: (name, shape) -> the contiguous array that takes the parameter's values."""
+    """Write the initial weights of blocks `first` to `last - 1` directly into existing arrays.
+
+    `get_buffer(name, shape)` must return the contiguous array that receives a parameter's values.
+    """
     shape = spec.shape_before(first)
     for block in spec.span(first, last):
         rng = stream("weights", seed, block.name)

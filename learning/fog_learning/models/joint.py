@@ -1,4 +1,7 @@
-"""Torch modules of one model over several sources. The features of a source that is absent count as zeros."""
+"""The torch modules of a joint model, which combines several data sources (see `sources.py`).
+
+The features of an absent source count as zeros.
+"""
 
 from __future__ import annotations
 
@@ -20,20 +23,21 @@ from fog_learning.models.sources import JointSpec
 from fog_learning.models.spec import ModelSpec
 
 TensorsBySlot = Mapping[int, Tensor]
-"""Slot -> (B, ...) of its source."""
+"""Maps each source's slot to its batch, of shape (B, ...)."""
 
 
 class Branches(nn.ModuleDict):
-    """slot -> the first blocks, on rows as the slot's source sees them."""
+    """The first blocks of each source, keyed by slot. Each runs on the rows as its source sees them."""
 
     def forward(self, rows: TensorsBySlot) -> TensorsBySlot:
         return {slot: self[str(slot)](x) for slot, x in rows.items()}
 
 
 class Junction(nn.Module):
-    """The junction layer of FPL (Malandrino and Chiasserini 2021): fully connected, from the features of all sources to the next block's input.
+    """The junction layer of FPL (Malandrino and Chiasserini 2021).
 
-    widths: by slot, values of one row of features. shape: of the next block's input. The weight has one block of columns per source.
+    It is a fully connected layer from the features of all sources to the next block's input, which has `shape`.
+    `widths` gives the number of features of each slot. The weight matrix has one group of columns per source.
     """
 
     def __init__(self, widths: tuple[int, ...], shape: Shape, dtype: torch.dtype) -> None:
@@ -46,7 +50,7 @@ class Junction(nn.Module):
         self.bias = nn.Parameter(torch.zeros(size, dtype=dtype))
 
     def forward(self, features: TensorsBySlot) -> Tensor:
-        """(B, *shape)"""
+        """Return the joined features, with shape (B, *shape)."""
         slots = [slot for slot in self.columns if int(slot) in features]
         concatenated = torch.cat([features[int(slot)].flatten(1) for slot in slots], 1)
         return linear(concatenated, torch.cat([self.columns[slot] for slot in slots], 1), self.bias).reshape(
@@ -55,7 +59,10 @@ class Junction(nn.Module):
 
 
 class Concatenation(nn.Module):
-    """Features side by side, in the order of the slots: images along their channels, all others flat. shapes: by slot, of a row."""
+    """Concatenates the sources' features in slot order, along the channel axis for images.
+
+    `shapes` gives the shape of one row of features for each slot.
+    """
 
     def __init__(self, shapes: tuple[Shape, ...]) -> None:
         super().__init__()
@@ -71,21 +78,24 @@ class Concatenation(nn.Module):
 
 
 def with_block_outline(spec: ModelSpec, module: nn.Module) -> ModelSpec:
-    """The spec of a custom module with the names and shapes of its blocks. ConfigError if it has no order of blocks."""
+    """Add the names and shapes of a custom module's blocks to its spec. Raise `ConfigError` if they have no order."""
     return replace(spec, told=outline_blocks(module, spec.input_shape))
 
 
 def build_branch_module(
     spec: ModelSpec, seed: int = 0, dtype: torch.dtype = torch.float32, training: bool = True
 ) -> nn.Module:
-    """One of JointSpec.branches. training: as of `build_module`."""
+    """Build one of `JointSpec.branches`. See `build_module` for `training`."""
     return build_module(spec, 0, len(spec.block_names), seed, dtype, training)
 
 
 def build_shared_module(
     spec: JointSpec, count: int | None = None, seed: int = 0, dtype: torch.dtype = torch.float32, training: bool = True
 ) -> nn.Module:
-    """The join of the features, and the first `count` shared blocks (None: all). The columns of a junction layer are 0. training: as of `build_module`."""
+    """Build the layer that joins the features, followed by the first `count` shared blocks (all if None).
+
+    The weights of a junction layer start at 0. See `build_module` for `training`.
+    """
     shared = spec.shared
     join = (
         Junction(tuple(map(prod, spec.feature_shapes)), shared.input_shape, dtype)
@@ -110,9 +120,9 @@ def build_shared_module(
 
 
 def build_joint_network(spec: JointSpec, dtype: torch.dtype = torch.float32) -> nn.Module:
-    """The whole model: slot -> rows (B, ...) as its source sees them -> (B, outputs). Its tensors are named as in the job's result.
+    """Build the full model, which maps each slot's batch to one output of shape (B, outputs).
 
-    A custom module is cut in evaluation mode, and stays in it.
+    Its tensors are named as in the job's result. A custom module is split in evaluation mode, and stays in it.
     """
     branches = Branches(
         {str(slot): build_branch_module(each, dtype=dtype, training=False) for slot, each in enumerate(spec.branches)}
@@ -124,7 +134,7 @@ def build_joint_network(spec: JointSpec, dtype: torch.dtype = torch.float32) -> 
 
 
 def _prepend_module(module: nn.Module, name: str, prefix_module: nn.Module) -> nn.Module:
-    """A part of a custom module, in which `first` runs before all else. Its tensors keep their names, which a Sequential around both would change."""
+    """Make `prefix_module` run before `module`. A hook is used, since a `Sequential` would rename the tensors."""
     if hasattr(module, name):
         raise ConfigError(
             f"the module has a part named {name}, which a model over several sources needs for itself; rename it"
@@ -135,9 +145,10 @@ def _prepend_module(module: nn.Module, name: str, prefix_module: nn.Module) -> n
 
 
 def _widen_first_layer(module: nn.Module, spec: JointSpec, seed: int, dtype: torch.dtype) -> None:
-    """Give the first layer of a custom module's shared part as many inputs as the concatenated features have, with new weights as torch draws them.
+    """Widen the first shared layer of a custom module to take the concatenated features.
 
-    ConfigError unless the part then takes these features.
+    Its weights are redrawn from torch's default distribution. Raise `ConfigError` if the module still rejects the
+    features.
     """
     block, original_shape, widened_shape = (
         spec.full_model.block_names[spec.first_shared_block],

@@ -1,9 +1,13 @@
-"""Layers as plain data: output shape, parameters, and FLOPs of a forward pass. Torch-free.
+"""Layers described as plain data, so that their shapes and costs are known without torch.
 
-Shapes have no batch axis: (features,), (channels, length) or (channels, height, width). Each layer has three methods:
-output(shape) raises ConfigError for an input that does not fit; parameters(shape) maps names to shapes; flops(shape) counts
-one example. FLOPs follow torch's FlopCounterMode: a multiply-add is two, only convolutions and linear layers count; bias,
-activations, pooling and normalisation are free, because memory and not arithmetic bounds them.
+Shapes have no batch axis. They are (features,), (channels, length) or (channels, height, width). Each layer has three
+methods, which take its input shape:
+- `output` returns the output shape, or raises `ConfigError` if the input does not fit.
+- `parameters` maps parameter names to their shapes.
+- `flops` counts the forward pass of one example.
+
+FLOPs follow torch's FlopCounterMode. A multiply-add counts as two, and only convolutions and linear layers count.
+Biases, activations, pooling and normalisation are free, because they are bound by memory and not by arithmetic.
 """
 
 from __future__ import annotations
@@ -21,7 +25,9 @@ class Linear(Struct, frozen=True, tag="linear"):
     name: str
     features: int
     init: str = "fan_in"
-    """fan_in: U(±1/√fan_in), as in PyTorch; he: U(±√(6/fan_in)), bias 0, for deep stacks of ReLU layers."""
+    """The initialisation. `fan_in` draws from U(±1/√fan_in), as PyTorch does. `he` draws from U(±√(6/fan_in)) with a
+    zero bias, which suits deep stacks of ReLU layers.
+    """
 
     def output(self, shape: Shape) -> Shape:
         if len(shape) != 1:
@@ -78,7 +84,7 @@ class MaxPool(Struct, frozen=True, tag="max_pool"):
 
 
 class GroupNorm(Struct, frozen=True, tag="group_norm"):
-    """Group normalisation of each example by itself, so that averaging models and dividing batches stay exact, unlike with BatchNorm."""
+    """Group normalisation. Unlike BatchNorm it works per example, so averaging and splitting batches stay exact."""
 
     name: str
     groups: int

@@ -1,11 +1,14 @@
-"""Cuts of a user's own nn.Module, by the splitter of torch.distributed.pipelining. Imports torch.
+"""Split a custom `nn.Module` into consecutive parts with torch.distributed.pipelining. Imports torch.
 
-A block is a top-level child with parameters, in the order in which forward uses them; operations between two children belong
-to the first. (A module whose only child holds all parameters is cut inside that child.) Parameter names are kept. Each cut is
-compared with the whole module, with two batch sizes, before it is used.
+A module is cut between blocks. A block is a top-level child with parameters, and blocks are ordered as `forward` uses
+them. Operations between two children belong to the first. If a single child holds all parameters, the module is cut
+inside that child. Parameters keep their names. Before a split is used, its outputs are compared with those of the full
+module at two batch sizes.
 
-ConfigError, with the reason, for control flow that depends on data, a block that is used twice, several tensors that cross the cut,
-weights on both sides, buffers that training changes (BatchNorm), outputs of an example that depend on its batch.
+A `ConfigError` gives the reason if the module cannot be cut:
+- Its control flow depends on the data, or it uses a block twice.
+- Several tensors cross the cut, or a weight is used on both sides.
+- Training changes a buffer, as in BatchNorm, or an example's output depends on the rest of its batch.
 """
 
 from __future__ import annotations
@@ -26,12 +29,12 @@ from fog_learning.models.layers import Shape
 from fog_learning.models.spec import BlockFacts
 
 PROBE_BATCH_SIZES: Final = (2, 3)
-"""Batch sizes with which a cut is tried; the second reveals a constant in place of the batch axis."""
+"""The batch sizes at which a cut is tested. The second reveals a batch size that was captured as a constant."""
 _RECURRENT_OPS: Final = ("aten.lstm", "aten.gru", "aten.rnn_")
 
 
 def block_names(module: nn.Module, input_shape: Shape) -> tuple[str, ...]:
-    """The blocks, in the order of their use. ConfigError if the module does not take examples of this shape."""
+    """Return the block names in order of use. Raise `ConfigError` if the module rejects examples of this shape."""
     prefix, parent = "", module
     while True:
         children = [(name, child) for name, child in parent.named_children() if any(True for _ in child.parameters())]
@@ -60,7 +63,10 @@ def block_names(module: nn.Module, input_shape: Shape) -> tuple[str, ...]:
 
 
 def outline_blocks(module: nn.Module, input_shape: Shape) -> tuple[BlockFacts, ...]:
-    """Names and shapes of the blocks, without their costs: far quicker than `measure_blocks`, which tries each cut. ConfigError as of block_names()."""
+    """Return the names and shapes of the blocks, without their costs.
+
+    This is far quicker than `measure_blocks`, which tries every cut. It raises the same errors as `block_names`.
+    """
     names, shapes = block_names(module, input_shape), list[Shape]()
 
     def record_shape(block: nn.Module, inputs: tuple[Any, ...]) -> None:
@@ -80,9 +86,12 @@ def outline_blocks(module: nn.Module, input_shape: Shape) -> tuple[BlockFacts, .
 def extract_segment(
     module: nn.Module, input_shape: Shape, first: int, last: int | None, training: bool = True
 ) -> nn.Module:
-    """Blocks first..last-1 of `module` (last None: to the end), with copies of its weights. training: the mode, which a part keeps for good.
+    """Return a copy of blocks `first` to `last - 1`, or to the end if `last` is None.
 
-    ConfigError names the reason if the module cannot be cut there.
+    A part that is cut out stays permanently in the mode that `training` selects.
+
+    Raises:
+        ConfigError: The module cannot be cut there.
     """
     names = block_names(module, input_shape)
     end = len(names) if last is None else last
@@ -98,7 +107,7 @@ def extract_segment(
 def split_module(
     module: nn.Module, input_shape: Shape, cut_before: list[str], training: bool = True
 ) -> list[nn.Module]:
-    """The module in len(before) + 1 tried parts, each but the first beginning with a block of `before`. ConfigError as of segment()."""
+    """Split the module before each block in `cut_before`, and verify the parts. Raise `ConfigError` on failure."""
     make_pipeline, split_point = _import_splitter()
     _check_batch_independence(module, input_shape)
     full_module = copy.deepcopy(module).train(training)
@@ -123,9 +132,12 @@ def split_module(
 
 
 def measure_blocks(module: nn.Module, input_shape: Shape) -> tuple[tuple[BlockFacts, ...], dict[str, str]]:
-    """(facts of each block, block -> reason for which no cut behind it is possible). Per example; FLOPs as torch counts them.
+    """Measure the size and the per-example cost of each block, by trying a cut after it.
 
-    A block behind which no cut is possible has no output shape; its FLOPs are counted with the next block's.
+    If no cut is possible after a block, it has no output shape, and its FLOPs are added to the next block's.
+
+    Returns:
+        The facts of each block, and for each block after which no cut is possible, the reason.
     """
     names = block_names(module, input_shape)
     value_bytes = torch.empty(0, dtype=_dtype(module)).element_size()
@@ -165,7 +177,7 @@ def measure_blocks(module: nn.Module, input_shape: Shape) -> tuple[tuple[BlockFa
 
 
 def measure_as_one_block(module: nn.Module, input_shape: Shape) -> BlockFacts:
-    """The module as one block."""
+    """Measure the entire module as a single block."""
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
         shape = tuple(module(probe_examples(module, input_shape, PROBE_BATCH_SIZES[0])).shape[1:])
     value_bytes, parameters = (
@@ -187,7 +199,7 @@ def measure_as_one_block(module: nn.Module, input_shape: Shape) -> BlockFacts:
 
 
 def _import_splitter() -> tuple[Callable[..., Any], Any]:
-    """(pipeline, SplitPoint) of torch, whose API is labelled alpha and is used only here."""
+    """Import torch's `pipeline` and `SplitPoint`. Their API is labelled alpha, so it is used only in this module."""
     try:
         from torch.distributed.pipelining import SplitPoint, pipeline
     except ImportError:
@@ -212,7 +224,7 @@ def _explain_split_failure(error: BaseException) -> str:
 
 
 def _check_cut_points(stages: list[nn.Module], cut_before: list[str]) -> None:
-    """ConfigError unless one tensor goes into each part and one comes out."""
+    """Raise `ConfigError` unless exactly one tensor crosses each cut."""
     for stage, name in zip(stages[1:], cut_before, strict=True):
         count = sum(node.op == "placeholder" for node in _graph(stage).nodes)
         if count != 1:
@@ -228,8 +240,11 @@ def _check_cut_points(stages: list[nn.Module], cut_before: list[str]) -> None:
 
 
 def _check_not_recurrent(stages: list[nn.Module]) -> None:
-    """ConfigError for recurrent ops. Their captured form begins with a state for SIZES[0] examples, and with any other number `aten.lstm`
-    reads and writes past its end: a stage with such an op must not be run."""
+    """Raise `ConfigError` for recurrent ops, before any stage that holds one is run.
+
+    Their captured form has an initial state for `PROBE_BATCH_SIZES[0]` examples. With any other batch size, `aten.lstm`
+    reads and writes out of bounds.
+    """
     for stage in stages:
         for part in stage.modules():
             for node in _graph(part).nodes if hasattr(part, "graph") else ():
@@ -283,7 +298,7 @@ def _check_results(full_module: nn.Module, stages: list[nn.Module], input_shape:
 
 
 def _check_batch_independence(module: nn.Module, input_shape: Shape) -> None:
-    """ConfigError if outputs of an example depend on its batch, or a pass changes a buffer."""
+    """Raise `ConfigError` if an example's output depends on its batch, or if a forward pass changes a buffer."""
     module_copy = copy.deepcopy(module)
     initial_buffers = {name: buffer.clone() for name, buffer in module_copy.named_buffers()}
     x = probe_examples(module, input_shape, max(PROBE_BATCH_SIZES))
@@ -326,14 +341,14 @@ def _dtype(module: nn.Module) -> torch.dtype:
 
 
 def probe_examples(module: nn.Module, input_shape: Shape, size: int) -> Tensor:
-    """Fixed random examples, (size, *input_shape); 0 and 1 for a module that takes whole numbers."""
+    """Return a fixed random batch of shape (size, *input_shape). A module that takes integers gets zeros and ones."""
     generator = torch.Generator().manual_seed(size)
     values = torch.randn(size, *input_shape, dtype=torch.float64, generator=generator)
     return (values.gt(0) if takes_integer_inputs(module) else values).to(_dtype(module))
 
 
 def _count_flops(module: nn.Module, input_shape: Shape) -> int:
-    """FLOPs of the forward pass of one example."""
+    """Count the FLOPs of the forward pass of one example."""
     from torch.utils.flop_counter import FlopCounterMode
 
     with torch.no_grad(), torch.random.fork_rng(devices=[]), FlopCounterMode(display=False) as counter:

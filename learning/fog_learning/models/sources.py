@@ -1,6 +1,7 @@
-"""The shapes of one model over several sources: a branch for each source, a join of their features, shared blocks.
+"""The shapes of a joint model, which combines several data sources that see the same examples.
 
-Torch-free; models/joint.py makes modules.
+Each source runs the first blocks, called its branch. The branches' features are joined, and the shared blocks run on
+the result. This module does not import torch, and `joint.py` builds the modules.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ from fog_learning.models.layers import Shape
 from fog_learning.models.spec import ModelSpec
 
 OutlineFunction = Callable[[ModelSpec], ModelSpec]
-"""The spec of a custom module -> the same with its blocks in `told`, which only torch can find."""
+"""A function that fills in the blocks (`ModelSpec.told`) of a custom module's spec, which only torch can find."""
 
 
 def check_no_side_heads(spec: ModelSpec) -> None:
-    """ConfigError for a model with side heads."""
+    """Raise `ConfigError` if the model has side heads for early exit."""
     if spec.exits:
         raise ConfigError(
             f"model {spec.name} has side heads, which cannot be trained over several sources; remove model.exits"
@@ -33,7 +34,10 @@ def check_no_side_heads(spec: ModelSpec) -> None:
 
 
 def source_input_shape(job: JobFile, spec: ModelSpec, slot: int) -> Shape | None:
-    """Shape of an example as the source of a slot sees it; None if only the data tells it. spec: the job's model."""
+    """Return the shape of an example as a slot's source sees it, or None if only the data can tell.
+
+    `spec` is the job's model.
+    """
     view = job.data.view(slot)
     if declared_shape := view.model.get("input_shape"):
         return tuple(declared_shape)
@@ -45,11 +49,19 @@ def source_input_shape(job: JobFile, spec: ModelSpec, slot: int) -> Shape | None
 
 
 def branch_spec(view: View, model: dict[str, Any], spec: ModelSpec, shape: Shape, first_shared_block: int) -> ModelSpec:
-    """The blocks that stand on a source, for examples as it sees them.
+    """Return the spec of the blocks that run on one source.
 
-    model: the job's section, of which `spec` is made; its blocks before `first_shared_block` stand on the sources. A source with a model of its own
-    (`View.model`) has all but the last block of that. A custom module is made for the source's shape, and its `told` stays that of `spec`
-    until JointSpec.with_branch_outlines. ConfigError if a model does not fit the shape.
+    A custom module keeps the measured blocks (`told`) of `spec` until `JointSpec.with_branch_outlines` corrects them.
+
+    Args:
+        view: The source's view. If it names a model, the branch is all of that model but its last block.
+        model: The job's `model` section.
+        spec: The spec made from that section.
+        shape: The shape of an example as the source sees it.
+        first_shared_block: The index of the first block that does not run on the sources.
+
+    Raises:
+        ConfigError: The model does not fit the shape.
     """
     if spec.factory and not view.model:
         return replace(spec, input_shape=shape, told=spec.told[:first_shared_block])
@@ -72,7 +84,7 @@ def branch_spec(view: View, model: dict[str, Any], spec: ModelSpec, shape: Shape
 
 
 class JointSpec(Struct, frozen=True):
-    """A model over the sources of a roster. A slot is a place in `branches`."""
+    """A joint model over a job's sources. A source's slot is its index in `branches`."""
 
     branches: tuple[ModelSpec, ...]
     """The blocks of each source, on its examples."""
@@ -80,10 +92,14 @@ class JointSpec(Struct, frozen=True):
     """The job's model, whose blocks from `first_shared_block` on are shared."""
     first_shared_block: int = field(name="first")
     junction: bool
-    """A junction layer joins the features; False: they stand side by side."""
+    """Whether a fully connected junction layer joins the features. If not, they are concatenated."""
 
     def with_branch_outlines(self, outline: OutlineFunction) -> JointSpec:
-        """The same with the true blocks of the branches that are a custom module's. ConfigError if they are others for a source's shape."""
+        """Return a copy in which the branches of a custom module have their blocks measured for their source's shape.
+
+        Raises:
+            ConfigError: The module has different blocks for different shapes.
+        """
         shapes = dict.fromkeys(each.input_shape for each in self.branches if each.factory)
         spec_by_shape = {
             shape: self.full_model
@@ -113,7 +129,7 @@ class JointSpec(Struct, frozen=True):
 
     @property
     def shared(self) -> ModelSpec:
-        """The shared blocks, on the joined features. ConfigError for features that cannot stand side by side."""
+        """The spec of the shared blocks. Raises `ConfigError` if the features cannot be concatenated."""
         shape, features = self.full_model.shape_before(self.first_shared_block), self.feature_shapes
         if not self.junction:
             if len({each[1:] for each in features}) > 1:
@@ -141,7 +157,10 @@ class JointSpec(Struct, frozen=True):
         )
 
     def check(self, init: str) -> None:
-        """ConfigError if the features cannot be joined. init: how the junction layer gets its first weights; '' without one."""
+        """Raise `ConfigError` if the features cannot be joined.
+
+        `init` says how the junction layer is initialised, and is empty if there is no such layer.
+        """
         size, widths = prod(self.shared.input_shape), list(map(prod, self.feature_shapes))
         if (
             init in ("average", "first")
@@ -153,7 +172,11 @@ class JointSpec(Struct, frozen=True):
             )
 
     def parameter_shapes(self) -> dict[str, Shape]:
-        """Names and shapes of the parameters, as the job's result has them. ConfigError for an impossible `first_shared_block`, or a custom module."""
+        """Return the parameter shapes by their names in the job's result.
+
+        Raises:
+            ConfigError: `first_shared_block` is out of range, or the model is a custom module.
+        """
         shapes = {
             f"branches.{slot}.{name}": shape
             for slot, spec in enumerate(self.branches)

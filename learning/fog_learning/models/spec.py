@@ -1,4 +1,7 @@
-"""A model as a chain of named blocks, with shapes, parameters, FLOPs and bytes of each, so that it can be cut anywhere. Torch-free."""
+"""Describe a model as a chain of named blocks, without importing torch.
+
+The shapes, parameters, FLOPs and bytes of each block are known, so that the model can be split between any two blocks.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from fog_learning.models.layers import Layer, Shape
 
 
 class Block(Struct, frozen=True):
-    """The unit of cutting. Its parameters are named `{block}.{layer}.weight`."""
+    """A run of layers that is never split. Its parameters are named `{block}.{layer}.weight`."""
 
     name: str
     layers: tuple[Layer, ...]
@@ -28,11 +31,11 @@ class BlockFacts(Struct, frozen=True):
     parameters: int
     parameter_bytes: int
     flops: int
-    """FLOPs of the forward pass of one example (rule: fog_learning.models.layers). A training step costs about three times as much."""
+    """The forward FLOPs of one example, as counted in `layers.py`. A training step costs about three times as much."""
     activation_bytes: int
     """Bytes of the output for one example, which cross the wire if the model is cut behind this block."""
     frozen: int = 0
-    """Those of the parameters of a user's own module that do not travel."""
+    """How many of the parameters of a custom module are frozen, and so are not sent between nodes."""
 
 
 class SideHead(Struct, frozen=True):
@@ -43,11 +46,15 @@ class SideHead(Struct, frozen=True):
     spec: ModelSpec
     """The head as a model of one block, which has the head's name."""
     weight: float
-    """Of its loss; that of the main head has 1."""
+    """The weight of its loss. The main head's loss has weight 1."""
 
 
 class ModelSpec(Struct, frozen=True):
-    """A classifier. factory: "pkg.mod:Factory" or "NAME:N" of a user's own module, whose `blocks` are empty, because only torch knows them."""
+    """The architecture of a model, as plain data.
+
+    For a custom module, `factory` is "pkg.mod:Factory" or the registry's "NAME:N", and `blocks` is empty because only
+    torch can find them.
+    """
 
     name: str
     input_shape: Shape
@@ -56,18 +63,22 @@ class ModelSpec(Struct, frozen=True):
     factory: str = ""
     arguments: dict[str, Any] = {}
     told: tuple[BlockFacts, ...] = ()
-    """Facts of the blocks of a user's own module, as measured by a worker."""
+    """The blocks of a custom module, as measured and reported by a worker."""
     shipped: ShippedModule | str | None = None
-    """The module of the registry that `factory` names; only its name in a job that was not submitted."""
+    """The registry module that `factory` names. In a job that has not been submitted, this is only its name."""
     exits: tuple[SideHead, ...] = ()
-    """In the order of their blocks. They are not among `blocks` and `facts`, but count in the model's parameters and FLOPs."""
+    """The side heads, in block order. They are not in `blocks` or `facts`, but count in `parameters` and `flops`."""
 
     @property
     def block_names(self) -> tuple[str, ...]:
         return tuple(block.name for block in self.told) or tuple(block.name for block in self.blocks)
 
     def span(self, first: int = 0, last: int | None = None) -> tuple[Block, ...]:
-        """Blocks first..last-1 (last None: to the end). ConfigError for an empty or impossible range, or a user's own module."""
+        """Return blocks `first` to `last - 1`, or to the end if `last` is None.
+
+        Raises:
+            ConfigError: The range is empty or invalid, or the model is a custom module.
+        """
         if self.factory:
             raise ConfigError(f"model {self.factory} is not built in: its blocks are not known here")
         end = len(self.blocks) if last is None else last
@@ -78,7 +89,7 @@ class ModelSpec(Struct, frozen=True):
         return self.blocks[first:end]
 
     def facts(self, bytes_per_value: int = 4) -> tuple[BlockFacts, ...]:
-        """One entry per block, in order. ConfigError names the block whose shape does not fit."""
+        """Return the sizes and costs of each block. Raise `ConfigError` naming a block whose input does not fit."""
         if self.told:
             return self.told
         shape, facts = self.input_shape, []
@@ -108,11 +119,11 @@ class ModelSpec(Struct, frozen=True):
         return tuple(facts)
 
     def shape_before(self, first: int) -> Shape:
-        """Input shape of block `first` for one example."""
+        """Return the input shape of block `first`, for one example."""
         return self.input_shape if first == 0 else self.facts()[first - 1].output_shape
 
     def parameter_shapes(self) -> dict[str, Shape]:
-        """`{block}.{layer}.{parameter}` -> shape, in order, of the whole model with its side heads."""
+        """Map each `{block}.{layer}.{parameter}` to its shape, in order and including the side heads."""
         shape, shapes = self.input_shape, {}
         for block in self.span():
             for layer in block.layers:
@@ -129,7 +140,7 @@ class ModelSpec(Struct, frozen=True):
 
     @property
     def exchanged(self) -> int:
-        """Values of the whole model that travel: its parameters without a frozen base."""
+        """The number of parameters that nodes exchange, which excludes frozen ones."""
         return max(0, self.parameters - sum(facts.frozen for facts in self.told))
 
     @property
@@ -138,7 +149,7 @@ class ModelSpec(Struct, frozen=True):
         return sum(facts.flops for facts in self.facts()) + sum(head.spec.flops for head in self.exits)
 
     def check(self) -> None:
-        """ConfigError unless names are unique and the last block has one output per class."""
+        """Raise `ConfigError` unless the block names are unique and the last block has one output per class."""
         if len(set(self.block_names)) != len(self.blocks):
             raise ConfigError(f"model {self.name}: two blocks have one name")
         output = self.facts()[-1].output_shape

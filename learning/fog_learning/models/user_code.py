@@ -1,7 +1,8 @@
-"""Loading a user's model code: an installed module, or a shipped one that this process may run. Importing this file imports no torch.
+"""Load a user's model code, which is either installed on the node or shipped from the registry.
 
-A Learner or a Strategy is loaded in a process of its own instead (fog_learning.training.process.child).
-A shipped file is read once: the bytes whose digest was checked stay in memory, and are the ones that are compiled.
+A shipped file is read once. The bytes whose digest was checked stay in memory, and are the ones that are compiled. A
+Learner or a Strategy is not loaded here, but in a separate process (`fog_learning.training.process.child`). Importing
+this module does not import torch.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ from fog_learning.models.spec import ModelSpec
 NOT_SUBMITTED_MESSAGE: Final = 'model.module: only a job that is submitted gets a module of the registry; here, use `import: "FILE:Factory"` instead'
 
 _trusted_sources: dict[tuple[str, str], bytes] = {}
-"""ShippedModule.code_identity -> source."""
+"""The source code of each trusted module, keyed by `ShippedModule.code_identity`."""
 
 
 def trust_module(module: ShippedModule, path: Path) -> None:
-    """Let this process run the module from now on; the caller has decided to trust it. Refused unless the file has the module's digest."""
+    """Allow this process to run a module that the caller trusts. Raise `Refused` if the file's digest differs."""
     try:
         with path.open("rb") as file:
             source = file.read(MAX_MODULE_BYTES + 1)
@@ -45,9 +46,13 @@ def is_module_trusted(module: ShippedModule) -> bool:
 
 
 def run_module(module: ShippedModule) -> ModuleType:
-    """The namespace of the module's code, which runs once. Refused unless it was admitted; ConfigError if the code raises an error.
+    """Run a shipped module's code, at most once, and return the resulting Python module.
 
-    Its name is made of its digest, and `sys.path` stays as it is, so that it takes the place of no installed module.
+    Its name is derived from its digest and `sys.path` is unchanged, so it cannot shadow an installed module.
+
+    Raises:
+        Refused: `trust_module` has not been called for it.
+        ConfigError: Its code raises an error.
     """
     if not is_module_trusted(module):
         raise Refused(f"module {module.title} is not trusted here")
@@ -73,7 +78,10 @@ def run_module(module: ShippedModule) -> ModuleType:
 
 
 def _is_model_factory(factory: Any, module_name: str) -> bool:
-    """An allowed module admits the models in it, not what it imports from elsewhere: with `import os` in it, `our_models:system` would run commands."""
+    """Whether `factory` is an `nn.Module` class, or a function defined in the module's own package.
+
+    Allowing a module must not allow everything that it imports. Otherwise `our_models:system` could run commands.
+    """
     from torch import nn
 
     if isinstance(factory, type):
@@ -82,7 +90,10 @@ def _is_model_factory(factory: Any, module_name: str) -> bool:
 
 
 def import_factory(spec: ModelSpec) -> Any:
-    """The class or function that makes a user's own module. For an installed one the caller has checked the node's allow-list."""
+    """Return the class or function that builds a custom module.
+
+    For an installed module, the caller must already have checked the node's allow-list.
+    """
     module_name, _, factory_name = spec.factory.partition(":")
     if isinstance(spec.shipped, str):
         raise ConfigError(NOT_SUBMITTED_MESSAGE)

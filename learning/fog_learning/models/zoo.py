@@ -1,4 +1,4 @@
-"""The models of foglearn, each a function (parameters, input shape, classes) -> ModelSpec."""
+"""The built-in models. Each is a function from its parameters, input shape and class count to a `ModelSpec`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class MlpParameters(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def mlp(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
-    """A fully connected model. Blocks fc1 .. fcN (linear, relu), head."""
+    """Describe a fully connected model, with the blocks fc1 .. fcN (linear and ReLU) and head."""
     blocks = [Block(f"fc{i}", (Linear("linear", width), Relu())) for i, width in enumerate(parameters.hidden, 1)]
     blocks.append(Block("head", (Linear("linear", classes),)))
     blocks[0] = Block(blocks[0].name, (Flatten(), *blocks[0].layers))
@@ -45,7 +45,7 @@ class AutoencoderParameters(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def autoencoder(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
-    """A fully connected model with one output for each value of its input. Blocks enc1 .. encN, code, dec1 .. decN, head."""
+    """Describe a fully connected autoencoder, with the blocks enc1 .. encN, code, dec1 .. decN and head."""
     values = prod(input_shape)
     width = parameters.bottleneck or max(1, min(8, values // 3))
     if values == 1:
@@ -83,7 +83,10 @@ class CnnParameters(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def cnn(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
-    """Two convolutions with pooling, two fully connected layers. Blocks c1 c2 f1 head; for images of at least 4x4 pixels, or signals of 4 values."""
+    """Describe a CNN of two convolutions with pooling and two linear layers, with the blocks c1, c2, f1 and head.
+
+    It needs images of at least 4x4 pixels, or signals of at least 4 values.
+    """
     conv = [
         Block(
             f"c{i}",
@@ -146,9 +149,10 @@ def leaf_cnn(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
 
 
 def alexnet(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
-    """After AlexNet (Krizhevsky et al. 2012), narrower and for 96x96 images: five convolutions, three linear layers.
+    """Describe a narrower AlexNet (Krizhevsky et al. 2012) for 96x96 images.
 
-    Blocks c1 .. c5 f1 f2 head. As in the original, the first borders are larger than the image and those from c5 on much smaller.
+    Its five convolutions and three linear layers are the blocks c1 .. c5, f1, f2 and head. As in the original, the
+    activations at the first cut points are larger than the image, and those from c5 on are much smaller.
     """
     return ModelSpec(
         "alexnet",
@@ -174,9 +178,10 @@ class VggParameters(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def vgg16(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
-    """VGG-16 (Simonyan and Zisserman 2015) for 32x32 images: 13 convolutions, two linear layers of 512 instead of 4096.
+    """Describe VGG-16 (Simonyan and Zisserman 2015) for 32x32 images, with linear layers of 512 units, not 4096.
 
-    Blocks c1_1 c1_2 c2_1 .. c5_3 f1 f2 head; the last convolution of each group holds its pooling. The first weights are He's.
+    The blocks are c1_1, c1_2, c2_1 .. c5_3, f1, f2 and head. The last convolution of each group includes its pooling.
+    The weights use He initialisation.
     """
     blocks = []
     for group, (width, count) in enumerate(((64, 2), (128, 2), (256, 3), (512, 3), (512, 3)), 1):

@@ -1,7 +1,7 @@
-"""Rows of a large array that stay in their npz file.
+"""Read the rows of a large array from its npz file on demand.
 
-They are read by position instead of being mapped: mapped pages count against the agent's `memory_mb`, and a mapped file that is rewritten kills
-the process.
+Rows are read by offset instead of being memory-mapped, because mapped pages count against the agent's `memory_mb`, and
+rewriting a mapped file kills the process.
 """
 
 from __future__ import annotations
@@ -27,12 +27,19 @@ from fog_learning.data.lazy import iter_row_blocks, lazy_rows
 
 Array = np.ndarray[Any, Any]
 LOCAL_HEADER: Final = struct.Struct("<26xHH")
-"""Of a member of a zip file: the lengths of the two fields that lie before its content."""
+"""The local header of a zip member, reduced to the lengths of the two fields that precede its content."""
 CHUNK_BYTES: Final = 1 << 20
 
 
 class DiskRowReader:
-    """A RowReader, once it is opened. where: names the array in errors. shape, dtype: as stored. convert: is applied to all rows that are read."""
+    """A `RowReader` for one array of an npz file. Call `open` before `read`.
+
+    Args:
+        location: The name of the array in error messages.
+        shape: The stored shape.
+        dtype: The stored dtype.
+        convert: A function that is applied to every batch of rows after reading.
+    """
 
     augments = False
 
@@ -44,7 +51,10 @@ class DiskRowReader:
         self.row_shape, self.dtype = tuple[int, ...](empty_batch.shape[1:]), empty_batch.dtype
 
     def open(self, archive: zipfile.ZipFile, member: zipfile.ZipInfo, header_bytes: int) -> None:
-        """Check the member's checksum and values. A compressed one is unpacked into a file without a name. DataError, and the errors of zipfile."""
+        """Verify the member's checksum and values. A compressed member is unpacked into an anonymous temporary file.
+
+        Raise `DataError` for bad values or a full disk. Errors of `zipfile` are passed on.
+        """
         assert archive.fp is not None
         with archive.open(member) as content:
             if member.compress_type == zipfile.ZIP_STORED:

@@ -24,12 +24,14 @@ Array = np.ndarray[Any, Any]
 FILE_NAME_PATTERN: Final = re.compile(
     r"(?P<set>.*?)-?(?P<part>train|t10k|test)-(?P<kind>images|labels)[-.]idx[13]-ubyte(\.gz)?", re.IGNORECASE
 )
-"""Names of the published files: train-images-idx3-ubyte.gz, t10k-labels.idx1-ubyte, emnist-letters-test-images-idx3-ubyte …"""
+"""Matches the published file names, such as train-images-idx3-ubyte.gz, t10k-labels.idx1-ubyte and
+emnist-letters-test-images-idx3-ubyte.
+"""
 CHUNK_BYTES: Final = 1 << 20
 
 
 def read_idx(path: Path, axes: int) -> Array:
-    """The uint8 array of an idx file with this number of axes. DataError for any other or a truncated file."""
+    """Read a uint8 array with `axes` axes. Raise `DataError` if the file holds something else or is truncated."""
     header_bytes = 4 + 4 * axes
     try:
         with open_maybe_gzip(path) as file:
@@ -62,10 +64,13 @@ def read_idx(path: Path, axes: int) -> Array:
 
 
 def load_idx(name: str, path: Path, options: LoadOptions) -> Dataset | None:
-    """A data set from idx files in a folder; None if it holds none. Without test files a fifth of each class is held out.
+    """Load a data set from a folder of idx files, or return None if it holds none.
 
-    EMNIST stores its images transposed: they are turned upright if the name of the set or of a file contains emnist. DataError for
-    files that do not fit together.
+    Without test files, a fifth of each class is held out. EMNIST stores its images transposed, so they are turned
+    upright if the name of the data set or of its file contains `emnist`.
+
+    Raises:
+        DataError: The files do not match each other.
     """
     files = _find_file_sets(path) if path.is_dir() else {}
     if not files:
@@ -88,7 +93,10 @@ def load_idx(name: str, path: Path, options: LoadOptions) -> Dataset | None:
 
 
 def _find_file_sets(path: Path) -> dict[str, dict[tuple[str, str], Path]]:
-    """Beginning of the names -> (train or test, images or labels) -> file, of all sets with training images; plain before gzip."""
+    """Group the idx files by name prefix, then by (train or test, images or labels).
+
+    Sets without training images are dropped. A plain file is preferred to its gzipped copy.
+    """
     sets: dict[str, dict[tuple[str, str], Path]] = {}
     for file in reversed(list_visible(path)):
         if (match := FILE_NAME_PATTERN.fullmatch(file.name)) and file.is_file():

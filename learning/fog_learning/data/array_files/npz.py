@@ -24,8 +24,15 @@ GROUP_KEYS: Final = ("subject", "group", "writer")
 
 
 def load_npz(name: str, path: Path, options: LoadOptions) -> Dataset | None:
-    """A data set from an npz file with x_train, y_train[, x_test, y_test] or x, y[, subject], or a folder with one such file or with
-    *train*.npz and *test*.npz; None without npz files. columns.label: an array in place of y. DataError for other contents."""
+    """Load a data set from npz files, or return None if `path` holds none.
+
+    `path` is an npz file, a folder with one, or a folder with `*train*.npz` and `*test*.npz`. A file holds `x_train`
+    and `y_train`, optionally with `x_test` and `y_test`, or it holds `x` and `y`, optionally with `subject`.
+    `options.label` names an array to use in place of `y`.
+
+    Raises:
+        DataError: A file lacks these arrays or is malformed.
+    """
     files = find_train_test_files(path, ".npz")
     if files is None:
         return None
@@ -52,8 +59,13 @@ def load_npz(name: str, path: Path, options: LoadOptions) -> Dataset | None:
 
 
 def read_prediction_arrays(file: Path, options: LoadOptions) -> tuple[LabelledRows, tuple[str, ...]]:
-    """(rows about which a finished model is asked, with their labels if the file has any: x and y, or those of its test part, or its only array;
-    ids or ())."""
+    """Read the rows to predict from an npz file, preferring `x`, then the test part, then the training part.
+
+    A file with a single array may give it any name.
+
+    Returns:
+        The rows, with their labels if the file has any, and their ids as strings (empty without ids).
+    """
     names = _array_names(file)
     for part_name in ("", "test", "train"):
         if (part := _read_part(file, part_name, options)) is not None:
@@ -72,7 +84,7 @@ def read_prediction_arrays(file: Path, options: LoadOptions) -> tuple[LabelledRo
 
 
 def _read_id_texts(file: Path, names: Sequence[str], array_name: str, rows: int) -> tuple[str, ...]:
-    """Ids of the rows as they stand in the array `array_name`; () without one that fits."""
+    """Return the row ids in `array_name` as strings, or () if that array is missing or does not match the rows."""
     try:
         texts = next((id_texts(file, _read_array(file, name)) for name in names if name.lower() == array_name), [])
     except DataError:  # it holds something else
@@ -81,7 +93,7 @@ def _read_id_texts(file: Path, names: Sequence[str], array_name: str, rows: int)
 
 
 def _read_part(file: Path, part_name: str, options: LoadOptions) -> LabelledRows | None:
-    """The arrays x_{kind} and y_{kind}, or x and y where a file has only one part; None without them."""
+    """Read `x_{part_name}` and `y_{part_name}`, or return None. The training part falls back to `x` and `y`."""
     label, names = options.label or "y", _array_names(file)
     stored_names = {name.lower(): name for name in names} | {name: name for name in names}
     for suffix in (f"_{part_name}", "") if part_name == "train" else (f"_{part_name}" if part_name else "",):
@@ -124,7 +136,10 @@ def _read_part(file: Path, part_name: str, options: LoadOptions) -> LabelledRows
 
 
 def _read_ids(file: Path, name: str | None, rows: int, options: LoadOptions) -> tuple[Array | None, str | None]:
-    """(ids, None), or (None, why there are none); DataError in place of the latter if the job names their array. name: its name in the file."""
+    """Read the id array `name`, and return `(ids, None)` or `(None, reason)`.
+
+    If the job names the id array, raise `DataError` instead of returning a reason.
+    """
     try:
         if name is None:
             raise DataError(
@@ -145,7 +160,6 @@ def _read_ids(file: Path, name: str | None, rows: int, options: LoadOptions) -> 
 
 
 def _array_names(file: Path) -> list[str]:
-    """Names of the arrays."""
     return _with_archive(file, lambda archive: [name.removesuffix(".npy") for name in archive.namelist()])
 
 
@@ -162,7 +176,7 @@ def _with_archive(file: Path, read: Callable[[zipfile.ZipFile], Any]) -> Any:
 
 
 def _read_array(file: Path, name: str, require_numeric: bool = False, read_mode: str = "whole") -> Array:
-    """An array, whose header is judged before anything is unpacked. number: it must hold numbers. reading: as in Columns."""
+    """Read one array, validating its header before anything is unpacked. See `LoadOptions.read_mode`."""
     location = f"{file}, array {name}"
 
     def read(archive: zipfile.ZipFile) -> Array:
@@ -200,7 +214,11 @@ def _read_array(file: Path, name: str, require_numeric: bool = False, read_mode:
 
 
 def channels_first(x: Array) -> Array:
-    """(N,) gets a column; uint8 (N,H,W) gets a channel axis; (N,H,W,1|3) becomes (N,1|3,H,W); other shapes stay."""
+    """Bring an array into the layout that models expect.
+
+    Shape (N,) becomes (N, 1), and uint8 (N, H, W) becomes (N, 1, H, W). Shape (N, H, W, C) with 1 or 3 channels is
+    transposed in place to (N, C, H, W). Other shapes are unchanged.
+    """
     if x.ndim == 1:
         return x[:, None]
     if x.dtype.name == "uint8" and x.ndim == 3:

@@ -1,4 +1,7 @@
-"""Data sets that come with scikit-learn, read without importing it, which saves each worker a second and 60 MB."""
+"""The data sets that come with scikit-learn.
+
+Their files are read without importing scikit-learn, which saves each worker a second and 60 MB.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +25,15 @@ Array = np.ndarray[Any, Any]
 
 ORIGIN: Final = Path("scikit-learn")
 DIABETES_FEATURES: Final = ("age", "sex", "bmi", "bp", "s1", "s2", "s3", "s4", "s5", "s6")
-"""Columns of diabetes: body mass index, blood pressure, six blood values."""
+"""The columns of `diabetes`: age, sex, body mass index, blood pressure and six blood values."""
 
 
 def load_digits(options: LoadOptions = LoadOptions()) -> Dataset:
-    """1 797 scanned digits, (1, 8, 8) with values 0..16; the held-out fifth is always the same. DataError without scikit-learn."""
+    """Load 1 797 scanned digits of shape (1, 8, 8) with values 0..16. The same fifth is always held out.
+
+    Raises:
+        DataError: scikit-learn is not installed.
+    """
     refuse_column_keys(ORIGIN, options)
     table = _load_table("digits", ("digits.csv.gz",), b",")
     x, y = table[:, :-1].astype(np.uint8).reshape(-1, 1, 8, 8), table[:, -1].astype(np.int64)
@@ -38,8 +45,13 @@ def load_digits(options: LoadOptions = LoadOptions()) -> Dataset:
 
 
 def load_diabetes(options: LoadOptions) -> Dataset:
-    """442 patients with ten values each, and a measure of how far their illness went a year later, 25 to 346 (Efron et al. 2004). DataError
-    without scikit-learn."""
+    """Load 442 patients with ten features each (Efron et al. 2004).
+
+    The target, from 25 to 346, measures the progression of the disease after one year.
+
+    Raises:
+        DataError: scikit-learn is not installed.
+    """
     refuse_column_keys(ORIGIN, options)
     table = _load_table("diabetes", ("diabetes_data_raw.csv.gz", "diabetes_target.csv.gz"), None, scaled=False)
     x, y = (
@@ -52,7 +64,10 @@ def load_diabetes(options: LoadOptions) -> Dataset:
 
 
 def _load_table(name: str, files: tuple[str, ...], separator: bytes | None, **loader_options: Any) -> Array:
-    """(rows, values and target) float64. options: of scikit-learn's own loader, which reads the files if they lie elsewhere in its package."""
+    """Return a float64 matrix of the features, with the target in the last column.
+
+    If the files are not at their expected path, fall back to scikit-learn's loader, called with `loader_options`.
+    """
     package = importlib.util.find_spec("sklearn")
     if package is None or not package.submodule_search_locations:
         raise DataError(public(f"data set {name} needs scikit-learn on this node; pip install 'foglearn[torch]'"))
@@ -67,7 +82,7 @@ def _load_table(name: str, files: tuple[str, ...], separator: bytes | None, **lo
 
 @cache
 def _parse_file(path: Path, separator: bytes | None) -> Array:
-    """The numbers of a file, read once: a simulator opens the data set for each job. Callers copy them."""
+    """Parse a file of numbers. The result is cached, since a simulator opens it for each job, so callers copy it."""
     return np.array(
         [line.split(separator) for line in gzip.decompress(path.read_bytes()).splitlines()], dtype=np.float64
     )

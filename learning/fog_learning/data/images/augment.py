@@ -1,4 +1,4 @@
-"""Random changes to a training image, which are a function of one seed."""
+"""Data augmentation for training images. The random changes depend only on a seed."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ COLOUR_JITTER: Final = 0.2
 
 
 def augment_image(pixels: Array, kinds: Collection[str], seed: int) -> Array:
-    """pixels: (channels, height, width), whose shape and dtype the result has. kinds: as in `data.image.augment`."""
+    """Apply the `kinds` of `data.image.augment` to a (channels, height, width) image, keeping its shape and dtype."""
     from PIL import Image
 
     uniform, x = Random(seed).random, pixels.astype(np.float32)

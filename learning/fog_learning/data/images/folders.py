@@ -35,15 +35,18 @@ IMAGE_SUFFIXES: Final = (
 )
 TRAIN_FOLDERS: Final = ("train", "training")
 TEST_FOLDERS: Final = ("test", "testing", "val", "valid", "validation")
-"""The first that is there holds the test part."""
+"""The first of these folders that exists holds the test part."""
 SYSTEM_FILE_NAMES: Final = ("thumbs.db", "desktop.ini")
 MAX_FOLDER_DEPTH: Final = 8
-"""Levels of folders inside a class."""
+"""How many levels of subfolders are searched inside a class folder."""
 
 
 def load_image_folders(name: str, path: Path, options: LoadOptions) -> Dataset | None:
-    """A data set from {class}/**/IMAGE, or train/{class}/… and test/{class}/…; None without images. A folder without any file is a class without
-    images. The notes count the files that are left out. DataError as of ImageRowReader."""
+    """Load a data set from one folder per class, or return None if `path` holds no images.
+
+    The class folders lie directly in `path`, or in `train/` and `test/`. An empty folder is a class without images. The
+    data set's notes count the skipped files. See `ImageRowReader` for the errors.
+    """
     if not path.is_dir():
         return None
     roots = _find_part_roots(path)
@@ -83,8 +86,13 @@ def load_image_folders(name: str, path: Path, options: LoadOptions) -> Dataset |
 def read_prediction_images(
     path: Path, options: LoadOptions, colour: bool
 ) -> tuple[LabelledRows, tuple[str, ...], tuple[str, ...]]:
-    """(images about which a finished model is asked, their files, notes): one file, those of a folder, or of folders whose names are the labels.
-    colour: the model takes 3 channels, which grey images are then given."""
+    """Read the images to predict from one file, one folder, or folders that are named after the labels.
+
+    If `colour` is set, grey images are given three channels.
+
+    Returns:
+        The images, their file names, and notes for the user.
+    """
     classes = _images_by_class(path) if path.is_dir() and not images_in(path) else {}
     files = [file for images in classes.values() for file in images] or (images_in(path) if path.is_dir() else [path])
     if not files:
@@ -108,7 +116,7 @@ def read_prediction_images(
 
 
 def images_in(folder: Path) -> list[Path]:
-    """Image files of a folder, by name."""
+    """Return the image files directly in a folder, sorted by name."""
     return [file for file in list_visible(folder) if _is_image(file) and file.is_file()]
 
 
@@ -117,7 +125,7 @@ def _is_image(file: Path) -> bool:
 
 
 def _walk_files(folder: Path, max_depth: int = MAX_FOLDER_DEPTH) -> Iterator[Path]:
-    """The files in a folder and in its subfolders, by name. A link that leads back up is not followed."""
+    """Yield the files in a folder and its subfolders in name order, without following links to a parent folder."""
     for entry in list_visible(folder):
         if not entry.is_dir():
             yield entry
@@ -130,9 +138,9 @@ def _walk_files(folder: Path, max_depth: int = MAX_FOLDER_DEPTH) -> Iterator[Pat
 
 
 def _find_part_roots(path: Path) -> list[Path]:
-    """The folder with the classes of the training part, and that of the test part if there is one.
+    """Return the folder that holds the training classes, followed by the test folder if there is one.
 
-    A name such as `seg_train` counts after the plain ones, and not beside a folder that can only be a class.
+    Exact names win over names such as `seg_train`, which are ignored if a sibling folder can only be a class.
     """
     folders = [(set(re.findall("[a-z]+", entry.name.lower())), entry) for entry in list_visible(path) if entry.is_dir()]
     folders.sort(key=lambda each: len(each[1].name))
@@ -158,7 +166,10 @@ def _find_part_roots(path: Path) -> list[Path]:
 
 
 def _images_by_class(root: Path) -> dict[str, list[Path]]:
-    """Folder name -> its images; a folder with other files only is no class. DataError if the classes may as well be one level further down."""
+    """Map each class folder's name to its images. A folder that holds only other files is not a class.
+
+    Raise `DataError` if the classes could equally be the folders one level down.
+    """
     folders = [folder for folder in list_visible(root) if folder.is_dir()]
     classes = {
         folder.name: images
@@ -186,7 +197,7 @@ def _images_by_class(root: Path) -> dict[str, list[Path]]:
 def _skipped_file_notes(
     path: Path, images: list[Path], unused_image_reason: str = "in no class of the training or test part"
 ) -> list[str]:
-    """Sentences about the files below the place that are not among the images. apart: why an image is not."""
+    """Return notes about the files under `path` that are not in `images`, with the reason for each group."""
     used_images = set(images)
     skipped_files = [
         file for file in _walk_files(path) if file not in used_images and file.name.lower() not in SYSTEM_FILE_NAMES

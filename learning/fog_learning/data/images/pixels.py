@@ -1,4 +1,7 @@
-"""Decode one image and fit it to a model's input, with Pillow alone. Training and serving both use this, so they see the same pixels."""
+"""Decode one image and fit it to a model's input, using only Pillow.
+
+Training and serving both use this module, so they see the same pixels.
+"""
 
 from __future__ import annotations
 
@@ -22,27 +25,30 @@ if TYPE_CHECKING:
 Array = np.ndarray[Any, Any]
 
 MAX_PIXELS: Final = 64_000_000
-"""Of an image as it is decoded, which for a large JPEG is a fraction of its size."""
+"""The limit on an image's decoded size. A large JPEG is decoded at a fraction of its full size."""
 MAX_SIDE_PIXELS: Final = 65_535
 MAX_JPEG_SCANS: Final = 500
-"""Of a JPEG in a request. Each costs a pass over the image, and usual files have ten."""
+"""The limit on the scans of a progressive JPEG in a request. Each costs a pass, and typical files have ten."""
 OVERSAMPLING: Final = 2
-"""A JPEG is decoded at no less than so many times the wanted size, which keeps the result close to that of a full decoding."""
+"""A JPEG is decoded at no less than this multiple of the target size, which stays close to a full decode."""
 MAX_EXACT_PIXELS: Final = 4_000_000
-"""A model with a declared image was trained on JPEGs that were decoded in full. Up to this size it gets the same."""
+"""Up to this size, JPEGs are fully decoded for a model with a `DeclaredImage`, as they were in its training."""
 GREY_MODES: Final = ("1", "L", "I", "F", "I;16", "I;16B", "I;16L", "I;16N")
 """Pillow's modes of images with one channel."""
 _HEIF_BRANDS: Final = (b"heic", b"heix", b"hevc", b"heim", b"heis", b"mif1", b"msf1")
 
 
 class BadImage(DataError):
-    """The text goes on after the image's name, and quotes nothing of its content."""
+    """An image cannot be used. The message is meant to follow the image's name, and quotes none of its content."""
 
 
 def decode_image(
     source: Path | bytes, image_input: ImageInput, formats: Sequence[str] | None = None, max_pixels: int = MAX_PIXELS
 ) -> Array:
-    """Return an image as uint8 of `wanted.shape`. formats: Pillow's names of those that are accepted. Raises BadImage."""
+    """Decode an image to a uint8 array of `image_input.shape`.
+
+    `formats` lists Pillow's names of the accepted formats. Raise `BadImage` if the image cannot be used.
+    """
     with open_image(source, formats) as image:
         if isinstance(source, bytes) and image.info.get("progressive") and source.count(b"\xff\xda") > MAX_JPEG_SCANS:
             raise BadImage(f"has more than {MAX_JPEG_SCANS} progressive scans; save it again")
@@ -50,7 +56,10 @@ def decode_image(
 
 
 def request_reduced_decode(image: Image, image_input: ImageInput, max_pixels: int = MAX_PIXELS) -> Image:
-    """Let a large JPEG that is not decoded yet be decoded at a half, a quarter or an eighth. BadImage if the image is still too large."""
+    """Ask Pillow to decode a large JPEG at a half, a quarter or an eighth of its size.
+
+    Call this before the image is loaded. Raise `BadImage` if it is still too large.
+    """
     width, height = image.size
     side = OVERSAMPLING * max(image_input.resize or image_input.size)
     if not isinstance(image_input, DeclaredImage) or width * height > MAX_EXACT_PIXELS:
@@ -67,7 +76,7 @@ def request_reduced_decode(image: Image, image_input: ImageInput, max_pixels: in
 
 @contextmanager
 def open_image(source: Path | bytes, formats: Sequence[str] | None = None) -> Iterator[Image]:
-    """Open an image, of which only the header is read so far. Raises BadImage, also for what is done with it."""
+    """Open an image, reading only its header. Errors, including those in the `with` block, become `BadImage`."""
     pillow = _import_pillow()
     try:
         with source.open("rb") if isinstance(source, Path) else BytesIO(source) as file:
@@ -118,7 +127,7 @@ def _describe_unknown_format(file: BinaryIO, formats: Sequence[str] | None) -> s
 
 @contextmanager
 def ignore_exif_errors() -> Iterator[None]:
-    """Cameras and editors write tags that Pillow cannot read or write, beside pixels that are fine."""
+    """Ignore errors from EXIF tags. Cameras and editors write tags that Pillow cannot handle into good images."""
     try:
         yield
     except MemoryError:
@@ -128,7 +137,7 @@ def ignore_exif_errors() -> Iterator[None]:
 
 
 def orient_and_flatten(image: Image) -> tuple[Image, bool]:
-    """Decode an image, turn it as its EXIF data say and make it opaque. Also returns whether a part was transparent."""
+    """Decode an image, apply its EXIF orientation and make it opaque. Also return whether it had transparency."""
     from PIL import Image, ImageOps
 
     image.load()
@@ -145,7 +154,11 @@ def orient_and_flatten(image: Image) -> tuple[Image, bool]:
 
 
 def fit_image(image: Image, image_input: ImageInput, high_bit_depth: bool = False) -> Array:
-    """Resize an upright image, and return it as uint8 of `wanted.shape`. deep: keep the values of a grey image, as float32. BadImage."""
+    """Resize an upright image, and return it as a uint8 array of `image_input.shape`.
+
+    With `high_bit_depth`, a grey image keeps its values and is returned as float32. Without it, an image of floats
+    raises `BadImage`.
+    """
     from PIL import Image
 
     if high_bit_depth:

@@ -1,4 +1,4 @@
-"""Image files as rows of one shape: decoded when they are needed, with a bounded cache."""
+"""Present image files as rows of one shape, which are decoded on demand and kept in a bounded cache."""
 
 from __future__ import annotations
 
@@ -34,20 +34,24 @@ LARGE_IMAGE_PIXELS: Final = 1_000_000
 """Hardly any model is meant for larger images."""
 HIGH_BIT_DEPTH_MODES: Final = frozenset(GREY_MODES) - {"1", "L"}
 EXIF_ORIENTATION_TAG: Final = 0x0112
-"""The EXIF tag; from 5 on, width and height change places."""
+"""For orientations of 5 and above, width and height are swapped."""
 
 
 class ImageRowReader:
-    """A RowReader, whose rows are the files' places in the list. Unless only headers are read, it decodes each file once to find the broken ones.
+    """A `RowReader` in which row i is the image `files[i]`.
 
-    place: their folder. colour: grey images get three channels. DataError if none can be read, or if one cannot and `options` refuses that.
+    Unless only headers are read, the constructor decodes every file once to find the broken ones. `folder` is the root
+    of the files. If `colour` is set, grey images are given three channels.
+
+    Raises:
+        DataError: No file can be read, or one is broken and `options` does not allow skipping it.
     """
 
     def __init__(self, folder: Path, files: Sequence[Path], options: LoadOptions, colour: bool = False) -> None:
         self._folder, self._files, self._options = folder, files, options
         self.augments = bool(options.image.augment)
         self.broken_rows: dict[int, str] = {}
-        """Row -> what is wrong with its file."""
+        """Maps the row of each broken file to what is wrong with it."""
         self._notes: list[str] = []
         self._transparent_files: set[Path] = set()
         headers = {header for row in range(len(files)) if (header := self._read_header(row))}
@@ -71,7 +75,7 @@ class ImageRowReader:
 
     @property
     def notes(self) -> list[str]:
-        """Sentences for a person, with one for each kind of broken file."""
+        """Notes for the user, including one for each kind of broken file."""
         rows_by_problem: dict[str, list[int]] = {}
         for row, reason in sorted(self.broken_rows.items()):
             rows_by_problem.setdefault("".join(filter(str.isalpha, reason)), []).append(row)
@@ -91,7 +95,7 @@ class ImageRowReader:
         return [*broken, *self._notes, *transparent]
 
     def select_rows(self, row_indices: Sequence[int]) -> Any:
-        """These rows as x of a Dataset. chosen: rising, with every row between its ends that is not broken."""
+        """Return these rows as the x of a `Dataset`. The indices must be ascending and may skip only broken rows."""
         if self._options.read_mode == "headers" or not self._all_in_memory:
             return LazyRows(self, np.array(row_indices, np.int64))
         first = self._cache_slot_by_row[row_indices[0]] if row_indices else 0
@@ -107,7 +111,7 @@ class ImageRowReader:
         return x
 
     def _read_header(self, row: int) -> tuple[tuple[int, int], str] | None:
-        """(upright height and width, mode)."""
+        """Return the upright (height, width) and Pillow's mode, or None for a broken file."""
         try:
             with open_image(self._files[row]) as image:
                 from PIL.Image import Image
@@ -173,7 +177,11 @@ class ImageRowReader:
             self._load_pixels(row)
 
     def _load_pixels(self, row: int) -> Array | None:
-        """None for a broken file. A random image leaves a full cache: the one that was used least recently is likely to be next in a pass."""
+        """Return a row's pixels from the cache or from its file, or None if the file is broken.
+
+        A full cache evicts a random image, because in a pass over the data the least recently used one is likely to be
+        needed next.
+        """
         if row in self._cache_slot_by_row:
             return self._cache[self._cache_slot_by_row[row]]
         if row in self.broken_rows:
@@ -218,7 +226,7 @@ class ImageRowReader:
             )
 
     def _substitute_pixels(self, row: int) -> Array:
-        """For a file that has gone or broken during the job, the nearest one of its folder, which has the same label."""
+        """Replace a file that vanished or broke during the job by the nearest in its folder, which has the same label."""
         file = self._files[row]
         for other in sorted(
             (index for index, each in enumerate(self._files) if each.parent == file.parent),

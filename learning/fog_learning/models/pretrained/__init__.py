@@ -1,4 +1,5 @@
-"""Pretrained models of `transformers` (ADR 64). Read `specs.py` first.
+"""Pretrained models from `transformers` (ADR 64). Read `specs.py` first.
 
-On the operator's machine, `hub` downloads a checkpoint and `packing` makes one `base_file` of it. On a node, `network` builds the modules.
+A base is the pretrained network to which a new head is added. On the operator's machine, `hub` downloads a checkpoint
+and `packing` turns it into a single `base_file`. On a node, `network` builds the torch modules from that file.
 """

@@ -1,4 +1,8 @@
-"""The file of a base: the checkpoint's tensors under their own names, and one more with all else that is needed, as JSON. Torch-free."""
+"""The file that holds a base, which is a pretrained network without a head. Does not import torch.
+
+It is a safetensors file with the checkpoint's tensors under their original names. One extra tensor holds a
+`BaseDescription` as JSON.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ from fog_common.wire.serving.deployment import StoredFile
 from fog_learning.job.pretrained import Pretrained
 
 DESCRIPTION_TENSOR: Final = "foglearn.pretrained.1"
-"""The name of that tensor, with the number of the format. A tokenizer is too large for the header."""
+"""The name of the extra tensor, ending in the format version. A tokenizer would not fit into the file's header."""
 
 
 class Preprocessing(Struct, frozen=True):
@@ -35,19 +39,21 @@ class Preprocessing(Struct, frozen=True):
 
 
 class BaseDescription(Struct, frozen=True):
+    """Everything besides the weights that is needed to build a base and prepare its inputs."""
+
     config: dict[str, Any]
     """The checkpoint's `config.json`."""
     preprocessing: Preprocessing | None = None
     tokenizer: str = ""
     """The content of a `tokenizer.json`, for a model without `preprocessing`."""
     width: Annotated[int, Meta(ge=0, le=1 << 16)] = 0
-    """Features of one example."""
+    """The number of features that the base produces for one example."""
     provenance: Provenance | UnsetType = UNSET
     """Only in a base that is packed for a registry. A simulation's base has none, so that any machine can pack the same bytes again."""
 
 
 def base_cache() -> FolderFileStore:
-    """The bases that were packed or pulled on this machine, for simulations and for loading results."""
+    """Return the store of bases that were packed or pulled on this machine, for simulations and loading results."""
     return FolderFileStore(
         Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "foglearn" / "bases"
     )
@@ -66,7 +72,11 @@ def file_matches(file: Path, expected: StoredFile) -> bool:
 
 
 def find_base(section: Pretrained, files: Mapping[str, str]) -> Path:
-    """Find the very file with which a job was submitted. files: of weights, by name. ConfigError if it is not on this machine."""
+    """Find the exact base file with which a job was submitted. `files` maps names of weights to their paths.
+
+    Raises:
+        ConfigError: The file is not on this machine.
+    """
     expected, (name, _, version) = section.pinned.file, section.source.partition(":")
     configured_paths = [Path(files[key]).expanduser() for key in (section.source, name) if key in files]
     pulled_paths = [Path(f"{name}.v{version}.safetensors")] if section.in_registry else []
@@ -88,7 +98,7 @@ def find_base(section: Pretrained, files: Mapping[str, str]) -> Path:
 
 
 def read_description(file: Path, title: str) -> BaseDescription:
-    """title: names the file in errors. ConfigError if it is no base."""
+    """Read a base file's description. Raise `ConfigError`, naming the file as `title`, if it is not a base."""
     with file.open("rb") as stream:
         content = memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ))
     try:

@@ -1,4 +1,4 @@
-"""Find the files of a checkpoint in a folder or on the Hugging Face Hub. Pickles and code are neither downloaded nor opened."""
+"""Find a checkpoint's files in a folder or on the Hugging Face Hub. Pickles and code are never fetched or opened."""
 
 from __future__ import annotations
 
@@ -23,9 +23,13 @@ _FRONT_MATTER: Final = re.compile(r"\s*---[ \t]*\n(.*?)\n---", re.DOTALL)
 
 
 class HubCheckpoint:
-    """source: a folder, or NAME[@REVISION] on the hub, whose files are downloaded when they are asked for. note: is told of a large download.
+    """A `transformers` checkpoint, whose files are downloaded on demand if it is on the hub.
 
-    All methods raise ConfigError, or FogError if the hub does not answer.
+    All methods raise `ConfigError` for an unusable checkpoint, and `FogError` if the hub does not answer.
+
+    Args:
+        source: A folder, or NAME[@REVISION] on the hub.
+        report_progress: Called with a message before weights are downloaded.
     """
 
     def __init__(self, source: str, report_progress: Callable[[str], None] = lambda text: None) -> None:
@@ -41,7 +45,7 @@ class HubCheckpoint:
         self._revision, self._model_exists = self.folder.name, True  # the commit, so that all files are of one
 
     def fetch_file(self, name: str) -> Path | None:
-        """Return None if the checkpoint has no such file."""
+        """Return a file's local path, downloading it if necessary, or None if the checkpoint has no such file."""
         if not self._repository:
             return file if (file := Path(self._source, name)).is_file() else None
         import huggingface_hub as hub
@@ -103,7 +107,7 @@ class HubCheckpoint:
             )
 
     def _remote_size(self, name: str) -> int | None:
-        """Ask the hub once, where a download would try again and again. None without such a file."""
+        """Return a file's size on the hub, or None if it is missing. Unlike a download, this does not retry."""
         import huggingface_hub as hub
 
         found = self._call_hub(
@@ -156,7 +160,7 @@ def _card_metadata(file: Path | None) -> dict[str, Any]:
 
 
 def _card_text(value: Any) -> str:
-    """A model card's text, or its list of texts, as one line."""
+    """Format a model card's string, or list of strings, as one line."""
     texts = [each for each in (value if isinstance(value, list) else [value]) if isinstance(each, str)]
     return " ".join(", ".join(texts).split())[:MAX_PROVENANCE_LENGTH]
 

@@ -1,4 +1,4 @@
-"""The torch modules of a pretrained model. They are built from the file of the base alone, by code that is installed here."""
+"""The torch modules of a pretrained model, built from its base file using only locally installed code."""
 
 from __future__ import annotations
 
@@ -18,13 +18,17 @@ from fog_learning.job.pretrained import Pretrained
 from fog_learning.models.pretrained.base_file import BaseDescription, find_base, read_description
 
 FEATURE_NORM: Final = 8.0
-"""The features of every example get this length, so that one learning rate suits all bases."""
+"""Every example's features are scaled to this L2 norm, so that one learning rate suits all bases."""
 OPTIONAL_TENSORS: Final = ("mask_token", "num_batches_tracked")
 """Tensors that a checkpoint may lack."""
 
 
 class Backbone(nn.Module):
-    """Pixels from 0 to 255 (B, 3, H, W), or token ids (B, T), of any dtype -> features (B, width). state: the checkpoint's tensors."""
+    """The pretrained encoder, built from the checkpoint's tensors in `state`.
+
+    It maps pixels from 0 to 255 of shape (B, 3, H, W), or token ids of shape (B, T), to features of shape (B, width).
+    The input may have any dtype.
+    """
 
     shift: Tensor
     divide: Tensor
@@ -68,7 +72,7 @@ class Backbone(nn.Module):
             return int(self(torch.full((1, *shape), 5)).shape[1])
 
     def _image_features(self, pixels: Tensor) -> Tensor:
-        """The model's pooled output; without one its class token, or the mean of its last feature map."""
+        """Return the pooled output, or else the class token or the mean of the last feature map."""
         output = self.model(pixel_values=(pixels - self.shift) / self.divide, return_dict=True)
         if (pooled := output.get("pooler_output")) is not None:
             return pooled.flatten(1)
@@ -77,7 +81,7 @@ class Backbone(nn.Module):
         )
 
     def _text_features(self, ids: Tensor) -> Tensor:
-        """The mean over the tokens."""
+        """Return the mean of the hidden states over the tokens that are not padding."""
         if not torch.compiler.is_compiling():  # an exported graph has a fixed length
             ids = ids[:, : max(1, int((ids > PADDING_TOKEN).sum(1).max()))]
         mask, clamped_ids = (ids > PADDING_TOKEN).long(), ids.clamp(0, self.model.config.vocab_size - 1)
@@ -86,7 +90,11 @@ class Backbone(nn.Module):
 
 
 class PretrainedNetwork(nn.Module):
-    """A backbone with a new head. Its `state_dict` holds only what is trained, so the rest neither travels nor is stored. ConfigError."""
+    """A backbone with a new head.
+
+    Its `state_dict` holds only the trained tensors, so the frozen ones (`left_out`) are neither sent nor stored. The
+    constructor raises `ConfigError` if the base cannot be used.
+    """
 
     def __init__(self, section: Pretrained, files: Mapping[str, str], classes: int) -> None:
         super().__init__()
@@ -105,13 +113,13 @@ class PretrainedNetwork(nn.Module):
         return self.head(self.backbone(x))
 
     def train(self, mode: bool = True) -> PretrainedNetwork:
-        """A frozen base keeps its running statistics, and has no dropout."""
+        """Set the mode. A frozen base stays in evaluation mode, so it keeps its statistics and has no dropout."""
         super().train(mode)
         self.backbone.train(mode and not self._frozen)
         return self
 
     def merge_adapters(self) -> None:
-        """Add LoRA's products to the base's weights, so that inference costs no more than without them. Training cannot go on."""
+        """Fold the LoRA adapters into the base's weights to make them free at inference. Training cannot continue."""
         for layer in self.modules():
             if hasattr(layer, "lora_A"):
                 layer.merge()
@@ -129,7 +137,7 @@ def _allow_missing_frozen_keys(network: PretrainedNetwork, keys: Any) -> None:
 
 
 def _add_adapters(model: nn.Module, rank: int) -> None:
-    """To every linear layer; in a model without any, to every convolution that is not grouped."""
+    """Add LoRA adapters to every linear layer or, if there is none, to every ungrouped convolution."""
     from peft import LoraConfig, inject_adapter_in_model
     from transformers.pytorch_utils import Conv1D
 
@@ -141,7 +149,10 @@ def _add_adapters(model: nn.Module, rank: int) -> None:
 
 
 def load_backbone(section: Pretrained, files: Mapping[str, str]) -> Backbone:
-    """Build the base on the mapped file, in evaluation mode, and try it. files: as of `find_base`. ConfigError."""
+    """Build the backbone in evaluation mode from the memory-mapped base file, and test it on one example.
+
+    See `find_base` for `files`. Raise `ConfigError` if the base is missing or unusable.
+    """
     file = find_base(section, files)
     description = read_description(file, section.source)
     with translate_transformers_errors(section.source):
@@ -159,7 +170,11 @@ def load_backbone(section: Pretrained, files: Mapping[str, str]) -> Backbone:
 
 
 def takes_images(config: Mapping[str, Any]) -> bool:
-    """False for a text model. ConfigError unless transformers itself has an image or text encoder of this architecture."""
+    """Return True for an image model and False for a text model.
+
+    Raises:
+        ConfigError: The architecture is not an image or text encoder that is built into transformers.
+    """
     from transformers.models.auto import modeling_auto as known
 
     model_type = str(config.get("model_type", ""))
@@ -186,7 +201,10 @@ def takes_images(config: Mapping[str, Any]) -> bool:
 
 
 def _input_of_bare_model(model_type: str) -> str | None:
-    """Name the main input of an architecture without a classifier. None if it is unknown, or is made of other models, which it might download."""
+    """Return the name of the main input of an architecture that has no classifier.
+
+    Return None if it is unknown, or is composed of other models, which it might download.
+    """
     from transformers.models.auto import modeling_auto as known
     from transformers.models.auto.configuration_auto import CONFIG_MAPPING
 
@@ -196,7 +214,7 @@ def _input_of_bare_model(model_type: str) -> str | None:
 
 
 def safe_config(config: Mapping[str, Any]) -> Any:
-    """The configuration, without the keys by which transformers could be told to fetch or open anything, such as a kernel of the hub."""
+    """Build the configuration without the keys that could make transformers fetch or open files, such as kernels."""
     from transformers import AutoConfig
 
     def strip_unsafe_keys(value: Any) -> Any:
@@ -223,7 +241,7 @@ def safe_config(config: Mapping[str, Any]) -> Any:
 
 @contextmanager
 def translate_transformers_errors(title: str) -> Iterator[None]:
-    """Keep transformers quiet, and make one ConfigError of whatever it raises. title: names the model."""
+    """Silence transformers, and turn its exceptions into a `ConfigError` that names the model as `title`."""
     if missing_packages := [name for name in ("transformers", "peft") if find_spec(name) is None]:
         raise ConfigError(
             f"a pretrained model needs {' and '.join(missing_packages)} here: pip install 'foglearn[models]'"

@@ -1,4 +1,4 @@
-"""Make the file of a base from a checkpoint, on the operator's machine. Imports torch and transformers."""
+"""Pack a checkpoint into a single base file, on the operator's machine. Imports torch and transformers."""
 
 from __future__ import annotations
 
@@ -35,7 +35,11 @@ LOCAL_ONLY_OPTIONS: Final = {"local_files_only": True, "trust_remote_code": Fals
 
 
 def pack_base(checkpoint: HubCheckpoint, title: str, provenance: Provenance | UnsetType = UNSET) -> StoredFile:
-    """Try the model, and put its base into `base_cache`. The same arguments give the same bytes. title: names it in errors. ConfigError."""
+    """Test the model, and store its base file in `base_cache`. The same arguments always give the same bytes.
+
+    Raises:
+        ConfigError: The model cannot be used. The message names it as `title`.
+    """
     with translate_transformers_errors(title):
         is_image_model, config = takes_images(checkpoint.config), safe_config(checkpoint.config)
     files = checkpoint.weight_files()
@@ -59,7 +63,10 @@ def pack_base(checkpoint: HubCheckpoint, title: str, provenance: Provenance | Un
 
 
 def _measure_feature_width(backbone: Backbone, shape: tuple[int, ...]) -> int:
-    """Count the features of an example. ConfigError if a second run gives others, since nodes compute each example's features only once."""
+    """Count the features of one example.
+
+    Raise `ConfigError` if two runs differ, since nodes compute each example's features only once.
+    """
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         example = torch.randint(256, (1, *shape))
@@ -76,7 +83,10 @@ def _describe_image_model(checkpoint: HubCheckpoint) -> BaseDescription:
 
 
 def _image_processor(folder: Path) -> Any:
-    """Load the processor's variant for Pillow. DINOv3's exists only for torchvision, but takes the same steps as ViT's, with other defaults."""
+    """Load the Pillow variant of the image processor.
+
+    DINOv3's processor exists only for torchvision, but it takes the same steps as ViT's with other defaults.
+    """
     settings, _ = transformers.ViTImageProcessorPil.get_image_processor_dict(folder, local_files_only=True)
     if str(settings.get("image_processor_type")).startswith("DINOv3ViTImageProcessor"):
         return transformers.ViTImageProcessorPil.from_dict(

@@ -1,4 +1,4 @@
-"""Find the settings with which Pillow alone does what an image processor of `transformers` does, by comparing the two on test images."""
+"""Reproduce an image processor of `transformers` with Pillow alone, by comparing candidates on test images."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from fog_learning.data.images.pixels import fit_image
 from fog_learning.models.pretrained.base_file import Preprocessing
 
 TOLERANCE: Final = 0.5
-"""Mean difference of the pixels, of 255."""
+"""The accepted mean absolute difference between pixels, on a scale of 0 to 255."""
 
 
 def infer_preprocessing(processor: Any) -> Preprocessing:
-    """ConfigError if the processor does more than resize, crop and normalise."""
+    """Return settings that match the processor. Raise `ConfigError` if it does more than resize, crop and normalise."""
 
     def run_processor(image: Image.Image) -> np.ndarray[Any, Any]:
         return np.asarray(processor(images=image, return_tensors="np")["pixel_values"][0], np.float64)

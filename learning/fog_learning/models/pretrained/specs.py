@@ -1,7 +1,8 @@
-"""The two forms of a pretrained model. Torch-free.
+"""The two specs of a pretrained model. Does not import torch.
 
-A job with `train: head` trains a linear model of the zoo's kind, whose rows are the base's features. All else, and whatever is loaded or exported,
-is a whole network that takes pixels or token ids. The head's tensors have the same names in both.
+A job with `train: head` trains only a linear model, whose inputs are the features of the pretrained base. All other
+jobs, and any model that is loaded or exported, use the full network, which takes pixels or token ids. The head's
+tensors have the same names in both.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from fog_learning.models.spec import Block, ModelSpec
 
 
 def trained_spec(section: Pretrained, input_shape: Shape, classes: int) -> ModelSpec:
-    """What a job trains. The base decides the shape of its inputs."""
+    """Return the spec of what a job trains. `input_shape` is ignored, because the base decides it."""
     if section.train != "head":
         return full_network_spec(section, classes)
     return ModelSpec(
@@ -36,5 +37,5 @@ def is_full_pretrained_network(spec: ModelSpec) -> bool:
 
 
 def with_weight_files(spec: ModelSpec, files: Mapping[str, str]) -> ModelSpec:
-    """Tell a whole network the files of weights by name, among which it looks for its base. Other specs stay as they are."""
+    """Give a full network the named weight files among which it looks for its base. Other specs are unchanged."""
     return replace(spec, arguments=spec.arguments | {"files": files}) if is_full_pretrained_network(spec) else spec
