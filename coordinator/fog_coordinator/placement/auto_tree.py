@@ -48,7 +48,7 @@ def tree_costs_of(job: Job, file: JobFile, node_table: NodeTable, extra_nodes: I
 
 
 def current_tree(job: Job, costs: TreeCosts) -> Parents | None:
-    """Return the tree that the job's assignments form, or None if recovery has put a node both above and below another."""
+    """Return the tree of the job's assignments, or None if recovery has put a node both above and below another."""
     assignments = job.assignment_index.by_task
     tree_assignments = sorted(
         (assignment for assignment in job.assignments if assignment.binding != "free"),

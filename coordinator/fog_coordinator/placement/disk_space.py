@@ -51,7 +51,7 @@ def _compute_requirement(job: Job) -> DiskRequirement:
 
 
 def free_disk_bytes(node: Node) -> int | None:
-    """Return the node's free disk space, or None if unknown. The heartbeat's value is newer, so it beats the profile's."""
+    """Return the node's free disk space, or None if unknown. The heartbeat's newer value overrides the profile's."""
     reported_bytes = node.gauges.get("disk_free_bytes", -1.0)
     return int(reported_bytes) if 0 <= reported_bytes < float("inf") else node.profile.disk_free_bytes or None
 
@@ -69,7 +69,7 @@ def root_disk_bytes(node: Node, job: Job) -> int:
 
 
 def replica_holder_rank(node: Node | None, job: Job) -> int:
-    """Rank a node as a holder of checkpoint replicas: 0 is good, 1 has an SD card or a metered link, 2 lacks the space."""
+    """Rank a node as a replica holder: 0 is good, 1 has an SD card or a metered link, 2 lacks the disk space."""
     if node is None:
         return 0
     free_bytes = free_disk_bytes(node)

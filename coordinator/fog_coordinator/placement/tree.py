@@ -145,7 +145,7 @@ def plan_tree(
 
 
 def _layers_from_tiers(roster: Sequence[str], nodes: Mapping[str, Node], candidates: Iterable[Node]) -> list[Layer]:
-    """Return a layer for each of the tiers edge and fog that has candidates and lies above the lowest tier with data."""
+    """Return a layer for edge and for fog, if that tier has candidates and lies above the lowest tier with data."""
     lowest_data_tier = min((tier_rank(nodes[name].profile.tier) for name in roster if name in nodes), default=0)
     available_tiers = {node.profile.tier for node in candidates}
     return [
@@ -178,7 +178,7 @@ def _layer_shortage(
 def _build_layer(
     tree: Tree, pending_members: list[_Member], layer: Layer, layer_number: int, candidates: Sequence[Node]
 ) -> list[_Member]:
-    """Add one layer of clusters to the tree. Return the members of the next layer: the new heads and those left over."""
+    """Add a layer of clusters to the tree. Return the next layer's members: the new heads and those left over."""
     heads = sorted((node for node in candidates if node.profile.tier == layer.on), key=connectivity_sort_key)
     next_layer: list[_Member] = []
     unclustered: list[_Member] = []

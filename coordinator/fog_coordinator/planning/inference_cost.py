@@ -106,7 +106,7 @@ class ChainCostModel:
         """For each task, the prefix sums of its blocks' seconds."""
 
     def best_chain(self) -> SegmentChain | None:
-        """Return the cheapest chain, or None if none satisfies the job's fixed cuts and the nodes' memory and policies."""
+        """Return the cheapest chain, or None if none satisfies the fixed cuts and the nodes' memory and policies."""
         priced_chains = best_chains(
             self._blocks, [[task] for task in self._tasks], self._allowed_price, keep=len(self._tasks)
         )
@@ -133,7 +133,7 @@ class ChainCostModel:
         return {segment.location: self._compute_s(segment) for segment, _ in self._segments(chain)}
 
     def _block_s(self, task: ServingTask) -> list[float]:
-        """Return each block's expected seconds per row. Untimed blocks are extrapolated by FLOPs from the timed ones."""
+        """Return each block's expected seconds per row. Untimed blocks are extrapolated by their FLOPs."""
         flops = block_flops(self._export)
         profiled_s = {block: seconds for block, seconds in task.block_s.items() if block < self._blocks}
         flop_s = (

@@ -142,7 +142,7 @@ class TreeCosts:
         )
 
     def pruned_tree(self, parents: Parents) -> Parents | None:
-        """Return the tree without unused nodes, each node after its parent, or None if it has a cycle or is too deep."""
+        """Return the tree without unused nodes, parents first, or None if it has a cycle or is too deep."""
         depths, tree = {"": -1}, {}
         for start in self.training_s:
             path, name = list[str](), start

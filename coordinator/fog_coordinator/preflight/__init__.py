@@ -1,1 +1,4 @@
-"""The checks before a job begins: whether its workers are ready, and agree on data, model and privacy. Read `readiness.py` first."""
+"""The checks before a job begins: whether its workers are ready, and agree on data, model and privacy.
+
+Read `readiness.py` first.
+"""

@@ -186,7 +186,7 @@ def _late_examples_problem(examples: ExampleSummary, inputs: Inputs) -> str | No
 
 
 def _examples_mismatch(job: Job, node_table: NodeTable) -> str | None:
-    """Return a problem unless each data set's examples have one form on all nodes, and a common scaling can be derived."""
+    """Return a problem unless each data set's examples have one form on all nodes, and a common scaling exists."""
     sets = example_sets(job, node_table)
     for name, examples in sets.items():
         if reason := _shape_mismatch(name or _data_section(job).name, examples):
@@ -324,7 +324,10 @@ def _data_section(job: Job) -> Data:
 def example_sets(
     job: Job, node_table: NodeTable, nodes: Iterable[str] | None = None
 ) -> dict[str, dict[str, ExampleSummary]]:
-    """Return the workers' example summaries by data set and node. The job's `data.name` comes first, under the key ""."""
+    """Return the workers' example summaries by data set and node.
+
+    The data set of the job's `data.name` comes first, and its key is the empty string.
+    """
     by_dataset: dict[str, dict[str, ExampleSummary]] = {
         data: {} for data in ("", *(view.data for view in _data_section(job).resolved_views.values() if view.data))
     }

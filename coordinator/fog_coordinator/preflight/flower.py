@@ -1,4 +1,7 @@
-"""Adds a Flower app's strategy to its job. Only the nodes can read the app, so this follows their preflight (ADR 80)."""
+"""Adds a Flower app's strategy to its job.
+
+Only the nodes can read the app, so this happens after their preflight (ADR 80). This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,7 @@ def strategy_suffix(entry: JobEntry) -> str:
 
 
 def _agreed_strategy(job: Job, node_table: NodeTable) -> FlowerStrategy | None:
-    """Return the strategy that the nodes agree on, if any. Nodes that do not run the app, and older ones, report none."""
+    """Return the strategy that the nodes agree on, if any. Older nodes, and those without the app, report none."""
     groups: list[tuple[FlowerStrategy, list[str]]] = []
     for name, worker in workers_of(job, node_table).items():
         if worker.examples is None or (strategy := worker.examples.flower) is UNSET:

@@ -81,7 +81,7 @@ def preflight(job: Job, node_table: NodeTable) -> tuple[list[PendingNode], list[
 
 
 def all_workers_failed_reason(job: Job, node_table: NodeTable) -> str | None:
-    """Return why a running job cannot go on if the agents of all data nodes have given up on its workers, or else None."""
+    """Return why a running job cannot go on, if the agents of all data nodes have given up on its workers."""
     reasons: list[tuple[str, str]] = []
     for assignment in job.assignments:
         if assignment.movable:

@@ -190,7 +190,7 @@ class Registrar:
                 )
 
     def _needed_digests(self) -> Iterator[str]:
-        """Yield the digests of the files that must be kept. An unreadable record could name any file, so it keeps all."""
+        """Yield the digests of the files to keep. An unreadable record could name any file, so it keeps all."""
         if self._models.unreadable:
             yield from self._files.store.names()
         yield from (file.digest for version in self._models for file in version.files)

@@ -1,4 +1,4 @@
-"""Fits a serving worker's batch size to its node's memory, and corrects the estimate from measured peaks. Does no I/O."""
+"""Fits a serving worker's batch size to its node's memory, and corrects the estimate from measured peaks."""
 
 from __future__ import annotations
 

@@ -97,7 +97,7 @@ class InferenceAccess:
         )
 
     def _jobs_serving(self, model: str, version_number: int, node: str) -> list[Job]:
-        """Return the unpaused jobs that serve the model. Version 0 matches any version, and an empty `node` any node."""
+        """Return the unpaused jobs that serve the model. Version 0 and an empty `node` each match any."""
         serving_jobs, reference = (
             [entry.job for entry in self._fleet_state.job_table.live if entry.job.serves],
             f"{model}:{version_number}" if version_number else model,

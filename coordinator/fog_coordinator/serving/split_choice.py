@@ -268,7 +268,7 @@ class CutChooser:
         )
 
     def _load_failure(self, task: str, version: int) -> str | None:
-        """Return why a helper cannot fetch or load the version, or None. A reported failure is remembered for RETRY_S."""
+        """Return why a helper cannot fetch or load the version, or None. A failure is remembered for RETRY_S."""
         node, assignment, failures = self._node_of(task), self._job.assignment_of(task), self._split_state.failures
         state, attempt_key = (
             serving_state(self._job, node),
