@@ -1,4 +1,7 @@
-"""The contributions of a job's nodes, from its history. Pure; changes nothing."""
+"""Reports how much each node has contributed to a job's model, from the job's round history.
+
+A slot is a numbered share of the job's data, and its gain is the improvement of the metric that is credited to it.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from fog_learning.features.contributions import contribution_metric
 
 
 def contribution_report(core: Core, entry: JobEntry) -> ContributionReport | UnsetType:
-    """UNSET unless the job asks for them. The gain of a slot goes to the node that has it now."""
+    """Return the report, or UNSET unless the job asks for one. A slot's gain goes to the node that holds it now."""
     job = entry.job
     if "contributions" not in job.spec or (section := entry.file.valuation) is None:
         return UNSET

@@ -1,4 +1,8 @@
-"""The verbs about devices, which are records of users that run no agent (ADR 34). Pure."""
+"""Handlers for the requests that list, add and revoke devices (ADR 34).
+
+A device is a broker user that runs no agent and only sends inference requests. It has a record, as a node does, with
+the right "infer".
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from fog_common.wire.api.requests import AddDevices, RevokeDevices
 from fog_coordinator.core import Core
 
 MAX_DEVICES: Final = 50_000
-"""With the longest names their table takes 3.3 MB of a Desired."""
+"""With the longest names, this many devices take 3.3 MB of the desired-state message that a node is sent."""
 
 
 def list_devices(core: Core) -> DeviceList:
@@ -23,7 +27,7 @@ def list_devices(core: Core) -> DeviceList:
 
 
 def add_devices(core: Core, now: float, user: str, request: AddDevices) -> DeviceList:
-    """All of them or none. A device that is known gets its right back, at this site."""
+    """Add all the devices, or none if one is refused. A known device regains its right, at the requested site."""
     records, record = core.node_table.records, NodeRecord("thing", request.site, device=True)
     for name in request.devices:
         if name in (user, COORDINATOR) or name in core.operators:
@@ -48,7 +52,10 @@ def add_devices(core: Core, now: float, user: str, request: AddDevices) -> Devic
 
 
 def revoke_devices(core: Core, now: float, request: RevokeDevices) -> DeviceList:
-    """All of them or none. The records stay: they win over those of the configuration."""
+    """Take the right "infer" from all the devices, or from none if one is unknown.
+
+    Their records are kept, because they override those in the configuration.
+    """
     records = core.node_table.records
     if unknown := [name for name in request.devices if name not in records]:
         raise ConfigError(f"device {unknown[0]!r} has no record; `fogctl device list` shows the devices")

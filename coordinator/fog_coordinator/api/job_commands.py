@@ -1,4 +1,8 @@
-"""The verbs that change a job: when each is refused, and its answer. Pure. A request that comes twice is one."""
+"""Handlers for the requests that submit, stop, cancel, pause, resume and remove a job.
+
+Each checks whether the request is allowed in the job's state, and raises Refused if not. A repeated request has no
+further effect.
+"""
 
 from __future__ import annotations
 
@@ -27,15 +31,23 @@ from fog_learning.job.sections import job_spec
 
 MAX_SPEC_BYTES: Final = 64 * 1024
 MAX_UNENDED_JOBS: Final = 1000
-"""Jobs that have not ended; more are refused."""
+"""While this many jobs have not ended, new ones are refused."""
 
 
 def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJob) -> JobSubmitted:
+    """Validate a job file and add its job.
+
+    The request's token, or else its id, is an idempotency key: submitting it again returns the existing job.
+
+    Raises:
+        ConfigError: The job file is invalid, or the token was used for another job.
+        Refused: A job of that name has not ended, or too many jobs have not.
+    """
     if len(request.token) > 64:
         raise ConfigError(f"token: {len(request.token)} characters, at most 64")
     token = (
         f"{user}/{request.token}" if request.token else f"{user}/request/{request_id}"
-    )  # a request that came twice is one
+    )  # makes a repeated request idempotent
     if len(msgspec.msgpack.encode(request.spec)) > MAX_SPEC_BYTES:
         raise ConfigError(f"spec: larger than {MAX_SPEC_BYTES // 1024} KiB: too large for a job file")
     file, method = core.check_job(request.spec)
@@ -81,7 +93,7 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
         ):
             job.inputs = Inputs(
                 inputs.shape, columns=inputs.columns
-            )  # the way on which the words reach the node sealed
+            )  # through the job's inputs, the vocabulary reaches the node encrypted
     replaced_entry = core.job_table.get(job.id)
     if replaced_entry is not None:
         core.remove_job(now, replaced_entry.job)
@@ -90,9 +102,10 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
 
 
 def _free_id(core: Core, name: str, user: str) -> str:
-    """The job's name, or with -2, -3 … where another job has it that is more than a failed try of this user.
+    """Return the job's name as its id, or the name with -2, -3 … if that id is taken.
 
-    A job that only nodes know has its name too: they would delete its checkpoints.
+    A failed attempt of the same user does not take an id. A job that only the nodes know does, because reusing its id
+    would make them delete its checkpoints.
     """
     job_id, number = name, 1
     while core.adoption.nodes_with_job(job_id) or (
@@ -105,7 +118,7 @@ def _free_id(core: Core, name: str, user: str) -> str:
 
 
 def _is_failed_attempt(core: Core, job: Job, name: str, user: str) -> bool:
-    """Whether the job ended without a round and without a model, so that only its log is lost with it."""
+    """Whether this user's job of this name failed or was cancelled with nothing produced, so that only its log is lost."""
     produced_nothing = (
         not (job.digest or job.personalised_digests)
         and not core.job_table[job.id].history.newest_round
@@ -119,6 +132,7 @@ def _is_failed_attempt(core: Core, job: Job, name: str, user: str) -> bool:
 
 
 def stop(core: Core, now: float, job: Job) -> JobStateReply:
+    """Ask the job to end early and deliver the model that it has."""
     if job.state in ENDED_STATES and not job.stop_reason:
         raise Refused(f"{job.id} is {job.state} already; nothing to stop")
     if job.state not in ENDED_STATES and not (job.under_way or job.serves):
@@ -157,7 +171,7 @@ def resume(core: Core, now: float, user: str, job: Job) -> JobStateReply:
 
 
 def remove(core: Core, now: float, job: Job, discard_digest: str) -> None:
-    """discard: see RemoveJob."""
+    """Remove an ended job. If it has a model, `discard_digest` must be that model's digest, to confirm the loss."""
     if (state := job_status.displayed_state(core, job)) not in ENDED_STATES:
         raise Refused(f"{job.id} is {state.replace('_', ' ')}; end it first: `fogctl job cancel {job.id}`")
     if (job.digest or next(iter(job.personalised_digests), "")) not in ("", discard_digest):

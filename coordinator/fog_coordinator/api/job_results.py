@@ -1,4 +1,7 @@
-"""The reply to `job result`: the metrics, card and digest of a job's final model, or of a round that it kept. Pure."""
+"""Builds the reply to `fogctl job result`, for a job's final model or for an earlier round that it has kept.
+
+The reply holds the model's metrics (the field `numbers`), its model card and the digest of its weights.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,7 @@ from fog_learning.core.source_contributions import without_breakdowns
 
 
 def job_result(core: Core, now: float, job: Job, requested_round: str) -> JobResult:
+    """Return the result of the requested round. Raise Refused if the job has none, or did not keep that round."""
     if (serving := serving_info(core, job)) is not None:
         raise Refused(
             f"{job.id} is a serving job and has no result; `fogctl model pull {serving.model}:{serving.version}` fetches its model"
@@ -42,7 +46,10 @@ def job_result(core: Core, now: float, job: Job, requested_round: str) -> JobRes
 
 
 def _resolve_round(core: Core, job: Job, requested_round: str) -> int:
-    """The earlier round that `requested_round` ('', 'best' or a number) names; 0: the last one. Refused if its model is not here."""
+    """Return the number of the round that `requested_round` names, or 0 if that is the last round.
+
+    It may be 'best', a number, or empty for the last round. Raise Refused if that round's model was not kept.
+    """
     entry = core.job_table[job.id]
     last_round = entry.history.newest_round
     if requested_round == "best":

@@ -1,4 +1,10 @@
-"""Status of jobs for a person. Pure; changes nothing."""
+"""Builds the summary and the full status of a job for operators. It changes nothing.
+
+A slot is a numbered share of the job's data, and an assignment places one task on one node. Some fields of the replies
+keep older names: `why` is the reason for the state, `headline` the primary metrics, `numbers` a round's metrics,
+`buddies` the holders of checkpoint replicas, `own_models` the personalised models, `watching` the standby nodes, and
+`cast` the broadcast bytes.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +82,7 @@ from fog_learning.validation.job_warnings import flat_tree_warnings
 
 
 def class_metrics(job: Job) -> ClassMetrics | UnsetType:
-    """Return UNSET unless the job has ended with counts of classes that are credible."""
+    """Return the per-class metrics, or UNSET unless the job has ended with plausible class counts."""
     counts, round_number = extract_counts(job.metrics), job.metrics.get(CLASS_COUNTS_ROUND, 0.0)
     if (
         not is_plausible(round_number, 1, job.rounds)
@@ -104,19 +110,20 @@ def class_metrics(job: Job) -> ClassMetrics | UnsetType:
 
 
 MAX_ROUNDS = 2000
-"""Rounds of the history in one reply; ask again with `after` for more."""
+"""The most rounds of the history in one reply. A client asks again with `after` for more."""
 MAX_ARRIVALS = 50_000
-"""Updates of asynchronous rounds in one reply."""
+"""The most per-update entries (arrivals in asynchronous rounds, and gains) in one reply."""
 MAX_ABSENT_SLOTS = 30
-"""Slots that a round names in a reply."""
+"""The most absent slots that a reply lists for one round."""
 SHOW_ENDED_FOR_S = 300.0
-"""Seconds for which an ended job is shown beside those that run."""
+"""How long an ended job is still shown beside the running ones."""
 
 
 # -- jobs ----------------------------------------------------------------------------------
 
 
 def require_job(core: Core, name: str) -> Job:
+    """Return the job with this id, or raise ConfigError."""
     if name not in core.job_table:
         raise ConfigError(
             f"job {name!r}: {config.unknown_name_message(name, sorted(core.job_table.names), 'job') if len(core.job_table) else 'there are no jobs yet'}"
@@ -125,7 +132,7 @@ def require_job(core: Core, name: str) -> Job:
 
 
 def summary(core: Core, now: float, job: Job, with_all_nodes: bool = False) -> JobSummary:
-    """whole: with all nodes of a serving job."""
+    """Return the job's summary. A serving job's list of nodes is shortened unless `with_all_nodes` is set."""
     serving = serving_info(core, job)
     return JobSummary(
         job=job.id,
@@ -147,16 +154,19 @@ def summary(core: Core, now: float, job: Job, with_all_nodes: bool = False) -> J
 
 
 def displayed_state(core: Core, job: Job) -> str:
-    """A job whose workers are just ending is shown as running: its figures are not complete."""
+    """Return the state to show. A job counts as running until its workers have ended, since its counters are
+    incomplete.
+    """
     return RUNNING if job.id in core.ending_jobs else job.state
 
 
 def is_recent(job: Job, now: float) -> bool:
-    """Whether figures of the job are still shown beside those of the fleet."""
+    """Whether the job has not ended, or has ended so recently that the fleet's overview and metrics still show it."""
     return job.state not in ENDED_STATES or job.ended_at is None or now - job.ended_at < SHOW_ENDED_FOR_S
 
 
 def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
+    """Return the job's full status, with one page of the rounds after `after_round`."""
     entry, sent = core.job_table[job.id], job.sent_bytes()
     records = [closed_round.record for closed_round in entry.history.rounds_after(0)]
     job_summary = summary(core, now, job, with_all_nodes=True)
@@ -193,7 +203,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         ),
         metrics=without_breakdowns(job.metrics)
         if averaged_peers
-        else _latest_metrics(job, records),  # no figure of one peer's model may pass for the result's
+        else _latest_metrics(job, records),  # the metrics of one peer's model must not pass for those of the result
         bytes=SentBytes(
             up=sent.up,
             down=sent.down,
@@ -249,6 +259,7 @@ def _bytes_by_use(entry: JobEntry, records: Sequence[RoundRecord]) -> BytesByUse
 
 
 def _keys_without_effect(core: Core, job: Job) -> list[str]:
+    """Return warnings about keys of the job file that do not work as intended on the nodes that the job got."""
     try:
         if job.started_at is None:
             return []
@@ -270,14 +281,14 @@ def _step_bytes(entry: JobEntry, records: Sequence[RoundRecord]) -> StepBytes | 
 
 
 def current_round(core: Core, job: Job) -> int:
-    """The round that is open, or the last one that was closed."""
+    """Return the round that is open, or else the last one that was closed."""
     newest_round = core.job_table[job.id].last_round
     state = root_state(core, job)
     return newest_round if state is None or job.state != RUNNING else max(newest_round, state[0].round)
 
 
 def status_line(core: Core, now: float, job: Job) -> str:
-    """One sentence: where the job is and what it waits for."""
+    """Return one sentence that says where the job stands and what it waits for."""
     if job.id in core.ending_jobs:
         return job_waits(core, now, job)[0].text
     if job.state in ENDED_STATES:
@@ -319,7 +330,7 @@ def _wait_info(wait: JobWait, now: float) -> WaitInfo:
 
 
 def _worker_problems(core: Core, job: Job) -> list[str]:
-    """Problems that workers report while they run (a full disk), the same one of several nodes once."""
+    """Return the problems that running workers report, such as a full disk. Similar ones are merged."""
     if job.state in ENDED_STATES:
         return []
     problems: list[tuple[str, str]] = []
@@ -343,7 +354,7 @@ def _task_infos(core: Core, job: Job) -> tuple[TaskInfo, ...]:
 
 
 def _last_rounds(rounds: Sequence[ClosedRound], slots: Sequence[int]) -> dict[int, int]:
-    """Slot -> the last closed round in which it counted; a round that names no slots counts for all."""
+    """Return the last closed round to which each slot contributed. A round that lists no slots counts for all."""
     last_rounds: dict[int, int] = {}
     remaining_mask = sum(1 << slot for slot in set(slots))
     for closed_round in reversed(rounds):
@@ -362,7 +373,10 @@ def _last_rounds(rounds: Sequence[ClosedRound], slots: Sequence[int]) -> dict[in
 
 
 def task_info(core: Core, job: Job, assignment: Assignment, last_round: int) -> TaskInfo:
-    """last_round: shown for a task that reports none, because it has ended, starts again, or its node is away."""
+    """Return the status of one task.
+
+    `last_round` is shown if the task reports no round, because it has ended or is restarting, or its node is offline.
+    """
     worker: WorkerState | None = (
         None if job.state in ENDED_STATES else worker_of(job, core.node_table.get(assignment.node))
     )
@@ -389,7 +403,7 @@ def task_info(core: Core, job: Job, assignment: Assignment, last_round: int) -> 
 
 
 def _first_page(rounds: list[ClosedRound]) -> list[ClosedRound]:
-    """The first of these rounds that fit into one reply."""
+    """Return as many of the first rounds as fit into one reply."""
     first = rounds[:MAX_ROUNDS]
     return first[
         : bisect_right(
@@ -407,7 +421,7 @@ def _first_page(rounds: list[ClosedRound]) -> list[ClosedRound]:
 def _round_info(
     closed_round: ClosedRound, sums: RoundSums, primary_metrics: tuple[MetricInfo, ...], nodes_by_slot: dict[int, str]
 ) -> RoundInfo:
-    """slots: of the whole job, in order, with their nodes."""
+    """Describe one closed round. `nodes_by_slot` has all the job's slots, in ascending order."""
     record = closed_round.record
     return RoundInfo(
         round=record.round,
@@ -429,7 +443,7 @@ def _round_info(
 
 
 def _absent_slots(record: RoundRecord, nodes_by_slot: dict[int, str]) -> Iterator[int]:
-    """The slots that a round neither counted nor left out, without a step for each of the others."""
+    """Yield the slots that were sampled for the round but did not contribute. Bit masks avoid a loop over all slots."""
     width = next(reversed(nodes_by_slot), 0) // 8 + 1 if record.slots else 0
     absent_mask = (
         (1 << 8 * width) - 1

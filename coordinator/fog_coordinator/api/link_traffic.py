@@ -1,4 +1,4 @@
-"""What a job has put on the links of its nodes, and what is on its way. Pure; changes nothing."""
+"""Reports the bytes that a job has moved over its nodes' network links, and its transfers in progress."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MAX_LISTED_TRANSFERS: Final = 20
 
 
 def link_bytes(core: Core, job: Job) -> LinkBytes | UnsetType:
-    """Return UNSET until a node has reported a count."""
+    """Return the job's bytes on the links, or UNSET until a node has reported a count."""
     worker_counters = core.job_table[job.id].worker_counters
     if LINK_SENT_COUNTER not in worker_counters.sums and DOWNLOADED_COUNTER not in worker_counters.sums:
         return UNSET

@@ -1,4 +1,4 @@
-"""Logs as an operator reads them: the events of a job, and the log of its worker on a node. Pure."""
+"""Handlers for reading a job's event log, and the log of its worker on one node."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
 
 NO_ANSWER_AFTER_S: Final = 5.0
-"""Wait for a node's piece after which the reader is told of it."""
+"""After this long without the requested chunk of the log, the reader is told that the node does not answer."""
 
 
 def job_log(core: Core, now: float, job: Job, request: ReadLog) -> JobLog:
@@ -31,7 +31,12 @@ def job_log(core: Core, now: float, job: Job, request: ReadLog) -> JobLog:
 
 
 def worker_log(core: Core, now: float, user: str, job: Job, node: Node, request: ReadWorkerLog) -> WorkerLog:
-    """ConfigError for a node that has no part in the job; Refused with the node's reason."""
+    """Return the next chunk of a worker's log. It is empty until the node has answered, so the client polls.
+
+    Raises:
+        ConfigError: The job has had no worker on that node.
+        Refused: The node refuses to show its log.
+    """
     empty_log = WorkerLog(job=job.id, node=node.node, ended=job.state in ENDED_STATES)
     if not (nodes := job.nodes_with_files()):
         return replace(empty_log, end=LogCursor())

@@ -1,4 +1,8 @@
-"""The verbs of the model registry. Pure. A request that comes twice is one."""
+"""Handlers for the requests to the model registry. A repeated request has no further effect.
+
+A reference such as `digits:3` names one version of a model. A file is uploaded first, and then pushed to make it a
+version. It may be a model, a Python module, or base weights.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +33,8 @@ from fog_coordinator.registry.version_uses import model_uses
 from fog_coordinator.state.effects import CheckModel
 
 MAX_TAGS_PER_VERSION: Final = 16
-"""Of a version."""
 MAX_PENDING_PUSHES: Final = 8
-"""Files of one operator that wait for their check."""
+"""The number of one operator's pushed files that may wait for their check."""
 
 
 def list_models(core: Core, now: float, name: str) -> ModelList:
@@ -84,6 +87,7 @@ def _find_pushed_version(core: Core, check: CheckModel) -> ModelPushed | None:
 
 
 def push(core: Core, user: str, request: PushModel) -> ModelPushed:
+    """Queue an uploaded model for its check. The reply names no version until the check has made one."""
     checks, check = core.models.checks, CheckModel(request.model, 0, request.file, user=user)
     _check_uploaded(core, check.source)
     check_model_name(core.models, check.name)
@@ -96,6 +100,7 @@ def push(core: Core, user: str, request: PushModel) -> ModelPushed:
 
 
 def push_state(core: Core, request: ReadPush) -> ModelPushed:
+    """Return the version that a push has made, or an empty name while it is checked. Raise ConfigError if it failed."""
     check = CheckModel(request.model, 0, request.file)
     if (pushed := _find_pushed_version(core, check)) is not None or core.models.checks.has(check):
         return pushed or ModelPushed(model="")
@@ -105,6 +110,7 @@ def push_state(core: Core, request: ReadPush) -> ModelPushed:
 
 
 def set_tag(core: Core, user: str, request: TagModel) -> ModelTagged:
+    """Add or remove a tag. Adding it takes it away from any other version of the model."""
     version, tag = core.models.resolve(request.model), request.tag
     if tag == LATEST:
         raise ConfigError(f"the tag {LATEST} always means the newest version; choose another")
@@ -127,6 +133,7 @@ def set_tag(core: Core, user: str, request: TagModel) -> ModelTagged:
 
 
 def remove(core: Core, user: str, ref: str) -> ModelRemoved:
+    """Delete a version, unless it is in use or tagged."""
     name, number = split_reference(ref)
     if not isinstance(number, int):  # a repeated request would remove a second version
         raise ConfigError(f"give the number of the version to delete, as in {core.models.resolve(ref).ref}")
@@ -145,6 +152,7 @@ def remove(core: Core, user: str, ref: str) -> ModelRemoved:
 
 
 def push_module(core: Core, now: float, user: str, request: PushModule) -> ModelPushed:
+    """Register an uploaded, signed Python module as a new version."""
     module, name = request.module, request.model
     if module.name != name:
         raise ConfigError(f"module: it is signed as {module.name!r}, not as {name!r}")
@@ -168,6 +176,7 @@ def push_module(core: Core, now: float, user: str, request: PushModule) -> Model
 
 
 def push_weights(core: Core, now: float, user: str, request: PushWeights) -> ModelPushed:
+    """Register uploaded weights as a base version, from which jobs can start."""
     _check_uploaded(core, request.file)
     check_model_name(core.models, request.model)
     if existing := next(
@@ -184,7 +193,7 @@ def _check_uploaded(core: Core, file: StoredFile) -> None:
 
 
 def check_owner(core: Core, user: str, ref: str, owner: str) -> None:
-    """Refused unless the user may change this version."""
+    """Raise Refused unless the user may change what belongs to `owner`. `ref` names that thing in the error."""
     if not core.operators.may_change(user, owner):
         raise Refused(
             f"{ref} belongs to {owner or 'an unknown operator'}; operator {user!r} may change its own versions only"

@@ -1,4 +1,7 @@
-"""The verbs that change a node: drain, remove, set and revoke (ADR 35), and the list of revoked certificates. Pure."""
+"""Handlers for the requests that drain, remove, configure and revoke a node (ADR 35), and for the revocation list.
+
+A node's record is what operators have set for it: its tier, its site and its rights.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ def drain(core: Core, now: float, request: DrainNode) -> NodeDrained:
 
 
 def remove(core: Core, now: float, name: str) -> None:
-    """A node that has only a record, or only a line of `fogctl enroll`, can be removed, too."""
+    """Forget an offline node. This also works for a name that has only a record or an enrolment token."""
     node = (
         core.node_table.get(name)
         if name in core.node_table.records or name in core.enrolments
@@ -48,7 +51,10 @@ def remove(core: Core, now: float, name: str) -> None:
 
 
 def set_record(core: Core, now: float, user: str, request: SetNode) -> NodeUpdated:
-    """The record with what the question names; the rest stays, and rights that nobody named follow the tier."""
+    """Change the fields of the node's record that the request names, and keep the rest.
+
+    Rights that nobody has set explicitly follow the tier.
+    """
     name, old_record = validate_id(request.node, "node"), core.node_table.records.get(request.node)
     if name == user or name in core.operators:
         raise ConfigError(f"node {name!r} is the user of an operator; a node needs a name of its own")
@@ -66,7 +72,7 @@ def set_record(core: Core, now: float, user: str, request: SetNode) -> NodeUpdat
         _set_labels_and_link(core, now, request, labels)
         rights = tuple(
             right for right in RIGHTS if core.node_table.records.is_open_fleet and right != "infer"
-        )  # that one always needs a record
+        )  # the right "infer" always needs a record
         return NodeUpdated(
             node=name, tier=node.profile.tier, site=node.profile.site, rights=rights, seen=True, labels=node.labels
         )
@@ -108,7 +114,7 @@ def set_record(core: Core, now: float, user: str, request: SetNode) -> NodeUpdat
 
 
 def _set_labels_and_link(core: Core, now: float, request: SetNode, labels: dict[str, str] | None) -> None:
-    """Set what neither admits a node nor changes its rights."""
+    """Apply the request's labels and link type, which neither admit a node nor change its rights."""
     if labels is not None:
         core.set_labels(now, request.node, labels)
     if request.link is not UNSET:
@@ -116,7 +122,7 @@ def _set_labels_and_link(core: Core, now: float, request: SetNode, labels: dict[
 
 
 def _updated_labels(core: Core, name: str, request: SetNode) -> dict[str, str] | None:
-    """The operators' labels of the node after the question; None if it names none."""
+    """Return the labels that operators will have set on the node after the request, or None if it names none."""
     added, removed = request.labels or {}, set(request.without_labels or ())
     if conflicting := sorted(added.keys() & removed):
         raise ConfigError(f"labels: {conflicting[0]} is both set and removed; choose one")
@@ -131,7 +137,10 @@ def _updated_labels(core: Core, name: str, request: SetNode) -> dict[str, str] |
 
 
 def revoke_node(core: Core, now: float, user: str, name: str) -> NodeRevoked:
-    """A repeated revocation changes nothing, and tells whether the broker has confirmed the first."""
+    """Revoke a node's name for good. A repetition changes nothing.
+
+    The reply's `barred` says whether the broker has confirmed that it blocks the node.
+    """
     jobs: tuple[str, ...] = ()
     repeated = name in core.revocations
     if not repeated:
@@ -152,6 +161,7 @@ def revoke_node(core: Core, now: float, user: str, name: str) -> NodeRevoked:
 
 
 def revocation_list(core: Core) -> RevocationList:
+    """Return the signed certificate revocation list. Raise Refused if the coordinator lacks the CA's key."""
     if core.credentials.issuer is None:
         raise Refused("the coordinator cannot sign the list: its configuration has no `ca_key:`")
     serials = core.revocations.revoked_serials()

@@ -1,4 +1,4 @@
-"""Nodes as a person reads them. Pure; changes nothing."""
+"""Builds the summary and the details of a node for operators. It changes nothing."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def node_problems(core: Core, now: float, node: Node) -> list[str]:
 
 
 def clock_skew_s(core: Core, node: Node) -> float | None:
-    """Seconds by which the node's wall clock is ahead of the coordinator's; None if that is unknown."""
+    """Return by how many seconds the node's wall clock is ahead of the coordinator's, or None if that is unknown."""
     return node.clock_offset_s - core.wall_clock.offset_s if node.online and node.clock_offset_s is not None else None
 
 
@@ -110,6 +110,7 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
 
 
 def require_node(core: Core, name: str) -> Node:
+    """Return the node with this name, or raise ConfigError."""
     node = core.node_table.get(name)
     if node is None:
         raise ConfigError(
@@ -119,7 +120,7 @@ def require_node(core: Core, name: str) -> Node:
 
 
 def movable_tasks_on(core: Core, name: str) -> list[str]:
-    """'server of digits': movable tasks that are placed there."""
+    """Return the movable tasks, such as 'server of digits', that run on the node or still need a checkpoint from it."""
     return _matching_tasks(
         core,
         name,
@@ -133,7 +134,7 @@ def movable_tasks_on(core: Core, name: str) -> list[str]:
 
 
 def format_elapsed(now: float, since: float) -> str:
-    """' for 12 s', for a person; '' below one second."""
+    """Return a suffix such as ' for 12 s', or an empty string if less than a second has passed."""
     seconds = max(0.0, now - since)
     if seconds < 1:
         return ""
@@ -159,7 +160,7 @@ def _state_note(core: Core, now: float, node: Node) -> str:
 
 
 def _finishing_tasks_on(core: Core, name: str) -> list[str]:
-    """Tasks with data that are still live there."""
+    """Return the tasks that still run on the node and cannot move, because their data is there."""
     return _matching_tasks(
         core, name, lambda assignment: not assignment.movable and assignment.node == name and assignment.incarnation > 0
     )

@@ -1,4 +1,4 @@
-"""The whole fleet at a glance: the replies to `top` and to `ping`. Pure; changes nothing."""
+"""Builds the replies to `top` and `ping`, which summarise the fleet. It changes nothing."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from fog_coordinator.state.problem_texts import merge_problems
 
 MAX_JOBS: Final = 50
 PLOTTED_ROUNDS: Final = 40
-"""Rounds of the headline numbers that are drawn."""
+"""The number of recent rounds whose primary metrics (a summary's `headline`) are plotted."""
 GAUGES: Final = (
     "cpu_ratio",
     "memory_used_bytes",
@@ -31,7 +31,7 @@ GAUGES: Final = (
 
 
 def overview(core: Core, now: float) -> FleetOverview:
-    """Nodes by name, jobs newest first."""
+    """Return the nodes, sorted by name, and the recent jobs, newest first."""
     jobs = [job for job in core.job_table.jobs if job_status.is_recent(job, now)]
     jobs.sort(key=lambda job: -job.order)
     live_jobs = {entry.job.id for entry in core.job_table.live}
@@ -44,6 +44,7 @@ def overview(core: Core, now: float) -> FleetOverview:
 
 
 def ping(core: Core, now: float, user: str) -> Pong:
+    """Return the coordinator's version, its counts of nodes and jobs, and all current problems (`troubles`)."""
     return Pong(
         now=now,
         nonce=core.nonce,

@@ -1,4 +1,8 @@
-"""Plans as a person reads them: the dry run of a job, and what was predicted beside what was measured. Pure."""
+"""Reports on placement plans: the dry run of a job, and its predicted costs beside the measured ones.
+
+A plan says on which node each task runs, and predicts the time, bytes and energy of one training step. In a serving job
+that splits its model, an entry node takes the requests and helper nodes compute the later blocks.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,10 @@ from fog_learning.validation.job_reader import resolve_method
 
 
 def planned_codecs(job: Job, file: JobFile, node_table: NodeTable) -> tuple[str, ...]:
-    """Sentences for a person; () for any other job, or if the costs of the job's model are not known here."""
+    """Return sentences that say which compression each node would start with.
+
+    There are none unless the job chooses its compression automatically and the costs of its model are known.
+    """
     chooser, assignments = (
         SchemeChooser.from_job(file),
         [assignment for assignment in job.assignments if assignment.slot >= 0],
@@ -79,11 +86,16 @@ def planned_codecs(job: Job, file: JobFile, node_table: NodeTable) -> tuple[str,
 
 
 MAX_DRY_RUN_ENTRIES: Final = 100
-"""Entries of a serving job whose helpers a dry run chooses."""
+"""The most entry nodes of a serving job for which a dry run chooses helpers."""
 
 
 def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
-    """The body of `job.plan`: what the coordinator would do with this job now. ConfigError, or Refused if nothing could run it."""
+    """Return what the coordinator would do with this job now, without submitting it.
+
+    Raises:
+        ConfigError: The job file is invalid.
+        Refused: The fleet could not run the job now.
+    """
     file, method = core.check_job(spec)
     planner.check_plannable(file, method)
     file, _ = pin_versions(file, method, core.models)
@@ -133,7 +145,7 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
 
 
 def _assign_helpers(job: Job, file: JobFile, method: Method, node_table: NodeTable) -> str:
-    """Seat the helpers of a serving job with a cut; returns its note, or '' for any other job."""
+    """Assign helpers to a serving job that splits its model, and return its note. Other jobs get an empty note."""
     if (split_state := new_split_state(file)) is None or not split_state.plan.is_cut:
         return ""
     pool, shortages = HelperPool(job, file, method, node_table), []
@@ -167,7 +179,7 @@ def _dry_run_note(job: Job) -> str:
 
 
 def _faster_plan_by_placement(core: Core, job: Job) -> PlacementPlan | None:
-    """The plan that a `placement` section would choose, if it is faster than the job's."""
+    """Return the plan that a `placement` section would choose, or None unless it is faster than the job's."""
     file, method = core.check_job({**job.spec, "placement": {}})
     tasks = free_tasks(file, method)
     candidates = {
@@ -211,7 +223,7 @@ def plan_info(plan: PlacementPlan, rounds: int) -> PlanInfo:
 
 
 def plan_report(job: Job, history: RoundHistory, sums: Mapping[int, RoundSums]) -> PlanReport | None:
-    """Predicted and measured; None for a job whose costs are not known."""
+    """Return the predicted and the measured costs, or None for a job whose costs are not known."""
     if job.plan is None:
         return None
     measured = measure_step_costs(job, history, sums)
@@ -226,9 +238,10 @@ def plan_report(job: Job, history: RoundHistory, sums: Mapping[int, RoundSums]) 
 
 
 def measure_step_costs(job: Job, history: RoundHistory, sums: Mapping[int, RoundSums] = {}) -> MeasuredStepCosts | None:
-    """Of one training step, over all closed rounds but the first one or two, in which everything begins. None until two rounds are closed.
+    """Return the measured costs of one training step, or None until two rounds are closed.
 
-    sums: of the rounds; without them only the time is known. Joules include the boards at rest, as those of a prediction do.
+    The first one or two rounds are left out as warm-up. `sums` holds each round's bytes and joules; without it only the
+    time is known. The joules include the nodes' idle power, as a prediction's do.
     """
     rounds = history.rounds_after(0)
     if len(rounds) < 2 or job.plan is None:
@@ -268,10 +281,11 @@ def measure_step_costs(job: Job, history: RoundHistory, sums: Mapping[int, Round
 
 
 def step_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> StepBytes | None:
-    """Bytes of a training step by formula beside those measured; None where the method has no formula or a fact of model or data is not
-    known here. Measured once the job is finished: before, some bytes are still to be reported.
+    """Return the bytes of a training step according to the method's formula, beside the measured ones.
 
-    error: (measured - formula) / formula; tensors: of what was measured, the tensors alone.
+    Return None if the method has no formula, or a fact about the model or data is unknown. The measured fields are set
+    only once the job has finished, when all bytes have been reported. `error` is (measured - formula) / formula, and
+    `tensors` is the part of the measured bytes that tensors take.
     """
     if (traffic := _predicted_traffic(job, file, records)) is None:
         return None
@@ -294,7 +308,7 @@ def step_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> StepB
 
 
 def dense_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> float | None:
-    """As BytesByUse.dense."""
+    """Return what a finished job with compression would have sent without it, or None. See `BytesByUse.dense`."""
     traffic = (
         _predicted_traffic(job, replace(file, compression=None), records)
         if file.compression is not None and job.state == FINISHED

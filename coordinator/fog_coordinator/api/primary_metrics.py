@@ -1,4 +1,8 @@
-"""The numbers by which a job is judged, as the job and its method name them. Pure."""
+"""The primary metrics of a job, by which it is judged. The job and its method name them.
+
+The API calls them the `headline`. A round's record holds its metrics in `numbers`, and a metric's `most` is its
+maximum. A Learner is training code that the user supplies.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +21,14 @@ from fog_learning.core.class_counts import TRAIN_PREFIX
 from fog_learning.core.method import PrimaryMetric
 
 LOOK_BACK_ROUNDS: Final = 100
-"""Rounds in which the last value of a number is looked for."""
+"""The number of recent rounds that are searched for a metric's last value."""
 
 
 def primary_metrics_of(entry: JobEntry) -> tuple[PrimaryMetric, ...]:
-    """The method's, with the job's metrics; () for an ended job of another version, of which only the spec is kept.
+    """Return the job's primary metrics, the most important first.
 
-    A Learner need not return what its job does not name, so such a number counts only once a round has it.
+    There are none for an ended job whose file this version cannot read. A Learner need not return a metric that its job
+    does not name, so such a metric is included only once a round has it.
     """
     try:
         file, method_metrics = entry.file, entry.method.headline_of(entry.file)
@@ -67,7 +72,7 @@ def missing_metric_problems(entry: JobEntry) -> list[str]:
 
 
 def primary_metric_infos(entry: JobEntry) -> tuple[MetricInfo, ...]:
-    """The headline as clients are told of it."""
+    """Return the primary metrics in the form that the API sends."""
     return tuple(
         MetricInfo(name=metric.name, title=metric.title, unit=metric.unit, better=metric.better, most=metric.most)
         for metric in primary_metrics_of(entry)
@@ -75,7 +80,7 @@ def primary_metric_infos(entry: JobEntry) -> tuple[MetricInfo, ...]:
 
 
 def last_metric_value(history: RoundHistory, name: str) -> float | None:
-    """The number's last value; None if the last LOOK_BACK_ROUNDS rounds have none."""
+    """Return the metric's last value, or None if the last LOOK_BACK_ROUNDS rounds have none."""
     for round_number in range(history.newest_round, max(-1, history.newest_round - LOOK_BACK_ROUNDS), -1):
         closed_round = history.rounds.get(round_number)
         if closed_round is not None and closed_round.record.numbers.get(name) is not None:
@@ -84,7 +89,10 @@ def last_metric_value(history: RoundHistory, name: str) -> float | None:
 
 
 def best_round(entry: JobEntry, candidate_rounds: Collection[int] | None) -> int | None:
-    """The first round with the best value of the most important number; None if it was never measured. among: rounds that count; None: all."""
+    """Return the earliest round with the best value of the first primary metric, or None if it was never measured.
+
+    Only `candidate_rounds` are considered, or all rounds if that is None.
+    """
     if not (primary_metrics := primary_metrics_of(entry)):
         return None
     records = (

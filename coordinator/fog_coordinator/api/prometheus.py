@@ -1,8 +1,8 @@
-"""The fleet as Prometheus sees it: samples collected from the core by the thread that owns it, rendered and kept for others.
+"""Collects the fleet's Prometheus samples from the core, on the thread that owns it.
 
-A node that left keeps `fog_node_up 0` and the time when it was last seen; its other series go once it has missed three reports. Jobs
-are shown until some minutes after their end, so that their last values are scraped. Counters are shown as the journal has them, so that
-a scrape writes nothing and no kill makes one fall.
+A node that has left keeps `fog_node_up 0` and the time when it was last seen. Its other series disappear once it has
+missed three reports. Jobs are shown until some minutes after their end, so that their last values are scraped. Counters
+are shown as the journal has them, so a scrape writes nothing and a crash never makes a counter fall.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ from fog_learning.core.op import Op
 
 
 def add_serving(samples: Samples, entry: JobEntry, node_table: NodeTable, reporting_nodes: set[str]) -> None:
-    """fresh: the nodes that have reported lately."""
+    """Add the samples of a serving job. `reporting_nodes` are the nodes that have reported recently."""
     job, serving = entry.job, entry.job.serving
     if serving is None:
         return
@@ -99,7 +99,7 @@ def add_serving(samples: Samples, entry: JobEntry, node_table: NodeTable, report
 
 
 def _request_joules(entry: JobEntry) -> dict[tuple[str, str], float]:
-    """(source, work or idle) -> joules over the requests of the nodes that know their energy; {} without such a request."""
+    """Return the mean joules per request, by energy source and "work" or "idle", over nodes that report their energy."""
     requests = sum(count for node, count in entry.persisted_counters.requests.items() if node in entry.job.node_joules)
     means: dict[tuple[str, str], float] = {}
     for key, joules in entry.persisted_counters.energy_by.items():
@@ -111,33 +111,41 @@ def _request_joules(entry: JobEntry) -> dict[tuple[str, str], float]:
 
 
 MAX_MISSED_REPORTS: Final = 3
-"""Reports after which a node's measurements are no longer shown."""
+"""After this many missed reports, a node's measurements are no longer shown."""
 MAX_LEDGERS_PER_NODE: Final = 16
-"""Of one node, that get series."""
+"""The number of a node's privacy ledgers (its spending for each data set) that get their own series."""
 WORKER_GAUGE_METRICS: Final = tuple(metric for metric in METRICS if metric.measured)
 
 
 class MetricsExporter:
-    """collect() is called by the owner of the core. The sums of ended and forgotten jobs stay in the fleet's histograms."""
+    """Builds the samples for one scrape. Only the thread that owns the core may call `collect`.
+
+    It remembers what removed jobs and nodes have added to the fleet's histograms and totals, so that those never fall.
+    """
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self._round_buckets = [0.0] * (len(ROUND_BUCKET_BOUNDS) + 1)
         self._round_sum_s = 0.0
         self._last_timed_round: dict[int, int] = {}
-        """Job.order, which a later job of the same name does not share -> newest round that is in the histogram"""
+        """Each job's newest round in the histogram. The key is `Job.order`, which a later job of the same name does not
+        share.
+        """
         self._acks_by_job: dict[int, dict[str, float]] = {}
-        """Job.order -> its acknowledgements, as last seen"""
+        """The last seen acknowledgement counters, by `Job.order`."""
         self._removed_job_acks: dict[str, float] = {}
         self._carbon_by_node: dict[str, dict[str, float]] = {}
-        """node -> its grams under its site, as last seen"""
+        """The last seen grams of carbon, by node and then by site."""
         self._removed_node_carbon: dict[str, float] = {}
-        """site -> grams of removed nodes, without which the site's sum would fall"""
+        """The grams of removed nodes by site, without which a site's total would fall."""
 
     def collect(
         self, now: float, *, connected: bool, rejected: Mapping[str, int], traffic: Mapping[str, int] | None = None
     ) -> Samples:
-        """All samples at `now`. rejected: messages that the service dropped, by reason; traffic: bytes by direction."""
+        """Return all samples at `now`.
+
+        `rejected` counts the messages that the service dropped, by reason. `traffic` counts its bytes, by direction.
+        """
         core, samples = self._core, Samples()
         samples["fog_build_info"] = [((core.version or "unknown",), 1.0)]
         samples["fog_broker_up"] = [((), float(connected))]
@@ -177,7 +185,9 @@ class MetricsExporter:
     # -- nodes -----------------------------------------------------------------------------
 
     def _add_certificates_and_clocks(self, samples: Samples, now: float, nodes: list[Node]) -> None:
-        """A healthy node gets no series."""
+        """Add the expiry of the coordinator's certificate, and series for nodes with an overdue renewal or a skewed
+        clock.
+        """
         core = self._core
         overdue_at = core.wall_clock.unix_time(now) + core.rules.certificate_s / 4
         certificate_holders = [
@@ -273,7 +283,7 @@ class MetricsExporter:
             add("fog_job_headline", value, primary_metric.name)
             if primary_metric.metric and not (
                 primary_metric.metric == ACCURACY.metric and value is not None and value > 1
-            ):  # a Learner's may be in percent
+            ):  # a custom Learner may report its accuracy in percent
                 add(primary_metric.metric, value)
         for contribution in source_infos(core.job_table[job.id]):
             add("fog_job_source_adds", contribution.adds, contribution.name)
@@ -386,7 +396,7 @@ class MetricsExporter:
         )
 
     def _observe_round_durations(self, order: int, history: RoundHistory) -> None:
-        """Rounds that are new since the last look. One that is closed again after a fall-back counts once."""
+        """Add the new rounds to the histogram. A round that is repeated after a rollback counts once."""
         last_timed = self._last_timed_round.get(order, 0)
         if history.newest_round <= last_timed:
             return
@@ -402,14 +412,14 @@ class MetricsExporter:
 
 
 def round_duration_s(record: RoundRecord, previous: RoundRecord | None) -> float | None:
-    """Seconds of job time between the ends of two rounds, the first one's since the beginning; None if the one before is not known."""
+    """Return a round's duration in job time, or None if the previous round is unknown. Round 1 counts from the start."""
     if previous is None:
         return record.closed_at if record.round <= 1 else None
     return max(0.0, record.closed_at - previous.closed_at)
 
 
 def _method_ops(entry: JobEntry) -> tuple[Op, ...]:
-    """Ops of the job's method; () for an ended job whose file this version cannot read."""
+    """Return the ops (named computations) of the job's method, or none if this version cannot read the job's file."""
     try:
         return entry.method.ops
     except ConfigError:
@@ -417,7 +427,7 @@ def _method_ops(entry: JobEntry) -> tuple[Op, ...]:
 
 
 def op_seconds(sums: Mapping[str, float], ops: Iterable[Op]) -> dict[str, float]:
-    """Seconds by family of ops, from counters `op_NAME_seconds`. rows: of the job's method; ops without a row are `other`."""
+    """Sum the counters `op_NAME_seconds` by op family. An op that is not in `ops` counts as "other"."""
     families = {op.name: op.family for op in ops}
     seconds_by_family: dict[str, float] = {}
     for name, seconds in sums.items():

@@ -1,4 +1,8 @@
-"""The verbs of rollouts. Pure. A request that is refused, or that comes again, changes nothing."""
+"""Handlers for the requests that start, control and read a rollout. A refused or repeated request changes nothing.
+
+A rollout switches a serving job to another version of its model. Canary nodes try the new version first, and gates are
+the checks that it must pass there. A rollout has settled once it has ended, either way.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ def read_rollout(core: Core, now: float, request: ReadRollout) -> RolloutStatus:
 
 
 def start_rollout(core: Core, now: float, user: str, request_id: str, request: StartRollout) -> RolloutStatus:
-    """id: of the request."""
+    """Start a rollout or update the one in progress, and return its status. `request_id` identifies a repetition."""
     job = _require_serving_job(core, request.job)
     if not _was_started_by(job, request_id):
         _start_or_update(core, now, user, request_id, job, request)
@@ -37,8 +41,9 @@ def start_rollout(core: Core, now: float, user: str, request_id: str, request: S
 
 
 def control_rollout(core: Core, now: float, user: str, request_id: str, request: ControlRollout) -> RolloutStatus:
+    """Promote, abort or roll back the job's rollout, and return its status."""
     job = _require_serving_job(core, request.job)
-    if not core.audit.is_repeat(user, request_id, request.command):  # a late repeat must not meet the next rollout
+    if not core.audit.is_repeat(user, request_id, request.command):  # a late repeat must not act on the next rollout
         _apply_action(core, now, user, job, request.action)
     return _rollout_status(core, now, job)
 
@@ -61,7 +66,7 @@ def _require_serving_job(core: Core, name: str) -> Job:
 
 
 def _resolve_serving_job(core: Core, request: ReadRollout) -> Job:
-    """The job that is named, or that serves the model, or the only one."""
+    """Return the job that the request names, or else the one that serves its model, or else the only serving job."""
     jobs = (
         [_require_serving_job(core, request.job)]
         if request.job
@@ -83,6 +88,7 @@ def _was_started_by(job: Job, request_id: str) -> bool:
 
 
 def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Job, request: StartRollout) -> None:
+    """Start a rollout, change the policy of the one in progress, or retry the active version on nodes that lag behind."""
     serving = _require_serving_state(job)
     version, last_rollout = core.models.resolve(request.model), serving.rollout
     if version.name != serving.model:
@@ -98,7 +104,9 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
             if policy.labels:
                 check_label_gate(serving)
             with core.rollout_controller.edit_rollout(now, job, f"{user} changes the gates of {version.ref}"):
-                last_rollout.attempt += bool(policy.labels) != bool(last_rollout.policy.labels)  # the canaries are told
+                last_rollout.attempt += bool(policy.labels) != bool(
+                    last_rollout.policy.labels
+                )  # so that the canaries are notified
                 last_rollout.policy = policy
                 if not policy.canary:
                     last_rollout.promote()
@@ -171,7 +179,10 @@ def _apply_action(core: Core, now: float, user: str, job: Job, action: str) -> N
 
 
 def _rollout_status(core: Core, now: float, job: Job, unchanged: bool = False) -> RolloutStatus:
-    """unchanged: no rollout was begun, so that the end of the last one is not the answer."""
+    """Return the status of the job's rollout.
+
+    `unchanged` means that the request started no rollout, so the outcome of an earlier one is not reported.
+    """
     serving = _require_serving_state(job)
     reports = {
         name: node_report(job, core.node_table.get(name)) for name in (job.roster if job.state == RUNNING else ())

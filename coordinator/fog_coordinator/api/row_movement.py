@@ -1,4 +1,8 @@
-"""Rows that arrive during a job: the facts by which they can be planned before, and what became of them, from the numbers of its rounds. Pure."""
+"""Reports on jobs whose training rows arrive over time, and may be trained locally, sent to a neighbour or discarded.
+
+Before the job, it gives the node profiles from which that movement is planned. Afterwards, it reads what happened from
+the rounds' metrics (`numbers`). A flow is the rows that one node has sent to another.
+"""
 
 from __future__ import annotations
 
@@ -30,13 +34,13 @@ from fog_learning.protocols.offload.movement.costs import (
 )
 
 MAX_FLOWS: Final = 100
-"""Flows in a reply."""
+"""The number of flows in a reply. The largest are kept."""
 GUESSED_FIELD_NAMES: Final = {"everything": "everything", "flops": "speed", "bytes_s": "link"}
-"""Figure of a place that decides where rows go -> its name for a person."""
+"""The display names of the node properties that decide where rows go, for those that had to be guessed."""
 
 
 def row_node_profiles(job: Job, file: JobFile, node_table: NodeTable) -> tuple[RowNodeProfile, ...]:
-    """The nodes with data, by slot. () if the costs of the job's model are not known here."""
+    """Return the profiles of the nodes with data, in slot order, or none if the costs of the job's model are unknown."""
     try:
         spec = planner.model_spec_of(file)
     except ConfigError:
@@ -66,7 +70,7 @@ def row_node_profiles(job: Job, file: JobFile, node_table: NodeTable) -> tuple[R
 
 
 def row_movement_report(job: Job, records: Sequence[RoundRecord]) -> RowMovementReport | None:
-    """None for a job whose rounds do not tell. Numbers that cannot be count as 0."""
+    """Return what became of the rows, or None if the job's rounds do not report it. Implausible values count as 0."""
     reporting_records = [record for record in records if MEASURED_COST_PREFIX + COST_COMPONENTS[0] in record.numbers]
     if not reporting_records:
         return None

@@ -1,4 +1,4 @@
-"""The problems of a job that secure aggregation causes or leaves open, each as a sentence with its remedy. Pure."""
+"""Describes the problems that secure aggregation causes or leaves open in a job, each as a sentence with a remedy."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ def secure_aggregation_problems(entry: JobEntry) -> list[str]:
 
 
 def _clipping_problems(entry: JobEntry, bound: float) -> list[str]:
+    """Warn if weight changes were clipped to the bound of the secure sum."""
     if CLIPPED_COUNT_METRIC not in entry.history.metric_names:
         return []
     counts = [
@@ -51,11 +52,12 @@ def _clipping_problems(entry: JobEntry, bound: float) -> list[str]:
 
 
 def _exposure_problems(entry: JobEntry) -> list[str]:
+    """Warn about nodes that hold so many of their group's rows that the sum hardly hides their update."""
     exposed = []
     for cluster in aggregation_clusters(entry.job).values():
         row_counts = sorted(assignment.examples for assignment in cluster)
         size = group_size(entry.file, len(row_counts))
-        if not row_counts[0] or size < MIN_GROUP_SIZE:  # a node has not told its rows yet
+        if not row_counts[0] or size < MIN_GROUP_SIZE:  # a node has not reported its row count yet
             continue
         # The size - 1 others in a typical group lie at even steps through the sorted rows. If the cluster is one group, these are all of them.
         sample_indices = [(2 * index + 1) * (len(row_counts) - 1) // (2 * (size - 1)) for index in range(size - 1)]
@@ -75,7 +77,7 @@ def _exposure_problems(entry: JobEntry) -> list[str]:
 
 
 def _hidden_metric_problems(entry: JobEntry) -> list[str]:
-    """`absent_metrics` speaks for a Learner."""
+    """Warn about evaluation metrics that no round has. `missing_metric_problems` covers jobs with a custom Learner."""
     file, history = entry.file, entry.history
     if (
         file.learner is not UNSET

@@ -1,4 +1,8 @@
-"""A serving job and its nodes as a person reads them. Pure; changes nothing."""
+"""Builds the status of a serving job and its nodes for operators. It changes nothing.
+
+When a model is split over nodes, an entry node takes the requests and helper nodes compute the later blocks. A chain is
+the sequence of nodes that a request passes through.
+"""
 
 from __future__ import annotations
 
@@ -27,11 +31,11 @@ from fog_coordinator.state.jobs.worker_reports import READY, REFUSED, worker_of
 from fog_coordinator.state.nodes.node import Node
 
 MAX_LISTED_NODES: Final = 20
-"""Nodes of one job in a list of jobs."""
+"""The most nodes that a list of jobs shows for one job."""
 MAX_NOTE_CHARS: Final = 400
-"""Characters of a node's own words."""
+"""The length limit for text that a node has reported."""
 _URL: Final = re.compile(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\]):[0-9]{1,5}")
-"""People paste a node's URL into a shell."""
+"""A node's URL is shown only if it matches this, because people paste it into a shell."""
 _STATE_BY_REFUSAL: Final[dict[str, ServingNodeState]] = {
     "unseen": "offline",
     "offline": "offline",
@@ -41,7 +45,7 @@ _STATE_BY_REFUSAL: Final[dict[str, ServingNodeState]] = {
 
 
 def serving_info(core: Core, job: Job) -> ServingInfo | None:
-    """With all nodes; None for a job that does not serve."""
+    """Return the serving status with all nodes, or None if the job is not a serving job."""
     if not job.serves or job.pinned_model is None:
         return None
     sums, active = core.job_table[job.id].worker_counters.sums, job.serving.active if job.serving is not None else None
@@ -60,7 +64,7 @@ def serving_info(core: Core, job: Job) -> ServingInfo | None:
 
 
 def abridge_serving_info(info: ServingInfo) -> ServingInfo:
-    """For a list of jobs."""
+    """Shorten the status for a list of jobs."""
     return replace(
         info,
         nodes=info.nodes[:MAX_LISTED_NODES],
@@ -70,7 +74,7 @@ def abridge_serving_info(info: ServingInfo) -> ServingInfo:
 
 
 def serving_line(job: Job, info: ServingInfo) -> str:
-    """'digits:3 answers on pi-1, pi-2; 1 node offline; 120 requests'."""
+    """Return a status line such as 'digits:3 answers on pi-1, pi-2; 1 node offline; 120 requests'."""
     requests = f"{info.requests} request{'s' * (info.requests != 1)}" + (
         f" ({info.errors} failed)" if info.errors else ""
     )
@@ -99,7 +103,7 @@ def serving_line(job: Job, info: ServingInfo) -> str:
 
 
 def provider_info(report: ServingState | None) -> tuple[str, str]:
-    """(`provider`, `provider_note`) of ServingNodeInfo."""
+    """Return the execution providers that a node reports, and its note on them, for ServingNodeInfo."""
     if report is None or report.provider is UNSET:
         return "", ""
     return printable("+".join(report.provider.names), 100), printable(report.provider.note, 1000)
@@ -205,7 +209,7 @@ def _member_info(job: Job, node: Node) -> ServingNodeInfo:
 
 
 def _lacks_chain(job: Job, node: Node) -> bool:
-    """Whether the coordinator has found no way for an entry, and waits for no worker."""
+    """Whether the coordinator has found no chain for this entry node, and is not waiting for a helper either."""
     if job.serving is None or job.serving.split_state is None:
         return False
     split_state, task, active = (

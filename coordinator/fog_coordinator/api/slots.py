@@ -1,6 +1,9 @@
-"""Each data slot of a job: its rows and classes, its part in the rounds, and its own rating of the model. Pure.
+"""Reports on each slot of a job: its rows and classes, its participation in rounds, and its local evaluation.
 
-Nodes tell these numbers: one that cannot be true counts as unknown.
+A slot is a numbered share of the job's data, held by one node. The values come from the nodes, so an implausible one is
+treated as unknown. In the replies, `rating` is the slot's value of the first primary metric, `rated_round` is the round
+of that evaluation, `unchosen` counts the rounds for which the slot was not sampled, and `lack` is the reason why a
+personalised model is missing. A round's record holds its metrics in `numbers`.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ from fog_learning.protocols.rounds.result_origin import decode_peer_parts, decod
 
 
 def data_slots(entry: JobEntry) -> tuple[SlotInfo, ...]:
-    """In the order of the roster."""
+    """Return the report of each slot, in slot order."""
     job, history, primary_metrics = entry.job, entry.history, primary_metrics_of(entry)
     assignments = {assignment.slot: assignment for assignment in job.assignments if assignment.slot >= 0}
     rounds, class_names = (
@@ -45,7 +48,7 @@ def data_slots(entry: JobEntry) -> tuple[SlotInfo, ...]:
     min_value = -MAX_METRIC_VALUE if primary_metrics and entry.file.learner is not UNSET else 0.0
     adaptation = (
         entry.file.adaptation if primary_metrics else None
-    )  # without a headline the job file may be one that this version cannot read
+    )  # without primary metrics, the job file may be one that this version cannot read
     steps, held_out = ((), 0) if adaptation is None else (adaptation.steps, adaptation.held_out)
     last_metrics = history.rounds[history.newest_round].record.numbers if history.newest_round in history.rounds else {}
     slots = []
@@ -83,7 +86,7 @@ def data_slots(entry: JobEntry) -> tuple[SlotInfo, ...]:
 
 
 def node_evaluations(entry: JobEntry, slots: Sequence[SlotInfo]) -> NodeEvaluations | None:
-    """None without a rating of a single node."""
+    """Return the worst, median and best of the nodes' evaluations, or None if no node has one."""
     evaluations = {slot.node: slot.rating for slot in slots if slot.rating is not None}
     if not evaluations or not (primary_metrics := primary_metrics_of(entry)):
         return None
@@ -111,7 +114,7 @@ def personalised_models(job: Job) -> tuple[PersonalisedModelInfo, ...]:
 
 
 def peer_models(job: Job, nodes: Mapping[int, str]) -> tuple[PeerModelInfo, ...] | UnsetType:
-    """UNSET unless the result is the mean of the peers' models. nodes: by slot."""
+    """Return each peer's part in the result, or UNSET unless the result is the mean of the peers' models."""
     return (
         tuple(
             PeerModelInfo(slot=slot, node=nodes[slot], part=part)
@@ -122,7 +125,7 @@ def peer_models(job: Job, nodes: Mapping[int, str]) -> tuple[PeerModelInfo, ...]
 
 
 def evaluated_peer(record: RoundRecord, nodes: Mapping[int, str]) -> EvaluatedPeer | UnsetType:
-    """UNSET unless the round has evaluated one peer's model. nodes: by slot."""
+    """Return the peer whose model the round evaluated, or UNSET unless it evaluated a single peer's model."""
     peer_and_round = decode_single_peer(record.numbers)
     return (
         UNSET
@@ -132,7 +135,7 @@ def evaluated_peer(record: RoundRecord, nodes: Mapping[int, str]) -> EvaluatedPe
 
 
 def slot_pairs(entry: JobEntry) -> PairMatrixInfo | None:
-    """None unless the job's method and one of its rounds tell them."""
+    """Return the latest matrix with a value for each pair of slots, or None if the method or its rounds report none."""
     round_number = entry.history.last_pairwise_round
     if not round_number or not primary_metrics_of(entry) or not entry.method.pairs:
         return None
@@ -147,7 +150,10 @@ def slot_pairs(entry: JobEntry) -> PairMatrixInfo | None:
 
 
 def _participation_by_slot(history: RoundHistory, slots: Collection[int]) -> dict[int, SlotRounds]:
-    """{} if no round tells whose data its model has."""
+    """Count the rounds in which each slot contributed, was not sampled, or was missed.
+
+    The result is empty if no round lists its contributors.
+    """
     records = [closed_round.record for closed_round in history.rounds.values() if closed_round.record.slots]
     if not records:
         return {}

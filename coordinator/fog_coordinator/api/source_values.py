@@ -1,6 +1,7 @@
-"""What each source of a job's model is worth, and what it costs. Pure.
+"""Reports what each data source adds to a job's model, and its share of the job's traffic.
 
-The root of the job tells the numbers: one that cannot be counts as unknown, and so does every slot that the job does not have.
+A source is one view (a set of features) of the data, held in one slot. The job's root task reports the values. One that
+is implausible counts as unknown, and slots that the job does not have are ignored.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from fog_learning.core.source_contributions import ADDED_VALUE_PREFIX, SHARE_PRE
 
 
 def source_infos(entry: JobEntry) -> tuple[SourceInfo, ...]:
-    """In the order of their slots; () for a job whose rounds do not say what its sources are worth."""
+    """Return the sources in slot order, or none if the job's rounds do not report their value."""
     job, history = entry.job, entry.history
     assignments = {assignment.slot: assignment for assignment in job.assignments if assignment.slot >= 0}
     if not history.last_contribution_round.keys() & assignments.keys():
@@ -58,13 +59,13 @@ def source_infos(entry: JobEntry) -> tuple[SourceInfo, ...]:
 
 
 def best_and_worst_source(entry: JobEntry) -> tuple[SourceInfo, ...]:
-    """The source that adds most and the one that adds least; () where fewer than two are measured."""
+    """Return the sources that add most and least, or none if fewer than two have been measured."""
     ranked = sorted((source.adds, source.name, source) for source in source_infos(entry) if source.adds is not None)
     return (ranked[-1][2], ranked[0][2]) if len(ranked) > 1 else ()
 
 
 def _view_names(entry: JobEntry) -> dict[int, str]:
-    """slot -> name of its view."""
+    """Return the name of each slot's view."""
     try:
         return dict(enumerate(entry.file.data.views))
     except ConfigError:

@@ -1,4 +1,4 @@
-"""The tree as a person sees it: of a job, of a job file that was not submitted yet, or of the fleet. Pure; changes nothing."""
+"""Builds the aggregation tree that operators see, for a job, an unsubmitted job file, or the fleet. It changes nothing."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def read_tree(core: Core, now: float, request: ReadTree) -> TreeReply:
 
 
 def job_tree(core: Core, job: Job) -> list[TreeEntry]:
-    """One entry per task, parents before children; before the job is placed as it would be placed now."""
+    """Return one entry per task, parents first. A job that is not placed yet is shown as it would be placed now."""
     if job.assignments:
         notes = {assignment.task: task_info(core, job, assignment, 0).note for assignment in job.assignments}
         return [replace(entry, note=notes[entry.id]) for entry in assignment_tree(core, job.assignments)]
@@ -62,7 +62,10 @@ def job_tree(core: Core, job: Job) -> list[TreeEntry]:
 
 
 def _dry_run(core: Core, file: JobFile, method: Method, slots: Sequence[str] = ()) -> Job:
-    """As it would be placed now, if no other job were there. slots: nodes that the job has already. Refused, with the reason, if it cannot be."""
+    """Return the job as it would be placed now on an otherwise idle fleet, or raise Refused with the reason.
+
+    `slots` names the nodes that the job has already.
+    """
     job = dry_run(file, method, core.node_table, slots)
     if not job.assignments:
         raise Refused(f"it could not run now: {job.reason}")
@@ -70,7 +73,10 @@ def _dry_run(core: Core, file: JobFile, method: Method, slots: Sequence[str] = (
 
 
 def fleet_tree(core: Core) -> list[TreeEntry]:
-    """Every node that is known: as the tree of a job over all things and edges, nodes that have no part in that under the root."""
+    """Return all known nodes, in the tree that a job with the default node selection would get.
+
+    Nodes that would have no part in that job are listed under the root.
+    """
     nodes_by_name = {node.node: node for node in core.node_table}
     data_nodes = [node.node for node in node_selection.matching_nodes(Nodes(), core.node_table)]
     lowest_rank = min((tree.tier_rank(nodes_by_name[name].profile.tier) for name in data_nodes), default=0)
@@ -125,7 +131,7 @@ def _tree_entry(id: str, parent: str | None, role: str, node: str, nodes_by_name
 
 
 def _depth_first_order(entries: list[TreeEntry]) -> list[TreeEntry]:
-    """Depth first; children by site, heads before others, then by slot and name."""
+    """Order the entries depth first. Siblings are sorted by site, with cluster heads first, then by slot and name."""
     children_by_parent: dict[str | None, list[TreeEntry]] = {}
     for entry in entries:
         children_by_parent.setdefault(entry.parent, []).append(entry)

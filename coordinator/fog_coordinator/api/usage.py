@@ -1,4 +1,4 @@
-"""The bytes and joules of a job by node and by closed round. Pure; changes nothing."""
+"""Breaks down the bytes and joules of a job by node and by closed round. It changes nothing."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ from fog_coordinator.state.jobs.usage import UsageSpan
 
 
 class RoundSums(Struct, frozen=True, gc=False):
-    """The fields of RoundInfo with these names."""
+    """The usage fields of RoundInfo.
+
+    `bytes` and `joules` are cumulative, and the `round_` fields cover this round alone. `counted` is "pending" while
+    reports are outstanding, "spread" if a report covered several rounds, and otherwise "exact".
+    """
 
     bytes: int
     joules: float | None
@@ -50,7 +54,10 @@ def usage_by_node(core: Core, job: Job) -> dict[str, NodeUsage]:
 
 
 def usage_by_round(core: Core, job: Job) -> dict[int, RoundSums]:
-    """Closed round -> its bytes and joules. After the end the last round also has all that followed it, so that its sums are the job's."""
+    """Return the bytes and joules of each closed round.
+
+    Once the job has ended, the last round also includes everything after it, so that its sums are the job's totals.
+    """
     entry = core.job_table[job.id]
     round_numbers = sorted(entry.history.rounds)
     if not round_numbers:
@@ -87,8 +94,11 @@ def usage_by_round(core: Core, job: Job) -> dict[int, RoundSums]:
 
 
 def _cumulative_usage(spans: Iterable[UsageSpan], round_numbers: Sequence[int]) -> Iterable[tuple[float, float, int]]:
-    """(bytes so far, joules so far, spans with bytes that it shares with other rounds) for each of these rounds. A round that the history lacks
-    counts with the next one."""
+    """Return for each round the cumulative bytes and joules, and how many spans with bytes it shares with other rounds.
+
+    A span is usage that was reported for a range of rounds, and is spread evenly over them. A round that the history
+    lacks is counted with the next one.
+    """
     count = len(round_numbers)
     byte_deltas, joule_deltas, shared_deltas = (
         [0.0] * (count + 1),
@@ -112,7 +122,10 @@ def _cumulative_usage(spans: Iterable[UsageSpan], round_numbers: Sequence[int]) 
 
 
 def _last_fully_reported_round(core: Core, job: Job, round_numbers: Sequence[int]) -> int:
-    """The newest round that every online worker has reported: it has left the round, or has spoken since the round's record came."""
+    """Return the newest round whose usage every online worker has reported.
+
+    A worker has reported a round if it has moved past it, or has sent a report since the round's record arrived.
+    """
     rounds = core.job_table[job.id].history.rounds
     received_at = list(accumulate((rounds[round_number].received_at for round_number in round_numbers), max))
     last_complete_round = min(round_numbers[-1], job.rounds - 1) - (

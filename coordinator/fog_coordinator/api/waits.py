@@ -1,6 +1,11 @@
-"""What a job waits for, as sentences for `job status`. Pure.
+"""Explains what a job is waiting for, in sentences for `fogctl job status`. It changes nothing.
 
-The times come from the functions by which `moves/` acts (`plan_recovery`, `drain_deadline`, `grace_deadline`), so a sentence says what will happen.
+The deadlines come from the functions that `moves/` acts on (`plan_recovery`, `drain_deadline` and `grace_deadline`), so
+a sentence says what will really happen.
+
+A task is live if it is believed to be running. The root is the task that closes the job's rounds. Preflight is the
+check that each node makes before the job starts. The wait reason "unheard" means that the node has not been seen yet,
+and "anew" that its worker is restarting.
 """
 
 from __future__ import annotations
@@ -34,31 +39,37 @@ from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.problem_texts import group_similar, merge_problems
 
 MAX_REASONS: Final = 4
-"""Lines that say why other nodes do not take a task."""
+"""The most reasons that are listed for why other nodes cannot take a task."""
 MIN_REPORTED_WAIT_S: Final = 1.0
-"""Length up to which a task's wait for another task is not told: in short rounds each heartbeat finds some, long over when they are read."""
+"""A task's wait for another is shown only if it lasts this long.
+
+With short rounds every heartbeat catches some waits, which are long over by the time that they are read.
+"""
 
 
 class JobWait(Struct, frozen=True):
-    """One wait in words. Seconds of the coordinator's clock; with `until` the sentence goes on with the time that is left."""
+    """One thing that a job waits for, with times on the coordinator's clock.
+
+    If `until` is set, `text` is an unfinished sentence that the remaining time completes.
+    """
 
     text: str
     nodes: tuple[str, ...] = ()
     since: float = 0.0
     until: float | None = None
-    """None: nothing bounds it."""
+    """The deadline, or None if the wait is unbounded."""
     minor: bool = False
-    """A task waits for another one that waits itself: told with the others, but not in the one line."""
+    """Whether this only follows from another wait. It is then listed, but left out of the one-line status."""
     idle_task: str = ""
-    """The task that says this, if it waits to be called and names nobody."""
+    """The reporting task, if it is merely idle and names nobody that it waits for."""
     awaited_tasks: tuple[str, ...] = ()
-    """Tasks for which a task waits."""
+    """The tasks that the reporting task waits for."""
     reported_at: float = 0.0
-    """Time of the task's report."""
+    """When the task made its report."""
 
 
 def job_waits(core: Core, now: float, job: Job) -> list[JobWait]:
-    """All that the job waits for now, the most telling first."""
+    """Return everything that the job waits for now, the most informative first."""
     if job.id in core.ending_jobs:
         nodes = core.ending_jobs.awaited_nodes(job.id)
         return [
@@ -75,7 +86,7 @@ def job_waits(core: Core, now: float, job: Job) -> list[JobWait]:
         return [JobWait(f"waiting for nodes: {job.reason}", since=job.since)]
     if job.state == QUEUED:
         return [JobWait(f"queued{' to deliver its model' if job.stop_reason else ''}: {job.reason}", since=job.since)]
-    if job.serves:  # it waits for none of its nodes; api.serving_status tells of each
+    if job.serves:  # it waits for none of its nodes; api.serving_status reports on each
         return list(_oversized_table_waits(core, job))
     if job.state == PREPARING:
         return [*_oversized_table_waits(core, job), *_preflight_waits(core, now, job)]
@@ -95,10 +106,10 @@ def job_waits(core: Core, now: float, job: Job) -> list[JobWait]:
 
 
 def _drop_idle_waits(waits: list[JobWait]) -> Iterator[JobWait]:
-    """Waits without those of idle tasks, as long as some task names those that it waits for.
+    """Drop the waits of idle tasks, provided that some task names the tasks that it waits for.
 
-    Reports are of different moments, so an awaited task may still be reported as idle. Only if both waits have lasted side by side is that
-    told, as a message that has not arrived.
+    Reports are taken at different moments, so an awaited task may still appear idle. Only if both waits have overlapped
+    for a while is that shown, as a message in transit.
     """
     wait_by_awaited_task = {task: wait for wait in waits for task in wait.awaited_tasks}
     for wait in waits:
@@ -140,7 +151,7 @@ def _preflight_waits(core: Core, now: float, job: Job) -> list[JobWait]:
 
 
 def _task_waits(core: Core, now: float, job: Job) -> Iterator[JobWait]:
-    """In the order of the table: what the coordinator waits for, else what a live task says itself."""
+    """Yield for each task what the coordinator waits for, or else what the task itself reports that it waits for."""
     busy_nodes = occupied_nodes(core.job_table.jobs, core.rules, exclude_job=job.id)
     assignment_waits = (
         (
@@ -166,7 +177,7 @@ def _task_waits(core: Core, now: float, job: Job) -> Iterator[JobWait]:
 
 
 def _group_by_reason(wait_by_task: dict[str, JobWait]) -> dict[str, JobWait]:
-    """Task -> its wait; tasks that wait for their nodes for the same reason share one sentence, under the first of them."""
+    """Merge the waits of tasks that wait for their nodes for the same reason, under the first of those tasks."""
     groups: dict[str, list[str]] = {}
     for task, wait in wait_by_task.items():
         prefix, _, reason = wait.text.partition(": ")
@@ -183,7 +194,7 @@ def _group_by_reason(wait_by_task: dict[str, JobWait]) -> dict[str, JobWait]:
 
 
 def _merge_waits(text: str, nodes: tuple[str, ...], similar_waits: list[JobWait]) -> JobWait:
-    """One wait from the first beginning to the last end of several."""
+    """Return one wait that lasts from the earliest start to the latest deadline of the given ones."""
     return JobWait(
         text,
         nodes,
@@ -193,7 +204,10 @@ def _merge_waits(text: str, nodes: tuple[str, ...], similar_waits: list[JobWait]
 
 
 def _live_task_wait(core: Core, job: Job, assignment: Assignment, busy_nodes: Mapping[str, str]) -> JobWait | None:
-    """The coordinator's wait for a task that counts as live; None if its node runs it and stays. busy: node -> another job that has it."""
+    """Return the coordinator's wait for a live task, or None if its node is running it and is not leaving.
+
+    `busy_nodes` maps each node that another job occupies to that job.
+    """
     task, name, node = assignment.task, assignment.node, core.node_table.get(assignment.node)
     if node is not None and node.leaving:
         if not assignment.movable:
@@ -218,7 +232,7 @@ def _live_task_wait(core: Core, job: Job, assignment: Assignment, busy_nodes: Ma
 
 
 def _gone_text(job: Job, task: str, node: Node) -> str:
-    """Of a task with data whose node or worker is gone, and may come back in time."""
+    """Describe the wait for a task with data whose node or worker is gone but may return in time."""
     prefix, reason = f"{task} waits for {node.node}", node.reason or "its connection ended"
     missing_text = _wait_reason_text(job, node, "absent" if node.awaits_heartbeat else "worker")
     if job.lockstep:  # the root decides how long all wait, and says so
@@ -233,7 +247,7 @@ def _gone_text(job: Job, task: str, node: Node) -> str:
 def _absent_task_wait(
     core: Core, now: float, job: Job, assignment: Assignment, busy_nodes: Mapping[str, str]
 ) -> JobWait:
-    """The coordinator's wait for a task that is not live."""
+    """Return the coordinator's wait for a task that is not live."""
     node = core.node_table.get(assignment.node)
 
     def make_wait(text: str, since: float, until: float | None = None) -> JobWait:
@@ -264,7 +278,7 @@ def _absent_task_wait(
 def _offline_outlook(
     core: Core, now: float, job: Job, assignment: Assignment, node: Node, busy_nodes: Mapping[str, str]
 ) -> tuple[str, float | None]:
-    """(what becomes of a task whose node is offline, the time at which it goes to another node)."""
+    """Return what will become of a task whose node is offline, and the time, if any, when it moves to another node."""
     lost_at, offline = (
         assignment.away_since if assignment.away_since is not None else node.since,
         f"offline, {node.reason}",
@@ -287,7 +301,7 @@ def _offline_outlook(
 
 
 def _refusals_suffix(core: Core, job: Job, assignment: Assignment, busy_nodes: Mapping[str, str]) -> str:
-    """Why no other node takes the task, as the end of a sentence; empty if there is no other node."""
+    """Return the reasons why no other node takes the task, as the end of a sentence. It is empty if there are none."""
     task = needs_of_task(job, assignment)
     reasons = merge_problems(
         (node.node, reason.text)
@@ -299,7 +313,7 @@ def _refusals_suffix(core: Core, job: Job, assignment: Assignment, busy_nodes: M
 
 
 def _wait_reason_text(job: Job, node: Node | None, wait_reason: WaitReason) -> str:
-    """What the job's worker on a node lacks to begin: the words after 'waits for pi-1: '."""
+    """Return why the job's worker on a node cannot begin, as the words that follow 'waits for pi-1: '."""
     absence, worker = absence_refusal(node), worker_of(job, node)
     if wait_reason == "absent" and absence is not None:
         return absence.text
@@ -320,7 +334,7 @@ def _wait_reason_text(job: Job, node: Node | None, wait_reason: WaitReason) -> s
 
 
 def root_state(core: Core, job: Job) -> tuple[TaskState, Node] | None:
-    """State of the root and its node, if the root is live where it is placed."""
+    """Return the root task's reported state and its node, or None unless it is live there."""
     assignment = job.assignment_of(job.root)
     node = core.node_table.get(assignment.node) if assignment is not None and assignment.incarnation else None
     state = task_state(job, assignment, node) if assignment is not None and node is not None else None
@@ -328,7 +342,9 @@ def root_state(core: Core, job: Job) -> tuple[TaskState, Node] | None:
 
 
 def _machine_wait(job: Job, state: TaskState, node: Node) -> JobWait:
-    """The task's own words, its task ids as nodes, its job time as coordinator time."""
+    """Convert the wait that a task's state machine reports, from task ids to nodes and from job time to coordinator
+    time.
+    """
     waiting = state.waiting
     assert waiting is not None
     nodes = tuple(
@@ -354,7 +370,7 @@ def _machine_wait(job: Job, state: TaskState, node: Node) -> JobWait:
 
 
 def _self_reported_wait(job: Job, assignment: Assignment, node: Node) -> JobWait | None:
-    """Wait of a live task: for its state from another node, or as its machine reports."""
+    """Return what a live task waits for, which is its checkpoint from another node or whatever it reports itself."""
     if not assignment.incarnation:
         return None
     state = task_state(job, assignment, node)
@@ -385,7 +401,7 @@ def _self_reported_wait(job: Job, assignment: Assignment, node: Node) -> JobWait
 
 
 def _oversized_table_waits(core: Core, job: Job) -> Iterator[JobWait]:
-    """Nodes whose table is larger than a message may be: one sentence per text."""
+    """Yield a wait for the nodes whose table of tasks is too large to send, one for each reason."""
     nodes_by_reason: dict[str, list[str]] = {}
     for name in sorted(job.participants()):
         if (node := core.node_table.get(name)) is not None and node.unsent_reason:
@@ -395,7 +411,7 @@ def _oversized_table_waits(core: Core, job: Job) -> Iterator[JobWait]:
 
 
 def _disk_waits(core: Core, job: Job) -> Iterator[JobWait]:
-    """Nodes that cannot save: what their tasks have done since leaves when they can."""
+    """Yield a wait for the nodes that cannot write checkpoints. Their tasks' output is held back until they can."""
     waits_by_problem: dict[str, list[JobWait]] = {}
     for name in sorted(job.participants()):
         node = core.node_table.get(name)

@@ -1,6 +1,7 @@
-"""`fog-coordinator run | check | install | backup | restore | migrate`.
+"""The command line `fog-coordinator run | check | install | backup | restore | migrate`.
 
-Modules that need SQLAlchemy are imported by the commands, so that `--help` works without it, and an error can name the extra.
+Each command imports the modules that need SQLAlchemy itself, so that `--help` works without it and an error can name
+the missing extra.
 """
 
 from __future__ import annotations
@@ -246,7 +247,7 @@ def migrate(
 
 
 def serve(config: CoordinatorConfig, questions: Sequence[str] = ()) -> int:
-    """The service, until SIGTERM. questions: what the configuration's file leaves open, for the log."""
+    """Run the coordinator until SIGTERM, and return the exit code. `questions` are configuration warnings to log."""
     from fog_coordinator.shell.leadership import CoordinatorProcess
 
     log_to_stderr(config.log_level, "coordinator")
@@ -263,7 +264,7 @@ def serve(config: CoordinatorConfig, questions: Sequence[str] = ()) -> int:
 def _installed_settings(
     config: Path | None, state: Path | None, debug: bool
 ) -> tuple[CoordinatorConfig, Path | None, Path]:
-    """(settings, their file, state folder); those of this machine's service unless others are named."""
+    """Return the settings, their file and the state folder. They default to those of the installed service."""
     if config is None and state in (None, SERVICE_STATE) and os.path.exists(SERVICE_CONFIG):
         config = SERVICE_CONFIG
     settings = _load_settings(config, None, None, state, debug)[0]
@@ -274,7 +275,7 @@ def _installed_settings(
 def _load_settings(
     config: Path | None, broker: str | None, fleet: str | None, state: Path | None, debug: bool
 ) -> tuple[CoordinatorConfig, list[str]]:
-    """Options over the file over the defaults, and the questions that the file leaves open."""
+    """Return the settings, in which command-line options override the file, and the warnings about the file."""
     settings, warnings = read_config(config) if config is not None else (CoordinatorConfig(), [])
     if broker is not None:
         host, port = parse_address(broker, settings.broker.has_tls)
@@ -291,7 +292,7 @@ def _load_settings(
 
 
 def _load_credentials(config: CoordinatorConfig) -> Credentials:
-    """ConfigError if the files cannot be read, or are not those of the coordinator."""
+    """Load the coordinator's keys. Raise ConfigError if they cannot be read or belong to somebody else."""
     if config.identity is None:
         return Credentials(
             insecure=config.broker.insecure, dynamic_security=config.dynamic_security, rabbitmq=bool(config.rabbitmq)
@@ -317,7 +318,7 @@ def _load_credentials(config: CoordinatorConfig) -> Credentials:
 
 
 def _check_and_count_rows(config: CoordinatorConfig, folder: Path) -> dict[str, int]:
-    """The journal's rows by table. ConfigError if it or the store cannot be used."""
+    """Return the number of rows in each journal table. Raise ConfigError if the journal or the store cannot be used."""
     from fog_coordinator.shell.database import is_postgresql
     from fog_coordinator.shell.journal import count_rows
     from fog_coordinator.shell.leadership import open_journal
@@ -337,7 +338,7 @@ def _check_and_count_rows(config: CoordinatorConfig, folder: Path) -> dict[str, 
 
 
 def _lock_folder(folder: Path) -> Any:
-    """The folder, held against a second coordinator while the file that is returned is open."""
+    """Lock the folder against a second coordinator. The lock lasts while the returned file is open."""
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o750)
         lock = open(folder / "coordinator.lock", "a+")  # noqa: SIM115 - held while the service runs

@@ -1,7 +1,8 @@
-"""`fog-coordinator backup`: state, configuration and keys in one tar.gz, taken while the coordinator may run.
+"""`fog-coordinator backup`, which writes state, configuration and keys to one tar.gz while the coordinator may run.
 
-The archive holds `backup.json` first, then `state/` and `config/`. The coordinator stores a file before its journal names it, and deletes it only
-after the journal has forgotten it. So the files that are there both before and after the journal is copied belong to that copy.
+The archive holds `backup.json` first, then `state/` and `config/`. The coordinator stores a file before its journal
+refers to it, and deletes it only after that reference is gone. If the same files exist before and after the journal is
+copied, they are therefore consistent with the copy. Otherwise the backup starts again.
 """
 
 from __future__ import annotations
@@ -29,10 +30,12 @@ BACKUP_FORMAT: Final = 1
 MANIFEST: Final = "backup.json"
 MAX_ATTEMPTS: Final = 5
 _UNFINISHED: Final = re.compile(r"\..*|[0-9a-f]{64}\.\w+")
-"""Names of files that are still being written."""
+"""Matches the names of files that are still being written."""
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
+    """The contents of `backup.json`, which describes the archive."""
+
     format: int = BACKUP_FORMAT
     version: str
     fleet: str
@@ -41,13 +44,14 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     model_versions: int
     has_ca_key: bool
     config: str
-    """The name of the coordinator's file in `config/`; '' without one."""
+    """The name of the coordinator's configuration file in `config/`. It is empty if the backup has none."""
     state_dir: str
-    """As that file sets it."""
+    """The value of `state_dir` in that file."""
     journal_url: bool
     """Whether that file sets `journal`."""
     elsewhere: dict[str, str]
-    """Name in `config/` -> original path, of the files that it names outside its own folder."""
+    """The original paths of the files that the configuration names outside its own folder, by their name in `config/`.
+    """
 
     @property
     def summary(self) -> str:
@@ -56,7 +60,12 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, state: Path) -> Manifest:
-    """Write the archive, whole or not at all, readable by its owner alone. ConfigError for a wrong path; FogError if the state cannot be copied."""
+    """Write the archive atomically, readable only by its owner, and return its manifest.
+
+    Raises:
+        ConfigError: A path is wrong or cannot be used.
+        FogError: The state cannot be copied.
+    """
     try:
         if file.exists():
             raise ConfigError(f"{file} exists already; name a new file, so that the earlier backup stays")
@@ -114,7 +123,7 @@ def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, sta
 def _download_shared_only_files(
     config: CoordinatorConfig, local_names: set[str], scratch: FolderFileStore
 ) -> dict[str, Path]:
-    """Fetch the files of the shared store that this machine has not copied yet; returns them as members."""
+    """Download the shared store's files that this machine lacks, and return their paths by name in the archive."""
     if config.store is None:
         return {}
     store = open_store(config.store, config.fleet)
@@ -128,7 +137,7 @@ def _download_shared_only_files(
 
 
 def _stored_files(state: Path) -> dict[Path, int]:
-    """The finished results and files of the registry, each with its inode, which changes when it is replaced."""
+    """Return the completely written results and registry files, each with its inode, which changes if it is replaced."""
     inodes, folders = {}, [folder for folder in (state / "files", state / "results") if folder.exists()]
     for folder in folders:
         for entry in os.scandir(folder):
@@ -142,7 +151,11 @@ def _stored_files(state: Path) -> dict[Path, int]:
 
 
 def _config_files(config: CoordinatorConfig, file: Path, state: Path) -> tuple[dict[str, Path], dict[str, str]]:
-    """(name in `config/` -> path, Manifest.elsewhere): the configuration, the files that it names, and the rest of a folder of `broker init`."""
+    """Return the files for `config/` by their name there, and the value of `Manifest.elsewhere`.
+
+    They are the configuration, the files that it names and, if `fogctl broker init` made the folder, its other
+    contents.
+    """
     folder, paths = Path(os.path.abspath(file.parent)), [file]
     if (folder / "mosquitto.conf").is_file() or any(folder.glob("rabbitmq-*/rabbitmq.conf")):
         nearby_paths = [
@@ -171,7 +184,10 @@ def _config_files(config: CoordinatorConfig, file: Path, state: Path) -> tuple[d
 
 
 def _write_archive(file: Path, members: dict[str, Path]) -> None:
-    """Links between members stay links: results share their bytes with the registry, and agent.yaml may stand for a file beside it."""
+    """Write the members to a new archive, and keep the links between them.
+
+    Results are hard links to registry files, and agent.yaml may be a symbolic link to a file beside it.
+    """
     with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as stream:
         with tarfile.open(fileobj=stream, mode="w:gz", compresslevel=1) as archive:
             for name, path in members.items():

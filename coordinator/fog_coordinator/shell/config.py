@@ -1,9 +1,12 @@
-"""The coordinator's configuration file, as types. Strict: an unknown key or an impossible value names file, line and key.
+"""The schema of the coordinator's configuration file.
+
+For example:
 
     fleet: main
     broker: {host: 10.0.0.5, username: coordinator, password_file: coordinator.password}
 
-Everything has a default; what a key does stands under it.
+Every key has a default, and its docstring says what it does. An unknown key or an invalid value is an error that names
+the file, the line and the key.
 """
 
 from __future__ import annotations
@@ -45,7 +48,10 @@ PERMISSIVE_IF_EMPTY: Final = {
     "identity": ("leaves jobs unsealed", "Name `ca`, `certificate` and `key`, or remove the key"),
     "metrics.host": ("opens the pages on all interfaces", "Write 127.0.0.1 for this machine alone, or 0.0.0.0 for all"),
 }
-"""Keys that open access if they have no value; see fog_common.config.empty_keys."""
+"""The keys that open up access if they are written without a value, each with that effect and its remedy.
+
+See `fog_common.config.empty_keys`.
+"""
 
 
 class Metrics(Struct, frozen=True, forbid_unknown_fields=True):
@@ -181,12 +187,12 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def load_config(path: str | Path) -> CoordinatorConfig:
-    """ConfigError names file, line, key, what was found and what is allowed."""
+    """Read and validate the file. A ConfigError names the file, line and key, what was found and what is allowed."""
     return read_config(path)[0]
 
 
 def read_config(path: str | Path) -> tuple[CoordinatorConfig, list[str]]:
-    """As load_config, with a question for each key of OPENINGS that has no value."""
+    """Do as `load_config`, and also return a warning for each key of PERMISSIVE_IF_EMPTY that has no value."""
     document = read(path)
     config = resolve_pem_paths(document.to(CoordinatorConfig), path)
     if conflicting := sorted((config.nodes or {}).keys() & (config.operators or {}).keys()):
@@ -205,7 +211,7 @@ def read_config(path: str | Path) -> tuple[CoordinatorConfig, list[str]]:
 
 
 def state_dir(config: CoordinatorConfig, environ: Mapping[str, str] = os.environ) -> Path:
-    """Where the coordinator keeps its state; not created here."""
+    """Return the coordinator's state folder, without creating it."""
     if config.state_dir:
         return Path(config.state_dir).expanduser()
     if systemd_state_dirs := environ.get("STATE_DIRECTORY"):

@@ -1,4 +1,4 @@
-"""Connections to the journal's database, and its errors in words."""
+"""Connects to the journal's database, and turns its errors into readable messages."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from fog_common.system.redaction import redact_url_secrets
 from fog_common.urls import without_password
 
 DATABASE_ERRORS: Final = (SQLAlchemyError, ImportError, ValueError, TypeError)
-"""What a wrong URL, a missing driver or an absent server raises."""
+"""The exceptions that a wrong URL, a missing driver or an unreachable server raises."""
 _TIMEOUTS: Final = {
     "connect_timeout": "2",
     "tcp_user_timeout": "4000",
     "keepalives_idle": "2",
     "keepalives_interval": "1",
 }
-"""Of libpq, which would otherwise wait minutes for a machine that has lost its power."""
+"""Timeouts for libpq, which would otherwise wait minutes for a machine that has lost power."""
 
 
 def is_postgresql(url: str) -> bool:
@@ -28,7 +28,7 @@ def is_postgresql(url: str) -> bool:
 
 
 def create_engine(url: str, name: str = "foglearn", **options: Any) -> sql.Engine:
-    """name: of the sessions at PostgreSQL. Raises one of UNUSABLE."""
+    """Create an engine, or raise one of DATABASE_ERRORS. `name` labels its sessions in PostgreSQL."""
     if not is_postgresql(url):
         return sql.create_engine(url, **options)
     parsed = sql.make_url(url)
@@ -42,6 +42,7 @@ def create_engine(url: str, name: str = "foglearn", **options: Any) -> sql.Engin
 
 
 def describe_error(error: Exception, url: str) -> str:
+    """Return the first line of the driver's error, without the secrets in the URL."""
     return " ".join(
         redact_url_secrets(str(getattr(error, "orig", None) or error), url).split("\n", maxsplit=1)[0].split()
     )

@@ -1,4 +1,4 @@
-"""`fog-coordinator install`: the files that make the coordinator a service of systemd."""
+"""`fog-coordinator install`, which writes the files that make the coordinator a systemd service."""
 
 from __future__ import annotations
 
@@ -16,8 +16,11 @@ CREDENTIAL_KEYS: Final = (*PEM_CONFIG_KEYS, "broker.password_file", "ca_key", "s
 
 
 def plan_service_files(config_path: Path, prefix: Path = Path("/")) -> dict[Path, str]:
-    """Path below the prefix -> content of each file. ConfigError for a configuration that cannot run as a service, or has another CA than the
-    installed one."""
+    """Return the content of each file to install, by its path below the prefix.
+
+    Raises:
+        ConfigError: The configuration cannot run as a service, or its CA differs from the installed one.
+    """
     config = load_config(config_path)
     check_plain_text(config.broker)
     if config.state_dir:

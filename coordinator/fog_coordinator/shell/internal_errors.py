@@ -1,4 +1,4 @@
-"""Faults of the coordinator: what is logged of them, and who pays for them when they come again."""
+"""Logs the coordinator's faults (unexpected exceptions), and isolates the user or job that keeps causing them."""
 
 from __future__ import annotations
 
@@ -13,13 +13,16 @@ from fog_coordinator.state.jobs.job_table import JobEntry
 log = logging.getLogger(__name__)
 
 MAX_FAULTS_PER_JOB: Final = 3
-"""Faults while a job was handled that end it."""
+"""A job fails once this many faults have been attributed to it."""
 MAX_TRACEBACK_LINES: Final = 30
-"""Of a traceback in the log, the last ones."""
+"""Only this many lines from the end of a traceback are logged."""
 
 
 def job_from_traceback(error: BaseException) -> str:
-    """The job that was being handled: that of the innermost call that holds one; '' if none does. So no handler has to keep note of it."""
+    """Return the id of the job that was being handled, or an empty string if there was none.
+
+    It comes from the innermost frame with a local `job` or `entry`, so that no handler has to record its current job.
+    """
     job_id = ""
     for frame, _ in traceback.walk_tb(error.__traceback__):
         for name in ("job", "entry"):
@@ -30,19 +33,25 @@ def job_from_traceback(error: BaseException) -> str:
 
 
 class FaultTracker:
-    """note() when a call of the core has raised, settle() once a new core has taken its place."""
+    """Counts faults, and attributes each to a sender or a job.
+
+    Call `record_fault` when the core has raised, and `attribute_last_fault` once a new core has replaced it.
+    """
 
     def __init__(self) -> None:
         self._faults_by_location: dict[str, int] = {}
-        """place in the code -> faults there"""
+        """The number of faults at each file and line."""
         self._faults_by_job: dict[str, int] = {}
         self._senders_by_job: dict[str, set[str]] = {}
-        """job -> users whose messages hit a fault while it was handled"""
+        """For each job, the users whose messages caused a fault while it was being handled."""
         self._last_fault = ("", "", "")
         """(user, job, text) of the last fault."""
 
     def record_fault(self, error: Exception, sender: str) -> str:
-        """Log the fault, unless its place was logged often; returns its text in one line. sender: of the message, or ''."""
+        """Log the fault, unless its location has been logged often, and return its text as one line.
+
+        `sender` is the user whose message was being handled, and is empty if there was no message.
+        """
         text = f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
         *_, frame = traceback.extract_tb(error.__traceback__)
         location = f"{frame.filename}:{frame.lineno}"
@@ -59,9 +68,11 @@ class FaultTracker:
         return text
 
     def attribute_last_fault(self, now: float, core: Core) -> None:
-        """A message's fault counts against its sender, any other against the job: at MAX_FAULTS_PER_JOB the one is not heard for a while, the other ends.
+        """Count the last fault against the sender of its message, or else against the job.
 
-        If the messages of several users hit faults in one job, the job is to blame."""
+        If messages of several users cause faults in one job, the job is blamed. After repeated faults a sender is
+        quarantined for a while, and a job fails.
+        """
         (sender, job, text), self._last_fault = self._last_fault, ("", "", "")
         self._senders_by_job = {name: users for name, users in self._senders_by_job.items() if name in core.job_table}
         if sender and job:

@@ -1,4 +1,7 @@
-"""The coordinator's pages: /metrics, /healthz, /readyz. Requests wait for the owner of the core, who answers in its turn."""
+"""The coordinator's HTTP pages /metrics, /healthz and /readyz.
+
+Only the service's thread may read the core, so an HTTP handler puts a request into its inbox and waits for the answer.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from fog_common.telemetry.metrics import Samples
 log = logging.getLogger(__name__)
 
 ANSWER_TIMEOUT_S: Final = 10.0
-"""The owner of the core must answer within this time, or the coordinator is not healthy."""
+"""If the service's thread does not answer within this time, the coordinator counts as unhealthy."""
 
 
 class ScrapeResult(Struct, frozen=True):
@@ -25,16 +28,15 @@ class ScrapeResult(Struct, frozen=True):
 
     samples: Samples
     problems: tuple[str, ...]
-    """Why the coordinator cannot do its work now; () = it is ready."""
+    """The reasons why the coordinator cannot do its work now. It is ready if there are none."""
     error: str | None = None
-    """Why there are no samples; None if nothing has failed."""
+    """The reason why the samples could not be collected, or None."""
 
 
 class ScrapeRequest:
-    """An item of the coordinator's inbox. One answer, from the owner's thread."""
+    """An inbox item that asks the service's thread for its health and, if `with_samples` is set, for the metrics."""
 
     def __init__(self, with_samples: bool) -> None:
-        """samples: whether they are wanted, beside the question whether all is well."""
         self.with_samples = with_samples
         self._reply: queue.SimpleQueue[ScrapeResult] = queue.SimpleQueue()
 
@@ -49,14 +51,14 @@ class ScrapeRequest:
 
 
 class MetricsPages:
-    """The three pages. ask: puts into the inbox."""
+    """Serves the three pages. `submit` puts a request into the service's inbox."""
 
     def __init__(self, submit: Callable[[ScrapeRequest], None]) -> None:
         self._submit = submit
         self._exposition = CachedExposition(self._collect_samples)
 
     def serve(self, host: str, port: int) -> PageServer:
-        """ConfigError if the port cannot be had."""
+        """Start the HTTP server. Raise ConfigError if the port cannot be opened."""
         return PageServer(
             host, port, {"/metrics": self.metrics, "/healthz": self.healthz, "/readyz": self.readyz}, "metrics"
         )
@@ -74,11 +76,11 @@ class MetricsPages:
             gc.enable()
 
     def healthz(self) -> Page:
-        """Is the process alive and its loop running?"""
+        """Report whether the event loop is responding."""
         return _UNRESPONSIVE_PAGE if self._scrape(with_samples=False) is None else Page(200, b"ok\n")
 
     def readyz(self) -> Page:
-        """Can it do its work: broker and journal?"""
+        """Report whether the coordinator can do its work, for which it needs the broker and its storage."""
         result = self._scrape(with_samples=False)
         if result is None:
             return _UNRESPONSIVE_PAGE
@@ -99,7 +101,7 @@ class MetricsPages:
 
 
 class _NoAnswer(Exception):
-    """No samples: what the reader gets instead."""
+    """Raised when there are no samples. It carries the error page to send instead."""
 
     def __init__(self, page: Page) -> None:
         super().__init__(page.status)

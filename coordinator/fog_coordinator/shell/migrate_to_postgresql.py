@@ -1,4 +1,7 @@
-"""`fog-coordinator migrate`: from SQLite and a folder to PostgreSQL and a shared store. The source stays, and the journal goes last, in one transaction."""
+"""`fog-coordinator migrate`, which copies the state from SQLite and a folder to PostgreSQL and a shared store.
+
+The source is kept. The journal is copied last and in one transaction, so an interrupted migration can be repeated.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from fog_coordinator.shell.shared_files import SharedFiles
 
 
 def check_source(config: CoordinatorConfig, state: Path) -> None:
-    """ConfigError unless there is something to migrate, and a place for it."""
+    """Raise ConfigError unless there is a journal to migrate and a destination is configured."""
     if not is_postgresql(config.journal) or config.store is None:
         raise ConfigError(
             "first add the destination to the configuration: `journal: postgresql://…` and `store:`; see `fogctl docs cluster`"
@@ -27,7 +30,11 @@ def check_source(config: CoordinatorConfig, state: Path) -> None:
 
 
 def migrate(config: CoordinatorConfig, state: Path) -> dict[str, int]:
-    """Copy a state that has passed `check_source`, and count what it holds. Refused if the destination is in use."""
+    """Copy a state that has passed `check_source`, and return what it holds as counts.
+
+    Raises:
+        Refused: The destination is in use already.
+    """
     assert config.store is not None
     store = open_store(config.store, config.fleet)
     with contextlib.closing(Lease(config.journal)) as lease:

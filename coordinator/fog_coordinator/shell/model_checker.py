@@ -1,4 +1,8 @@
-"""Performs CheckModel with `python -m fog_learning.serving.export`, which limits its own memory and time. The coordinator never parses a model."""
+"""Checks and exports models in a child process, so that the coordinator never parses a model itself.
+
+The child is `python -m fog_learning.serving.export`, which limits its own memory and time. A check's verdict is "sound"
+if the model is usable, "broken" if the model is at fault, and "unknown" if the check itself has failed.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +36,14 @@ log = logging.getLogger(__name__)
 
 EXPORT_COMMAND: Final = (sys.executable, "-m", "fog_learning.serving.export")
 CHECK_TIMEOUT_S: Final = 3600.0
-"""For a child that outlives its own limits."""
+"""A backstop for a child that outlives its own limits."""
 MAX_REASON_CHARS: Final = 500
 
 
 class ModelChecker:
-    """One thread runs one child at a time; the kernel kills the child when the coordinator is gone."""
+    """Performs CheckModel effects on one thread, one child at a time. The kernel kills the child if the coordinator
+    dies.
+    """
 
     def __init__(
         self,
@@ -47,7 +53,7 @@ class ModelChecker:
         timeout_s: float = CHECK_TIMEOUT_S,
         shared_files: SharedFiles | None = None,
     ) -> None:
-        """done: called by that thread."""
+        """Set up the checker. `on_done` is called on its thread with each outcome."""
         self._files, self._scratch = FolderFileStore.in_state_dir(state_dir), state_dir / "check"
         self._shared_files = shared_files
         self._on_done, self._command, self._timeout_s = on_done, command, timeout_s
@@ -60,7 +66,7 @@ class ModelChecker:
             self._thread.start()
 
     def run(self, check: CheckModel) -> CheckOutcome:
-        """Wait for the child. Raises nothing."""
+        """Run one check and wait for its outcome. Errors are returned in the outcome, not raised."""
         try:
             if self._shared_files is not None:
                 self._shared_files.pull(
@@ -106,7 +112,9 @@ class ModelChecker:
             self._on_done(outcome)
 
     def _is_intact(self, check: CheckModel) -> bool:
-        """Damaged weights would give an export that loads, and answers wrongly."""
+        """Whether the source file matches its digest. Damaged weights would give an export that loads but answers
+        wrongly.
+        """
         hasher, source, chunk_bytes = blake3(), check.source, 1 << 20
         if self._files.size(source.digest) != source.size_bytes:
             return False
@@ -115,7 +123,7 @@ class ModelChecker:
         return str(hasher.hexdigest()) == source.digest
 
     def _run_child(self, check: CheckModel) -> int:
-        """The child's exit code."""
+        """Run the child and return its exit code."""
         arguments = [
             str(self._files.path(check.source.digest)),
             str(self._files.folder),

@@ -1,4 +1,4 @@
-"""The store that coordinators share: whole files by digest, in a folder or an S3 bucket."""
+"""The store that coordinators share, which holds files by their digest in a folder or an S3 bucket."""
 
 from __future__ import annotations
 
@@ -38,24 +38,24 @@ _S3_ERRORS: Final = {
 
 
 class ObjectStore(Protocol):
-    """Every method may wait for the network, and raises OSError."""
+    """A content-addressed store of files. Every method may block on the network and may raise OSError."""
 
     name: str
 
     def sizes(self) -> dict[str, int]:
-        """Digest -> bytes, of all files."""
+        """Return the size in bytes of every file, by digest."""
 
     def read(self, digest: str, offset: int, length: int) -> bytes:
-        """A range that lies within the file."""
+        """Read a range of bytes, which must lie within the file."""
 
     def write(self, digest: str, source: Path) -> None:
-        """Store a file durably, whole or not at all."""
+        """Store a file atomically and durably."""
 
     def delete(self, digest: str) -> None: ...
 
 
 def open_store(config: StoreConfig, fleet: str) -> ObjectStore:
-    """ConfigError for settings that cannot work. Nothing is contacted."""
+    """Return the configured store without contacting it. Raise ConfigError for settings that cannot work."""
     if os.path.isabs(config.url):
         return FolderStore(Path(config.url), fleet)
     if not (url := re.fullmatch(r"s3://([\w.-]+)(/[\w./=-]*)?", config.url)):
@@ -70,7 +70,7 @@ def describe_store_error(store: ObjectStore, error: OSError) -> str:
 
 
 def download(store: ObjectStore, digest: str, size_bytes: int, folder: FolderFileStore) -> bool:
-    """Copy a file into the folder; False if its bytes do not match its digest. OSError."""
+    """Copy a file into the folder. Return False if its bytes do not match its digest. I/O failures raise OSError."""
     temp_name, hasher = f"{digest}.{os.urandom(4).hex()}", blake3()
     try:
         folder.append(temp_name, b"")
@@ -85,6 +85,8 @@ def download(store: ObjectStore, digest: str, size_bytes: int, folder: FolderFil
 
 
 class FolderStore:
+    """An ObjectStore in a shared folder, with a subfolder for each fleet."""
+
     def __init__(self, root: Path, fleet: str) -> None:
         self.name, self._files = str(root), FolderFileStore(root / fleet)
 
@@ -115,7 +117,11 @@ class FolderStore:
         self._files.path(digest).unlink(missing_ok=True)
 
     def _make_folder(self) -> None:
-        """The parent must exist: a share that is not mounted is away, not empty. The folder gets its rights, even from `sudo fog-coordinator migrate`."""
+        """Create the fleet's folder, but not its parent, so that an unmounted share gives an error and does not look
+        empty.
+
+        The folder gets its parent's owner and mode, even under `sudo fog-coordinator migrate`.
+        """
         if not (folder := self._files.folder).is_dir():
             folder.mkdir(exist_ok=True)
             with contextlib.suppress(PermissionError):
@@ -124,6 +130,8 @@ class FolderStore:
 
 
 class S3Store:
+    """An ObjectStore in an S3 bucket. Uploads use a second client with a longer timeout."""
+
     def __init__(self, config: StoreConfig, bucket: str, prefix: str) -> None:
         _check_s3_config(config)
         try:
@@ -176,7 +184,7 @@ class S3Store:
 
 
 def _check_s3_config(config: StoreConfig) -> None:
-    """obstore panics at a malformed address or header."""
+    """Raise ConfigError for invalid settings, because obstore panics on a malformed address or header."""
     if not (config.endpoint and config.access_key and config.secret_key):
         raise ConfigError("store: an S3 store needs endpoint, access_key and secret_key")
     if not re.fullmatch(r"[!-~]+", config.access_key.strip() + config.region):
@@ -200,7 +208,10 @@ def _check_s3_config(config: StoreConfig) -> None:
 
 @contextlib.contextmanager
 def _as_os_error() -> Iterator[None]:
-    """obstore's errors fill a screen, and quote the server's answer, which may repeat the request's credentials."""
+    """Turn obstore's errors into a short OSError.
+
+    They are very long and quote the server's answer, which may repeat the request's credentials.
+    """
     try:
         yield
     except Exception as error:

@@ -1,7 +1,10 @@
-"""The fleet's users at RabbitMQ: their permissions, and a thread that performs ChangeUsers through the management API (ADR 68).
+"""Manages the fleet's users and their permissions at RabbitMQ, through its management API (ADR 68).
 
-RabbitMQ turns a topic into a routing key, with `.` for `/` and `*` for `+`, and matches that against a regular expression. It checks a subscription's
-filter, not each message. A user without topic permissions may use every topic, so these are set first and never deleted.
+RabbitMQ turns a topic into a routing key, with `.` for `/` and `*` for `+`, and matches that against a regular
+expression. It checks a subscription's filter, not each message. A user without topic permissions may use every topic,
+so these are set first and never deleted.
+
+A user's marker says whether it is a member, a temporary user, or blocked. It is stored as the user's tag.
 """
 
 from __future__ import annotations
@@ -40,7 +43,10 @@ RESOURCE_PERMISSIONS: Final = {
 
 
 def topic_permissions(fleet: str, kind: str) -> dict[str, str]:
-    """The rights of a node, a device, an operator or the coordinator: each writes only as itself, and reads its own inbox."""
+    """Return the topic permissions of a "node", "device", "operator" or "coordinator".
+
+    Each may publish only under its own name, and reads its own inbox.
+    """
     username = "{username}"
     write_patterns, read_patterns = [f"(d2d|to)/+/+/{username}/+"], [rf"(d2d|to|\*)/+/{username}/(#|+/+)"]
     if kind == "device":
@@ -76,10 +82,12 @@ class _User(msgspec.Struct):
 
 
 class RabbitMQUsers:
+    """Performs ChangeUsers effects on its own thread, so that slow HTTP calls do not block the coordinator."""
+
     def __init__(
         self, broker: BrokerConfig, config: RabbitMQConfig, fleet: str, is_leader: Callable[[], bool] = lambda: True
     ) -> None:
-        """leads: whether this coordinator may still change anything."""
+        """Set up the client. `is_leader` is asked before every call, because only the leader may change users."""
         self._endpoints, self._config, self._fleet, self._is_leader = deque(broker.endpoints), config, fleet, is_leader
         self._users: dict[str, _User] = {}
         self._batches: queue.SimpleQueue[tuple[ChangeUsers, Callable[[UserListing], None]]] = queue.SimpleQueue()
@@ -92,7 +100,7 @@ class RabbitMQUsers:
             self._thread.start()
 
     def run(self, batch: ChangeUsers) -> UserListing:
-        """Perform a batch at the first node that answers. Raises nothing."""
+        """Perform a batch at the first RabbitMQ node that answers. Errors are returned in the listing, not raised."""
         reason = None
         for _ in range(len(self._endpoints)):
             broker, port = self._endpoints[0], self._config.port
@@ -127,13 +135,16 @@ class RabbitMQUsers:
         while True:
             batch, on_done = self._batches.get()
             listing = self.run(batch)
-            if listing.error not in (None, last_logged_error):  # operators may have no user yet with which to ask
+            if listing.error not in (None, last_logged_error):  # logged, as operators may have no user yet to ask with
                 log.error("%s", listing.error)
             last_logged_error = listing.error
             on_done(listing)
 
     def _marker_of(self, user: _User) -> str:
-        """A bar counts whatever the password; another user whose password differs from the configured one is written again."""
+        """Return the user's marker, or "?" to have it rewritten if its password differs from the configured one.
+
+        A blocked user keeps its marker whatever its password.
+        """
         marker = " ".join(user.tags).replace("_", " ")
         return (
             marker
@@ -143,7 +154,10 @@ class RabbitMQUsers:
         )
 
     def _apply_change(self, api: http.client.HTTPSConnection, change: UserChange) -> str | None:
-        """Returns why the user is left alone; None once it is changed. The mark is written last, so that an interrupted change is repeated."""
+        """Change one user and return None, or return the reason why it is left alone.
+
+        The marker is written last, so that an interrupted change is repeated.
+        """
         name, temporary_user, old_user = (
             quote(change.user, safe=""),
             change.temporary_user,
@@ -175,7 +189,7 @@ class RabbitMQUsers:
         self._request(api, "PUT", f"topic-permissions/%2F/{name}", rights)
         if not change.marker or (change.marker == BLOCKED_MARKER and login["password_hash"]):
             self._request(api, "DELETE", f"permissions/%2F/{name}")
-        else:  # a barred node still connects, and learns from its refused subscriptions that it must stop serving
+        else:  # a blocked node still connects, and learns from its refused subscriptions that it must stop serving
             self._request(api, "PUT", f"permissions/%2F/{name}", RESOURCE_PERMISSIONS)
         if old_user.name:  # a connection keeps its subscriptions, and caches its rights
             self._request(api, "DELETE", f"connections/username/{name}")

@@ -1,4 +1,7 @@
-"""`fog-coordinator restore`: unpack a backup beside its folders, check all of it, and only then move it in. Nothing is ever overwritten."""
+"""`fog-coordinator restore`, which unpacks a backup into staging folders, checks it, and only then moves it into place.
+
+It never overwrites anything.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +26,16 @@ from fog_coordinator.shell.journal import JOURNAL_FILE
 
 
 def restore(file: Path, state: Path, config: Path | None) -> Manifest:
-    """Restore the state into a folder that the caller has locked, and configuration and keys into `config`, unless that is None.
+    """Restore a backup, and return its manifest.
 
-    ConfigError for a damaged file or a folder that cannot be written; Refused if something would be overwritten.
+    Args:
+        file: The archive.
+        state: The state folder, which the caller has locked.
+        config: The folder for the configuration and keys, or None to leave them out.
+
+    Raises:
+        ConfigError: The archive is damaged, or a folder cannot be written.
+        Refused: Something would be overwritten.
     """
     if any(state.glob(f"{JOURNAL_FILE}*")):
         raise Refused(
@@ -54,7 +64,7 @@ def restore(file: Path, state: Path, config: Path | None) -> Manifest:
             moves = [move for part, folder in folders.items() for move in _plan_moves(staging_folders[part], folder)]
             for source, target in sorted(
                 moves, key=lambda move: move[1].name == JOURNAL_FILE
-            ):  # last, so that a broken restore can be repeated
+            ):  # the journal goes last, so that an interrupted restore can be repeated
                 source.rename(target)
                 sync_folder(target.parent)
     except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, msgspec.MsgspecError, ValueError) as error:
@@ -68,7 +78,7 @@ def restore(file: Path, state: Path, config: Path | None) -> Manifest:
 
 
 def remaining_steps(manifest: Manifest, state: Path, config: Path | None) -> list[str]:
-    """What a person has to do before the configuration finds all that was restored."""
+    """Return the manual steps that remain before the configuration finds everything that was restored."""
     steps = []
     if manifest.journal_url:
         steps.append(
@@ -94,7 +104,10 @@ def _read_manifest(file: Path, archive: tarfile.TarFile) -> Manifest:
 
 
 def _unpack(archive: tarfile.TarFile, staging_folders: dict[str, Path]) -> None:
-    """Debian 12's Python has no extraction filters, so this writes only the kinds of members that a backup has, inside their folders."""
+    """Extract the archive, allowing only the kinds of members that a backup has, and only inside their folders.
+
+    This is done by hand because Debian 12's Python has no extraction filters.
+    """
     files: dict[str, Path] = {}
     while (member := archive.next()) is not None:
         part, *subpath = member.name.split("/")
@@ -137,7 +150,7 @@ def _write(content: IO[bytes], path: Path) -> None:
 
 
 def _plan_moves(source: Path, target: Path) -> list[tuple[Path, Path]]:
-    """The renames that merge a staged file or folder into its place. Refused if a file there differs."""
+    """Return the renames that merge a staged file or folder into its target. Raise Refused if a file there differs."""
     if not os.path.lexists(target):
         return [(source, target)]
     if source.is_dir() and not source.is_symlink() and target.is_dir():

@@ -1,7 +1,10 @@
-"""Results of ended jobs in one folder, durable before a job is shown as ended: `{job}.safetensors` and `{job}.json`, and
-`{job}.{round}.safetensors` for each earlier round that the job keeps. With a shared store, results lie only among the stored files.
+"""Stores the results of ended jobs in one folder. A result is durable before its job is shown as ended.
 
-The weights stay bare, because they are known by their digest; the JSON file names the format version of all files of the job.
+A job has `{job}.safetensors`, `{job}.json`, and `{job}.{round}.safetensors` for each earlier round that it keeps. With
+a shared store, results are kept only in the file store, which holds files by digest.
+
+The weights carry no format version, because they are identified by their digest. The JSON file gives the format version
+of all the job's files.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ class ResultFolder:
     """The folder `results` in the coordinator's state."""
 
     def __init__(self, folder: Path) -> None:
-        """folder: in the state folder."""
+        """Create `folder`, which lies directly in the state folder. Raise ConfigError if that fails."""
         self.folder = folder
         self._files = FolderFileStore.in_state_dir(folder.parent)
         try:
@@ -43,7 +46,10 @@ class ResultFolder:
     def save(
         self, job: str, weights: bytes | memoryview | None, metadata: dict[str, Any], stored_digest: str = ""
     ) -> None:
-        """Durable when it returns. stored: digest of the weights, if the store of files has them. OSError if the disk is full."""
+        """Write a result durably, or raise OSError if the disk is full.
+
+        If the file store has the weights already, pass their `stored_digest`, and they are linked instead of copied.
+        """
         self._move_unknown_format_aside(job)
         if weights is not None and not (stored_digest and self._link_from_store(job, stored_digest)):
             write_durably(self.folder / _weights_filename(job), weights)
@@ -53,14 +59,16 @@ class ResultFolder:
         )
 
     def save_round(self, job: str, round_number: int, weights: bytes | memoryview) -> None:
-        """The model of an earlier round, durable when it returns. OSError if the disk is full."""
+        """Write the model of an earlier round durably, or raise OSError if the disk is full."""
         self._move_unknown_format_aside(job)
         write_durably(self.folder / _weights_filename(job, round_number), weights)
 
     def link_into_store(self, job: str, round_number: int, digest: str) -> None:
-        """Make weights a stored file, by a hard link if possible. number: an earlier round; 0: the result's.
+        """Add a job's weights to the file store, by a hard link if possible. Round 0 stands for the final model.
 
-        OSError if they are missing or the disk is full; ValueError if the digest is not a hash.
+        Raises:
+            OSError: The weights are missing, or the disk is full.
+            ValueError: The digest is not a hash.
         """
         if self._files.size(digest) is None:
             self._files.folder.mkdir(exist_ok=True)
@@ -71,14 +79,17 @@ class ResultFolder:
                     self._files.put(map_file(file))
 
     def claimed_digests(self, job_table: JobTable, has_shared_store: bool) -> Iterator[str]:
-        """Digests of the results that must stay among the stored files: those that are not here too, and with a shared store all."""
+        """Yield the digests of the results that the file store must keep.
+
+        With a shared store these are all results, and otherwise those that are not also linked into this folder.
+        """
         for job in job_table.jobs:
             for round_number, digest in {0: job.digest, **job.kept_digests}.items():
                 if digest and (has_shared_store or not self._is_link(job.id, round_number, digest)):
                     yield digest
 
     def link_all_into_store(self) -> None:
-        """Make all weights here stored files, by the digests of their bytes. OSError."""
+        """Add all weights in this folder to the file store, under the digests of their bytes. This may raise OSError."""
         stored_inodes = {self._files.path(name).stat().st_ino for name in self._files.names()}
         for path in self.folder.glob("[!.]*.safetensors"):
             if path.stat().st_ino not in stored_inodes:
@@ -91,7 +102,7 @@ class ResultFolder:
             return False
 
     def delete(self, job: str) -> None:
-        """Remove the files of a job, also those that were not written to their end. Those of an unknown format version stay."""
+        """Remove a job's files, including partly written ones. Files of an unknown format version are kept."""
         if (error := self._format_error(job)) is not None:
             log.warning("a result is not removed job=%s why=%s", job, error)
             return
@@ -109,7 +120,9 @@ class ResultFolder:
         return None
 
     def _move_unknown_format_aside(self, job: str) -> None:
-        """Move a result of an unknown format version with this job's name into a folder of its own; its JSON file goes last."""
+        """Move a result with this job's name and an unknown format version into a folder of its own, its JSON file
+        last.
+        """
         if (error := self._format_error(job)) is not None:
             aside_folder = Path(tempfile.mkdtemp(prefix=f"unknown-format_{job}_", dir=self.folder))
             for path in sorted(self.folder.glob(f"{job}.*"), key=lambda path: path.suffix == ".json"):
@@ -122,7 +135,7 @@ class ResultFolder:
             )
 
     def _link_from_store(self, job: str, digest: str) -> bool:
-        """Whether the weights are a second name of a stored file now; not without that file, or without hard links."""
+        """Hard-link a stored file as the job's weights, and return whether that worked."""
         try:
             (self.folder / _weights_filename(job)).unlink(missing_ok=True)
             os.link(self._files.path(digest), self.folder / _weights_filename(job))

@@ -1,7 +1,8 @@
-"""The coordinator's folder of files, as a full copy of the store that it shares with a standby (ADR 69).
+"""Keeps the coordinator's local folder of files as a full copy of the store that it shares with a standby (ADR 69).
 
-The core works on the folder. One thread copies both ways, so a slow or absent store does not hold the core up. The journal names a file only after
-`is_shared` holds for it. Only the leader writes to the store or deletes from it.
+The core works on the folder. A background thread copies in both directions, so a slow or unreachable store does not
+block the core. The journal refers to a file only once `is_shared` is true for it. Only the leader writes to the store
+or deletes from it.
 """
 
 from __future__ import annotations
@@ -24,24 +25,26 @@ SYNC_INTERVAL_S: Final = 5.0
 RETRY_S: Final = 1.0
 CATCH_UP_TIMEOUT_S: Final = 2.0
 STANDBY_RETENTION_S: Final = 86_400.0
-"""Time for which a standby keeps a file that has left the store: the store may have lost it."""
+"""How long a standby keeps a file that has disappeared from the store, in case the store has lost it."""
 
 
 class StoreSynced:
-    """An item of the coordinator's inbox: the store may have more files."""
+    """An inbox item that tells the service that the store may have more files now."""
 
 
 class SharedFiles(FolderFileStore):
+    """A local file store that mirrors the shared one. Files are named by their digest."""
+
     def __init__(self, state_dir: Path, store: ObjectStore, is_leader: Callable[[], bool]) -> None:
         self._local = FolderFileStore.in_state_dir(state_dir)
         super().__init__(self._local.folder)
         self._store, self._is_leader = store, is_leader
         self.problem: str | None = None
-        """Why the store cannot be used; None while it can."""
+        """The reason why the store cannot be used, or None while it can."""
         self.damaged: frozenset[str] = frozenset()
         """Files that are not copied, because their bytes do not match their digest."""
         self._stored_sizes: dict[str, int] = {}
-        """Of the files in the store, without the doomed ones."""
+        """The sizes of the files in the store, by digest, without those that are about to be deleted."""
         self._pending_deletions: set[str] = set()
         self._listing_done = threading.Event()
         self._seen_at: dict[str, float] = {}
@@ -60,7 +63,7 @@ class SharedFiles(FolderFileStore):
         return self._stored_sizes.get(name) if size is None and not self.problem else size
 
     def read(self, name: str, offset: int, length: int) -> bytes:
-        """A new leader reads from the store what it has not copied yet."""
+        """Read from the folder, or from the store if the file has not been copied yet, as happens on a new leader."""
         try:
             return super().read(name, offset, length)
         except FileNotFoundError:
@@ -90,7 +93,9 @@ class SharedFiles(FolderFileStore):
     # -- calls that wait for the store, and raise OSError ---------------------------------------
 
     def catch_up(self) -> None:
-        """Wait briefly for a new listing, from which a new leader knows the last files of the former one. Raises nothing."""
+        """Wait briefly for a fresh listing, from which a new leader learns of the former one's last files. It never
+        raises.
+        """
         self._listing_done.clear()
         self._wake.set()
         self._listing_done.wait(0.0 if self.problem else CATCH_UP_TIMEOUT_S)
@@ -138,7 +143,7 @@ class SharedFiles(FolderFileStore):
                 self.damaged |= {digest}
 
     def sync(self) -> None:
-        """Make folder and store equal. Fetching yields to a new file, for which somebody waits."""
+        """Make the folder and the store equal. Downloads are put off when a new local file waits to be uploaded."""
         self.refresh()
         if not self._wake.is_set():
             self._listing_done.set()

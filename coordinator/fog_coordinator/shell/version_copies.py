@@ -1,4 +1,7 @@
-"""A copy of each version's record, as `NAME.N.json`. The folder lies inside that of the files, so that no backup has one without the other."""
+"""Keeps a copy of each model version's record outside the journal, as `NAME.N.json`.
+
+The copies lie inside the folder of stored files, so that no backup has the one without the other.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +24,15 @@ class VersionCopies:
     def __init__(self, state_dir: Path) -> None:
         self.folder = state_dir / "files" / "versions"
         self._pending_writes: dict[str, bytes | None] = {}
+        """The content still to be written to each file. None means that the file is to be deleted."""
         self._failing = False
 
     def load(self) -> list[tuple[tuple[str | int, ...], bytes]]:
-        """As rows of the journal; the body of a file that cannot be read is empty. OSError if the folder cannot be listed."""
+        """Return the copies as journal rows, with an empty body for an unreadable file.
+
+        Raises:
+            OSError: The folder cannot be listed.
+        """
         paths = sorted(self.folder.iterdir()) if self.folder.is_dir() else []
         return [
             ((match[1], int(match[2])), _read_or_empty(path))
@@ -33,7 +41,10 @@ class VersionCopies:
         ]
 
     def write(self, rows: Iterable[JournalRow]) -> None:
-        """rows: which the journal has committed. A copy that the disk refuses is tried again with the next rows, and after a restart."""
+        """Copy the version records among rows that the journal has committed.
+
+        A copy that cannot be written is tried again with the next rows, and after a restart.
+        """
         self._pending_writes |= {
             f"{row.key[0]}.{row.key[1]}.json": row.body for row in rows if row.table == VERSION_ROWS
         }

@@ -1,1 +1,4 @@
-"""What nodes report: heartbeats, energy and faults, and the relays for their logs and data statistics. Read `heartbeats.py` first."""
+"""Processes what nodes report (heartbeats, energy and faults), and relays their logs and data statistics.
+
+Read `heartbeats.py` first.
+"""

@@ -1,11 +1,12 @@
-"""Division of a node's joules between two heartbeats among the jobs that have a worker there. Pure.
+"""Attributes the energy that a node used between two heartbeats to the jobs with a worker there. It does no I/O.
 
-Joules of computing are divided by the CPU seconds of the workers, those of sending and receiving by their bytes, idle ones and those of
-unknown use equally. Within a worker, joules of computing are divided by the computing time of each role, the rest equally among its
-roles. Every joule keeps its source.
+Every joule has a source (how the figure was obtained), which it keeps, and a use (what it was spent on). Energy for
+computing is divided among the jobs by their workers' CPU seconds, and energy for sending and receiving by their bytes.
+Idle energy and energy of unknown use are divided equally. Within a worker, energy for computing is divided among its
+roles by their computing time, and the rest equally.
 
-Work before a worker's first task, and power at rest before the job runs, have the use PREPARE. Power at rest before the job was placed and
-after its end belongs to no job.
+Work before a worker's first task, and idle energy before the job runs, get the use PREPARE_USE. Idle energy from before
+the job was placed or after it ended belongs to no job.
 """
 
 from __future__ import annotations
@@ -32,13 +33,13 @@ from fog_coordinator.state.counters import EnergyReading
 from fog_coordinator.state.jobs.job import Job
 
 NO_ROLE: Final = "none"
-"""Role of a worker that only keeps copies."""
+"""The role to which a worker is charged if it only holds checkpoint replicas."""
 MAX_PLAUSIBLE_W: Final = 20_000.0
 _COUNTERS: Final = {
     source: {joules_counter(source, use): use for use in (*ENERGY_USES, UNKNOWN_USE)} for source in ENERGY_SOURCES
 }
 _WORK_INDEX: Final = {"compute": 0, "send": 1, "receive": 2}
-"""Use -> index of the number in EnergyReading.work by which it is divided."""
+"""For each use, the index of the value in `EnergyReading.work` by which its energy is divided."""
 
 
 def share_energy(
@@ -48,10 +49,18 @@ def share_energy(
     last_reading: EnergyReading | None = None,
     seconds: float = inf,
 ) -> EnergyReading:
-    """Charge jobs for the joules since the last heartbeat, and return the node's reading at this one.
+    """Charge the jobs for the energy that a node has used since its last heartbeat.
 
-    at: its time. jobs: those with a worker on the node; a job whose worker is new there pays from the last heartbeat on. last: the reading
-    returned for the last heartbeat; without one a new job pays from now on. seconds: since then, at most; no machine uses more than MAX_PLAUSIBLE_W.
+    Args:
+        heartbeat_at: The time of this heartbeat.
+        jobs: The jobs with a worker on the node.
+        last_reading: What this function returned for the last heartbeat. A job that is new on the node is charged from
+            that reading on, or from now on if there is none.
+        seconds: An upper bound on the time since the last heartbeat. Growth that implies more than MAX_PLAUSIBLE_W is
+            ignored.
+
+    Returns:
+        The node's reading at this heartbeat.
     """
     node_reading = _node_reading(heartbeat_at, heartbeat)
     if not jobs:
@@ -80,7 +89,7 @@ def share_energy(
             )
         for source, growth in _growth(before.joules, current.joules, before.process == current.process).items():
             if growth > MAX_PLAUSIBLE_W * (seconds + 1.0):
-                continue  # not true: as unknown
+                continue  # implausible, so it is treated as unknown
             joules_by_use = {
                 use: growth * ratio * job_shares.get(use, 1 / len(jobs))
                 for use, ratio in _shares_by_use(source, before, current).items()
@@ -97,7 +106,7 @@ def share_energy(
 
 
 def forget_readings(jobs: Iterable[Job], heartbeat: Heartbeat) -> None:
-    """Forget the readings of jobs without a worker on the node, which do not pay until they have one again."""
+    """Drop the node's reading from jobs without a worker there, so that they are not charged for the gap."""
     jobs_with_worker = {worker.job for worker in heartbeat.workers}
     for job in jobs:
         if job.energy_readings and job.id not in jobs_with_worker:
@@ -105,7 +114,7 @@ def forget_readings(jobs: Iterable[Job], heartbeat: Heartbeat) -> None:
 
 
 def _work_shares(work: Mapping[str, tuple[float, ...]]) -> dict[str, dict[str, float]]:
-    """Job -> use -> its part of the node's work of this kind, if there was any."""
+    """Return each job's share of the node's work, by use. Uses without any work are left out."""
     total = [sum(kind) for kind in zip(*work.values(), strict=True)]
     return {
         job: {use: job_work[index] / total[index] for use, index in _WORK_INDEX.items() if total[index] > 0}
@@ -148,7 +157,7 @@ def _with_worker(node_reading: EnergyReading, worker: WorkerState) -> EnergyRead
 def _split_off_preparation(
     job: Job, joules_by_use: dict[str, float], old: EnergyReading, new: EnergyReading
 ) -> dict[str, float]:
-    """The job's joules between two readings by use, with those of preparing set apart."""
+    """Return the job's joules between two readings by use, with the part spent on preparation moved to PREPARE_USE."""
     before = old.modelled_joules if _is_same_worker(old, new) else (0.0, 0.0)
     if (
         job.state == RUNNING
@@ -173,7 +182,7 @@ def _split_off_preparation(
 
 
 def _phase_fractions(job: Job, start: float, end: float) -> tuple[float, float]:
-    """Parts of a time in which the job was being prepared, and in which it ran; 0 to 1."""
+    """Return the fractions of the interval in which the job was preparing and in which it was running."""
 
     def fraction_after(moment: float) -> float:
         return 1.0 if moment <= start else 0.0 if moment >= end else (end - moment) / (end - start)
@@ -202,7 +211,7 @@ def _work_between(old: EnergyReading | None, new: EnergyReading) -> tuple[float,
 
 
 def _growth(old: Mapping[str, float], new: Mapping[str, float], is_same_process: bool) -> dict[str, float]:
-    """Growth of sums. same: both are of one process; a sum that fell, or of another process, began at 0."""
+    """Return how much each counter has grown. A counter that fell, or is from another process, has restarted at 0."""
     return {
         name: value - old.get(name, 0.0) if is_same_process and value >= old.get(name, 0.0) else value
         for name, value in new.items()
@@ -210,7 +219,7 @@ def _growth(old: Mapping[str, float], new: Mapping[str, float], is_same_process:
 
 
 def _shares_by_use(source: str, old: EnergyReading, new: EnergyReading) -> dict[str, float]:
-    """Use -> its part of the joules of this source, 0 to 1; undivided if the agent reports no uses."""
+    """Return each use's fraction of this source's energy. If the agent reports no uses, all of it is UNKNOWN_USE."""
     growth = _growth(old.joules_by_use, new.joules_by_use, old.process == new.process)
     return _normalise({use: growth[name] for name, use in _COUNTERS[source].items() if name in growth}) or {
         UNKNOWN_USE: 1.0

@@ -1,4 +1,9 @@
-"""Intake of heartbeats: reports of nodes and their workers enter the sums, the histories and the tables. Pure."""
+"""Applies the nodes' heartbeats to the counters, round histories and state of their jobs. It does no I/O.
+
+A heartbeat has one report for each worker, the process that runs a job's tasks on a node. A worker's incarnation is a
+number that grows when it restarts. A view numbers a placement of the job's tasks, and the root is the task whose
+checkpoints make a round final. A Desired is the message that tells a node what it should run.
+"""
 
 from __future__ import annotations
 
@@ -32,13 +37,13 @@ from fog_coordinator.telemetry.energy import forget_readings, share_energy
 from fog_coordinator.telemetry.missing_updates import fail_if_quorum_missed, record_crash, record_faults
 
 MAX_CRASHES: Final = 5
-"""Ends of a worker before it is ready that fail its job."""
+"""A job that is still preparing fails once a node's worker has crashed this many times."""
 MAX_LOG_LINE_BURST: Final = 50
-"""Lines that a node may cause at once in the log of a job, so that the words of one do not push out those of all others."""
+"""The number of lines that one node may add to a job's log at once, so that it cannot push out those of the others."""
 LOG_LINE_REFILL_S: Final = 30.0
-"""Time after which one more is allowed."""
+"""After the burst, a node may add one line in this time."""
 MAX_UNACKNOWLEDGED_ROUNDS: Final = 4
-"""Rounds that a root repeats in its heartbeats before a Desired acknowledges them."""
+"""When a root repeats more rounds than this in its heartbeats, it is sent a Desired that acknowledges them."""
 
 
 class HeartbeatHandler:
@@ -49,7 +54,7 @@ class HeartbeatHandler:
         self._rate_limit = RateLimit(MAX_LOG_LINE_BURST, 1.0 / LOG_LINE_REFILL_S)
 
     def on_heartbeat(self, now: float, heartbeat: Heartbeat) -> Node | None:
-        """Take in a heartbeat and return its node; None for a node that must announce itself first."""
+        """Apply a heartbeat and return its node, or return None if the node must announce itself first."""
         fleet_state = self._fleet_state
         job_table, node_table = fleet_state.job_table, fleet_state.node_table
         known_node = node_table.get(heartbeat.node)
@@ -77,7 +82,7 @@ class HeartbeatHandler:
             forget_readings(job_table.jobs, heartbeat)
         last_heartbeat_at = last_heartbeat_at or min(
             (entry.job.submitted_at for entry in placed), default=now
-        )  # 0: not since the coordinator's start
+        )  # 0 means that there has been no heartbeat since the coordinator started
         ending = fleet_state.ending_jobs.on_heartbeat(node)
         # the last reports of a job that has failed or was cancelled count as well
         ended = [
@@ -119,7 +124,7 @@ class HeartbeatHandler:
         return node
 
     def record_rounds(self, now: float, entry: JobEntry, records: tuple[RoundRecord, ...]) -> None:
-        """Take in closed rounds that the root reports."""
+        """Add the closed rounds that the root reports to the job's history, without their non-finite metrics."""
         job = entry.job
         finite, lines = drop_non_finite_metrics(job, records)
         for text in lines:
@@ -134,7 +139,11 @@ class HeartbeatHandler:
                 self._fleet_state.schedule_reconcile(now, job, "")
 
     def _drop_obsolete_workers(self, node: Node, heartbeat: Heartbeat) -> Heartbeat:
-        """The heartbeat without workers of removed jobs. A node that has none and has applied its Desired has deleted their files."""
+        """Return the heartbeat without the workers of removed jobs.
+
+        A node that reports no such worker and has applied its Desired has deleted those jobs' files, so they are
+        forgotten.
+        """
         workers = [
             worker for worker in heartbeat.workers if not self._fleet_state.desired_state.is_obsolete(node, worker)
         ]
@@ -150,7 +159,7 @@ class HeartbeatHandler:
         return heartbeat
 
     def _on_ended_job_report(self, now: float, entry: JobEntry, node: Node, worker: WorkerState, awaited: bool) -> None:
-        """The last reports of an ended job's worker. awaited: its faults may still fail the job."""
+        """Apply a late report for an ended job. If the report is `awaited`, its faults may still fail the job."""
         self._record_counters(now, entry, node.node, worker)
         if awaited:
             record_faults(entry, node.node, worker)
@@ -159,7 +168,7 @@ class HeartbeatHandler:
         self._fleet_state.write_job_soon(now, entry.job)
 
     def _on_paused_job_report(self, now: float, entry: JobEntry, node: Node, worker: WorkerState) -> None:
-        """The last reports of a paused job's worker: its sums, the Saves with which the job goes on, and the root's rounds."""
+        """Record a paused job's last counters, the checkpoints from which it will resume, and its root's rounds."""
         self._record_counters(now, entry, node.node, worker)
         if worker.phase == READY:
             record_checkpoints(entry, node.node, None, worker)
@@ -173,7 +182,10 @@ class HeartbeatHandler:
                 self._on_root_report(now, entry, state)
 
     def _on_root_report(self, now: float, entry: JobEntry, state: TaskState) -> None:
-        """Take in the root's rounds. It reports none beyond its checkpoints, so any such round in the history is not in its model."""
+        """Record the root's rounds, after dropping from the history any that come after its last checkpoint.
+
+        The root reports only checkpointed rounds, so a later round in the history was lost and is not in its model.
+        """
         newest, last_checkpoint = entry.history.newest_round, max([0, *state.checkpoint_labels])
         if state.checkpoint_labels and last_checkpoint < newest:
             self._fleet_state.effects.write(*entry.history.truncate_after(last_checkpoint))
@@ -190,6 +202,7 @@ class HeartbeatHandler:
     def _on_worker_report(
         self, now: float, entry: JobEntry, node: Node, old: WorkerState | None, new: WorkerState
     ) -> None:
+        """Apply a worker's report to a job that is placed on nodes. `old` is the previous report from that node."""
         job, fleet_state = entry.job, self._fleet_state
         self._record_counters(now, entry, node.node, new)
         if fleet_state.desired_state.lacks_assignment(job, node.node):
@@ -205,7 +218,7 @@ class HeartbeatHandler:
         )
         if 0 < new.incarnation < newest_incarnation and not job.is_stale(
             node.node, new.incarnation
-        ):  # 0: this agent has started none yet
+        ):  # incarnation 0 means that this agent has not started a worker yet
             job.stale_incarnations[node.node] = new.incarnation
             self._log_node_message(
                 now, job, node.node, "the worker on {} restarts", "a newer one has run on another machine with this id"
@@ -236,7 +249,9 @@ class HeartbeatHandler:
             ):
                 continue
             if assignment.checkpoint_source and not assignment.checkpoint_fetched:
-                assignment.checkpoint_fetched = True  # the task runs, so that the source of its Save may leave
+                assignment.checkpoint_fetched = (
+                    True  # the task runs, so the node that supplied its checkpoint may leave
+                )
                 if not state.checkpoint_labels:
                     reason = f"neither {assignment.checkpoint_source} nor its replica holder has a checkpoint of it"
                     fleet_state.log(now, job, f"{assignment.task} restarts from scratch on {node.node}: {reason}")
@@ -272,13 +287,13 @@ class HeartbeatHandler:
         enforce_budgets(now, entry, fleet_state, node.node)
 
     def _is_participant(self, entry: JobEntry, node: Node) -> bool:
-        """Whether the node runs the job by the table, or did: what any other says of it counts nowhere."""
+        """Whether the node should run the job or has run it. Reports about the job from other nodes are ignored."""
         return self._fleet_state.desired_state.should_run(node.node, entry.job.id) or entry.worker_counters.has_node(
             node.node
         )
 
     def _record_counters(self, now: float, entry: JobEntry, node: str, worker: WorkerState) -> None:
-        """Take over a worker's sums, if they are possible."""
+        """Record a worker's privacy spending and warnings, and its counters if they are plausible."""
         entry.has_unsaved_reports, counters = True, flatten_counters(worker)
         if worker.epsilon_spent:
             entry.job.epsilon_spent = max(entry.job.epsilon_spent or 0.0, worker.epsilon_spent)
@@ -292,7 +307,10 @@ class HeartbeatHandler:
             entry.usage.update(node, worker, len(entry.history.rounds))
 
     def _tolerate_task_failure(self, now: float, entry: JobEntry, assignment: Assignment, reason: str) -> bool:
-        """Whether the job goes on without a task with data that has failed: other nodes have data, too, or it serves, and the worker is replaced."""
+        """Record that a task with data has failed, and return whether the job can continue.
+
+        It can if another task with data has not failed, or if it is a serving job, whose worker is then replaced.
+        """
         job = entry.job
         if _failure_key(assignment) not in job.warned:
             job.warned = {
@@ -313,7 +331,7 @@ class HeartbeatHandler:
         return job.serves or any(_failure_key(other) not in job.warned for other in job.assignments if other.slot >= 0)
 
     def _log_node_message(self, now: float, job: Job, node: str, prefix: str, text: str) -> None:
-        """A line of the job's log with a node's words, see NodeMessageLog.add."""
+        """Add a node's message to the job's log, within the node's rate limit. See `NodeMessageLog.add`."""
         if self._rate_limit.try_acquire(now, job.id, node):
             self._fleet_state.effects.write(
                 self._fleet_state.job_table[job.id].node_messages.add(now, node, prefix, text)
@@ -336,5 +354,5 @@ class HeartbeatHandler:
 
 
 def _failure_key(assignment: Assignment) -> str:
-    """Name of the failure of this instance of a task; a later one may do better."""
+    """Return the key in `job.warned` for a failure of this instance of the task. A later instance has another key."""
     return f"{assignment.task} failed/{assignment.live_since_view}"

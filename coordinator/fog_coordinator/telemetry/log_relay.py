@@ -1,6 +1,7 @@
-"""Questions of operators for workers' logs, on their way to the nodes and back. Pure; nothing of it is durable.
+"""Relays operators' requests for workers' logs to the nodes and back. It does no I/O and stores nothing durably.
 
-The coordinator never waits: a question sends a query to the node, and the same question fetches the node's piece once it is here.
+The coordinator never blocks, so the client polls. Its first request sends a query to the node, and a repetition of that
+request collects the node's chunk of the log once it has arrived.
 """
 
 from __future__ import annotations
@@ -15,13 +16,13 @@ from fog_coordinator.security.rate_limit import RateLimit
 from fog_coordinator.state.effects import EffectQueue, SendToNode
 
 MAX_OPEN_QUERIES: Final = 128
-"""Open queries, each with at most one piece; beyond it the one that was not asked for longest is forgotten."""
+"""Beyond this number, the least recently polled query is dropped. Each query holds at most one chunk."""
 QUERIES_PER_S: Final = 4.0
-"""To one node, whatever the number of readers."""
+"""The rate of queries to one node, whatever the number of readers."""
 RESEND_AFTER_S: Final = 3.0
-"""Time after which a query without an answer is sent again."""
+"""The delay before an unanswered query is sent again."""
 ABANDONED_AFTER_S: Final = 10.0
-"""Time without a question after which a query and its piece are out of date."""
+"""A query that has not been polled for this long is out of date, and so is its chunk."""
 
 
 class OpenQuery(Struct):
@@ -40,7 +41,7 @@ class LogRelay:
         self._query_count = 0
 
     def fetch(self, now: float, user: str, request: ReadWorkerLog, site: str) -> tuple[LogChunk | None, float]:
-        """(the node's piece, or None while it is on its way; seconds since the question was first asked)."""
+        """Return the node's chunk, or None while it is awaited, and the seconds since the request was first made."""
         open_query = self._open_queries.pop((user, request), None)
         if open_query is None or now > open_query.last_polled_at + ABANDONED_AFTER_S:
             self._query_count += 1
@@ -57,7 +58,7 @@ class LogRelay:
         return open_query.chunk, now - open_query.opened_at
 
     def on_chunk(self, chunk: LogChunk) -> None:
-        """piece: its `node` is its sender."""
+        """Store a chunk for its query. The caller has verified that `chunk.node` is the sender."""
         for (_, request), open_query in self._open_queries.items():
             if (request.node, open_query.query.request_id) == (
                 chunk.node,

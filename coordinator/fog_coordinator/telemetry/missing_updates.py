@@ -1,5 +1,8 @@
-"""Nodes with data that give nothing to their job, because an op fails there, their worker ends, or their updates come too late, round after
-round. Pure."""
+"""Finds the nodes with data that contribute no updates to their job. It does no I/O.
+
+The cause may be that an op (a computation such as training) fails there, that the worker keeps crashing, or that the
+node's updates are late round after round. A slot is a numbered share of the job's data, held by one node.
+"""
 
 from __future__ import annotations
 
@@ -19,28 +22,31 @@ from fog_coordinator.state.problem_texts import group_similar, truncate_text
 from fog_learning.protocols.rounds.quorum_and_deadline import quorum_size
 
 CRASH_LOOP_THRESHOLD: Final = 2
-"""Ends of a node's workers, without lasting work between, from which on they are no accident."""
+"""This many crashes of a node's worker, without progress between them, count as a crash loop."""
 MAX_FAULTS_PER_TASK: Final = 16
-"""Workers of a task whose faults are remembered."""
+"""The number of worker incarnations whose faults are remembered for one task."""
 MIN_SILENT_ROUNDS: Final = 3
-"""Rounds without an update of a node from which on it is named; fewer, if the job has fewer."""
+"""A node is reported after this many rounds without an update, or after all rounds if the job has fewer."""
 
 
 class MissingUpdates(Struct, frozen=True):
-    """A node that gave nothing in `rounds` of the `expected_rounds` rounds in which it should have. why: the reason of the last one."""
+    """A node that contributed nothing in `missed_rounds` of the `expected_rounds` in which it should have.
+
+    `reason` explains the last miss.
+    """
 
     node: str
     missed_rounds: int
     expected_rounds: int
     reason: str
     never_contributed: bool
-    """It fails, and never gave anything."""
+    """Whether the node keeps failing and has never contributed."""
     in_latest_rounds: bool = False
-    """These are the newest rounds."""
+    """Whether the missed rounds are the most recent ones."""
 
 
 def record_faults(entry: JobEntry, node: str, worker: WorkerState) -> list[str]:
-    """Take over the faults that a worker reports of its tasks with data; returns the reasons of tasks that fail for the first time."""
+    """Record the op failures that a worker reports for its tasks with data, and return the reasons of the new ones."""
     new_reasons, job, assignments = [], entry.job, entry.assignments
     for state in worker.tasks:
         key = f"{state.task}/{worker.incarnation}"
@@ -59,7 +65,7 @@ def record_faults(entry: JobEntry, node: str, worker: WorkerState) -> list[str]:
 
 
 def record_crash(entry: JobEntry, node: str, worker: WorkerState, reason: str) -> int:
-    """Count a worker that ended by itself; returns the number of such ends in a row, or 0 if this one is counted already."""
+    """Count a worker's crash. Return the number of crashes in a row, or 0 if this one has been counted already."""
     crashes = entry.job.worker_crashes.get(node) or WorkerCrashes(since_round=entry.history.newest_round)
     if crashes.incarnation == worker.incarnation:
         return 0
@@ -69,7 +75,7 @@ def record_crash(entry: JobEntry, node: str, worker: WorkerState, reason: str) -
 
 
 def find_missing_updates(entry: JobEntry) -> Iterator[MissingUpdates]:
-    """Nodes that gave nothing in some rounds, in the order of their slots."""
+    """Yield the nodes that contributed nothing in some rounds, in the order of their slots."""
     job, history = entry.job, entry.history
     if not job.rounds:
         return
@@ -122,7 +128,7 @@ def find_missing_updates(entry: JobEntry) -> Iterator[MissingUpdates]:
 
 
 def missing_update_lines(entry: JobEntry) -> list[str]:
-    """'agent-2 gave nothing in 4 of 4 rounds: …', one line for all nodes of which the same is true."""
+    """Return lines such as 'agent-2 contributed nothing in 4 of 4 rounds: …'. Nodes with the same text share a line."""
     problems: list[tuple[str, str]] = []
     for missing in find_missing_updates(entry):
         rounds = f"{'the last ' if missing.in_latest_rounds else ''}{missing.missed_rounds} of {max(1, missing.expected_rounds)} rounds"
@@ -132,7 +138,7 @@ def missing_update_lines(entry: JobEntry) -> list[str]:
 
 
 def fail_if_quorum_missed(now: float, entry: JobEntry, fleet_state: FleetState) -> None:
-    """Fail a finished job to which more nodes gave nothing in any round than its quorum allows to be missing. Its model stays."""
+    """Fail a finished job if more nodes never contributed than its quorum allows. The job keeps its model."""
     job = entry.job
     if job.state != FINISHED:
         return

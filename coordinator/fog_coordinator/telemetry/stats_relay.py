@@ -1,6 +1,7 @@
-"""Operators' queries for statistics of data sets, on their way to the nodes and back. Pure; nothing of it is durable.
+"""Relays operators' queries for data set statistics to the nodes and back. It does no I/O and stores nothing durably.
 
-As with logs, a question sends a query to the node, and the same question fetches the answer once it is here. The coordinator opens neither.
+As with logs, the client polls. Its first request sends a query to the node, and a repetition collects the answer once
+it has arrived. The coordinator looks into neither. A query's `ticket` is its id.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ from fog_coordinator.state.effects import EffectQueue, SendToNode
 from fog_coordinator.state.nodes.node import Node
 
 MAX_OPEN_QUERIES: Final = 128
-"""Open queries; beyond it the one that was not asked for longest is forgotten."""
+"""Beyond this number, the least recently polled query is dropped."""
 RESEND_AFTER_S: Final = 2.0
-"""Time after which a query is sent again. A node that is at work says so each time."""
+"""The delay before a query is sent again. A node that is still computing confirms that each time."""
 ANSWER_TIMEOUT_S: Final = 10.0
-"""Time without a word of the node after which the operator is told."""
+"""After this long without any answer from the node, the operator is told that it is absent."""
 
 
 class OpenStatsQuery(Struct):
@@ -34,10 +35,11 @@ class StatsRelay:
     def __init__(self, effects: EffectQueue) -> None:
         self._effects = effects
         self._open_queries: dict[tuple[str, str, str], OpenStatsQuery] = {}
-        """By user, node and ticket."""
+        """The open queries by user, node and query id."""
         self._rate_limit = RateLimit(8.0, 4.0)
 
     def fetch(self, now: float, user: str, node: Node, request: StatsRequest) -> RelayedStats:
+        """Return the node's answer, the reason why none will come, or an empty reply if the client should poll again."""
         key = (user, node.node, request.ticket)
         open_query = self._open_queries.pop(key, None) or OpenStatsQuery(now, now)
         if open_query.answer is not None:
@@ -55,7 +57,7 @@ class StatsRelay:
         return RelayedStats()
 
     def on_answer(self, now: float, answer: StatsAnswer) -> None:
-        """answer: its `node` is its sender."""
+        """Store a final answer, or note that the node is still computing. The caller has verified the sender."""
         for (_, node, request_id), open_query in self._open_queries.items():
             if (node, request_id) == (answer.node, answer.ticket) and open_query.answer is None:
                 open_query.last_seen_at, open_query.answer = now, answer if answer.is_final else None
