@@ -1,4 +1,4 @@
-"""The vocabulary of all folders above: Method, Role, Op, Backend, Arrays, Ledger, costs and the method registry.
+"""The types that the rest of the package builds on: Method, Role, Op, Backend, Arrays, RoundLog and the registry.
 
-Read `method.py` first.
+Read `method.py` first. The folder `costs/` estimates what a job will cost.
 """

@@ -1,6 +1,7 @@
-"""The anomaly scores of held-out examples as a histogram, which adds up over nodes, and the threshold that follows from it. Pure.
+"""Collects the anomaly scores of held-out examples in a histogram, and derives the anomaly threshold from it.
 
-Among the numbers of an evaluation, `scores/K` counts the scores above `upper_edge(K - 1)` and up to `upper_edge(K)`. Empty bins are left out.
+The histograms of several nodes can be added. Among the metrics of an evaluation, `scores/K` counts the scores above
+`upper_edge(K - 1)` and up to `upper_edge(K)`. Empty bins are left out.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ SCORES_PREFIX: Final = "scores/"
 BINS_PER_OCTAVE: Final = 16
 """Bins between a score and its double, so each is 4.4 % wide."""
 LOWEST_BIN, HIGHEST_BIN = -20 * BINS_PER_OCTAVE, 40 * BINS_PER_OCTAVE
-"""The outer bins, which have no bound on their outer side. All bins together fit into fog_common.wire.types.MAX_ITEMS numbers."""
+"""The outer bins, which have no bound on their outer side. All bins together fit into fog_common.wire.types.MAX_ITEMS
+numbers.
+"""
 _BIN_BY_NAME: Final = {f"{SCORES_PREFIX}{bin_index}": bin_index for bin_index in range(LOWEST_BIN, HIGHEST_BIN + 1)}
 
 
@@ -33,7 +36,7 @@ def _bin_of(score: float) -> int:
 
 
 def scores_partial_result(scores: list[float]) -> Metrics:
-    """The mean and the histogram of at least one score."""
+    """Return the mean and the histogram of a non-empty list of scores."""
     counts = Counter(map(_bin_of, scores))
     return {
         MEAN_SCORE: sum(scores) / len(scores),
@@ -50,7 +53,9 @@ def without_histogram(metrics: Metrics) -> Metrics:
 
 
 def is_histogram_consistent(partial_result: Metrics, examples: float) -> bool:
-    """Whether another node's evaluation has neither a mean score nor a histogram, or both, with each of its examples in one bin."""
+    """Whether another node's evaluation has neither a mean score nor a histogram, or both, with each of its examples in
+    one bin.
+    """
     histogram = histogram_of(partial_result)
     if MEAN_SCORE not in partial_result:
         return not histogram
@@ -59,7 +64,7 @@ def is_histogram_consistent(partial_result: Metrics, examples: float) -> bool:
 
 
 def sum_histograms(partial_results: Iterable[Metrics]) -> Metrics:
-    """The histogram of the examples of all parts."""
+    """Add up the histograms of several partial evaluation results."""
     total: Metrics = {}
     for partial_result in partial_results:
         for name, count in histogram_of(partial_result).items():
@@ -68,10 +73,11 @@ def sum_histograms(partial_results: Iterable[Metrics]) -> Metrics:
 
 
 def with_threshold(metrics: Metrics, false_alarm_share: float) -> Metrics:
-    """The numbers of an evaluation with THRESHOLD in place of its histogram, if it has one.
+    """Return an evaluation's metrics with its histogram, if it has one, replaced by the threshold.
 
-    A new example that is like the n held-out ones exceeds their k-th highest score with probability k / (n + 1). The threshold is the upper edge of
-    that score's bin, for the largest k that keeps this within `false_alarm_share`, or for the highest score if the examples are too few for any.
+    A new example that is like the n held-out ones exceeds their k-th highest score with probability k / (n + 1). The
+    threshold is the upper edge of that score's bin, for the largest k that keeps this within `false_alarm_share`. If
+    there are too few examples for any k, the highest score is used.
     """
     bins = sorted(
         ((_BIN_BY_NAME[name], count) for name, count in metrics.items() if name in _BIN_BY_NAME), reverse=True

@@ -1,4 +1,7 @@
-"""The backend, as a plain op may use it. Imports no torch."""
+"""The interfaces through which numpy ops (the engine `plain`) use their backend. It does not import torch.
+
+An op is a named tensor computation, and the backend runs the ops of one job on one node.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from fog_learning.job.sections import JobFile
 
 
 class ArrayBackend(Protocol):
-    """Facts of a job's model and rows, without a module that computes."""
+    """Gives facts about a job's model and data, but no module that could compute with them."""
 
     @property
     def untrained_tensors(self) -> frozenset[str]:
@@ -22,29 +25,29 @@ class ArrayBackend(Protocol):
         ...
 
     def initial_arrays(self) -> Arrays:
-        """The first weights of the whole model, frozen."""
+        """Return the initial weights of the full model, read-only."""
         ...
 
     def dtype_of(self, name: str) -> np.dtype[Any]:
-        """Of a tensor of the model; the job's dtype for any other name."""
+        """Return the dtype of one of the model's tensors, or the job's dtype for any other name."""
         ...
 
     def count_rows(self, slot: int) -> int:
-        """Training rows of a slot of this node."""
+        """Return the number of training rows in one of this node's slots (shares of the data)."""
         ...
 
 
 class OutputBackend(ArrayBackend, Protocol):
-    """For ops on a model's outputs."""
+    """The backend of ops that work on a model's outputs."""
 
     @property
     def outputs(self) -> int:
-        """Numbers that the model gives for one row."""
+        """The number of values that the model outputs for one row."""
         ...
 
 
 class JobBackend(Protocol):
-    """For ops that read the job, and may import code by a name from it."""
+    """The backend of ops that read the job, and may import code that it names."""
 
     @property
     def job(self) -> JobFile: ...
@@ -56,7 +59,9 @@ class JobBackend(Protocol):
 
 
 def run_numpy_op(backend: ArrayBackend, op: Op, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
-    """Run an op whose values are Arrays. numpy does not warn of overflow or NaN meanwhile: the ops look for these themselves."""
+    """Run an op whose values are Arrays. numpy does not warn of overflow or NaN meanwhile: the ops look for these
+    themselves.
+    """
     with np.errstate(all="ignore"):
         result: OpResult = resolve_function(op.function)(backend, task, dict(inputs), dict(params))
     return result

@@ -1,4 +1,4 @@
-"""Named numpy arrays, the values of plain ops, and their bytes (safetensors). Imports no torch."""
+"""Named numpy arrays, on which the ops without torch work, and their serialisation as safetensors."""
 
 from __future__ import annotations
 
@@ -22,20 +22,23 @@ ARRAY_TYPES: Final[dict[str, np.dtype[Any]]] = {
 TYPE_NAMES: Final = {dtype: name for name, dtype in ARRAY_TYPES.items()}
 
 TRACKING_PREFIX = "z/"
-"""Gradient tracking: tensors of this prefix travel with the model, by the names of its parameters, beside its own tensors."""
+"""The prefix of the tensors for gradient tracking, which are sent with the model and named after its parameters."""
 PAYLOAD_TENSOR: Final = "#"
-"""Name of the code among the tensors of a coded value."""
+"""The name of the tensor that holds the bytes of a compressed value."""
 BARE_PAYLOAD_MAGIC: Final = b"code"
-"""Stands before a code without other tensors, in place of a header of about 70 bytes. As a header's length these bytes are over any limit."""
+"""Replaces the safetensors header, of about 70 bytes, before a compressed payload that has no other tensors.
+
+It cannot be mistaken for a header, because as a header's length these bytes would exceed every limit.
+"""
 
 
 def parse_block_names(names: Any) -> set[str]:
-    """'c1,c2' -> {'c1', 'c2'}; '' -> the empty set."""
+    """Parse a comma-separated list of block names, such as 'c1,c2'."""
     return {name for name in str(names or "").split(",") if name}
 
 
 class Arrays(dict[str, Array]):
-    """Name -> array. frozen: the memory belongs to received or stored bytes and is read-only."""
+    """Arrays by name. If `frozen` is set, their memory belongs to received or stored bytes and is read-only."""
 
     __slots__ = ("content", "frozen")
 
@@ -43,7 +46,7 @@ class Arrays(dict[str, Array]):
         super().__init__(items or {})
         self.frozen = frozen
         self.content: bytearray | memoryview | None = None
-        """The encoding in which packed arrays lie."""
+        """The serialised buffer into which the arrays point, if `packed` made them."""
 
     @classmethod
     def packed(
@@ -51,9 +54,10 @@ class Arrays(dict[str, Array]):
         forms: Mapping[str, tuple[np.dtype[Any], tuple[int, ...]]],
         allocator: Callable[[int], memoryview] = allocate,
     ) -> Arrays:
-        """Zeros of these (dtype, shape) that lie in their own encoding, so that sending them takes no copy. Only their maker writes to them.
+        """Allocate zeroed arrays inside their serialised buffer, so that sending them needs no copy.
 
-        allocator: as of `tensors.zeros`.
+        `forms` gives each array's dtype and shape, and `allocator` is passed to `tensors.zeros`. Only the code that
+        creates the arrays may write to them.
         """
         content = tensors.zeros(((name, TYPE_NAMES[dtype], shape) for name, (dtype, shape) in forms.items()), allocator)
         value = cls.decode(content)
@@ -62,21 +66,24 @@ class Arrays(dict[str, Array]):
 
     @property
     def size_bytes(self) -> int:
-        """Of the arrays alone."""
+        """The size of the arrays, without a header."""
         return sum(array.nbytes for array in self.values())
 
     def own(self) -> Arrays:
-        """Itself if it may be written to, else a copy."""
+        """Return writable arrays: these if they are not frozen, and otherwise a copy."""
         return Arrays({name: array.copy() for name, array in self.items()}) if self.frozen else self
 
     def only(self, blocks: set[str], inside: bool = True) -> Arrays:
-        """The arrays of these blocks (inside) or of all others. An array's block is its name up to the first dot."""
+        """Return the arrays of these blocks, or of all others if `inside` is false.
+
+        An array's block is its name up to the first dot.
+        """
         return Arrays(
             {name: array for name, array in self.items() if (name.split(".")[0] in blocks) is inside}, self.frozen
         )
 
     def encode(self, metadata: dict[str, str] | None = None) -> bytearray | memoryview:
-        """One copy, into the buffer that is returned; none of packed arrays."""
+        """Serialise the arrays. This copies them once, or not at all if they are packed and there is no metadata."""
         if self.content is not None and metadata is None:
             return self.content
         if (
@@ -97,7 +104,7 @@ class Arrays(dict[str, Array]):
 
     @classmethod
     def decode(cls, content: tensors.Buffer) -> Arrays:
-        """Arrays that lie in `content` itself: no copy, so frozen. WireError for malformed bytes."""
+        """Return frozen arrays that point into `content`, without a copy. Raise WireError for malformed bytes."""
         if content[: len(BARE_PAYLOAD_MAGIC)] == BARE_PAYLOAD_MAGIC:
             return cls({PAYLOAD_TENSOR: np.frombuffer(content, np.uint8)[len(BARE_PAYLOAD_MAGIC) :]}, frozen=True)
         return cls(
@@ -110,12 +117,12 @@ class Arrays(dict[str, Array]):
 
 
 def to_float64(array: Array) -> Array:
-    """In float64; the array itself if it is so already."""
+    """Convert to float64, without a copy if the array already has that type."""
     if array.dtype == BFLOAT16:
         array = (array.view(np.uint16).astype(np.uint32) << np.uint32(16)).view(np.float32)
     return np.asarray(array, np.float64)
 
 
 def cast_to(array: Array, dtype: np.dtype[Any]) -> Array:
-    """A copy in this dtype; whole numbers are the nearest ones."""
+    """Return a copy in this dtype, rounded to the nearest values if it is an integer type."""
     return np.array(array if dtype.kind == "f" else np.rint(array), dtype)

@@ -1,11 +1,14 @@
-"""The backend of one job on one node: runs ops on values, keeps them as bytes, and says before the start what is in the way.
+"""The interface of a backend, which does the tensor work of one job on one node.
 
-A machine names refs and numbers; the host hands their values to a Backend and stores the outputs:
+A backend runs ops (named computations such as `train`), converts their values to and from bytes, and checks before the
+start whether the job can run. A task's state machine only names an op, references to its inputs, and params. The host
+that drives the machine passes the values to the backend and stores the outputs:
 
-    outputs, numbers = backend.run("train", task, {"weights": …}, {"round": 3, "steps": 20, "slot": 1})
+    outputs, metrics = backend.run("train", task, {"weights": …}, {"round": 3, "steps": 20, "slot": 1})
 
-Values are opaque above the backend. An op leaves its inputs unchanged, unless the docstring of its function says `in place`.
-Ops run one at a time per backend, apart from those of a RunOpOnMessage with `aside`. This module imports no torch.
+Values are opaque outside the backend. An op leaves its inputs unchanged, unless the docstring of its function says `in
+place`. A backend runs one op at a time, except for those of a RunOpOnMessage with `aside`, which may run concurrently.
+This module does not import torch.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from fog_common.wire.data.inputs import ExampleSummary, Inputs
 from fog_learning.job.sections import JobFile
 
 OpResult = tuple[dict[str, Any], dict[str, float]]
-"""(outputs by name, numbers by name) of an op."""
+"""What an op returns: its outputs by name, and its metrics by name."""
 
 BACKENDS: Final = {
     "torch": ("fog_learning.training.backends.torch", "TorchBackend"),
@@ -33,66 +36,78 @@ BACKENDS: Final = {
     "standin": ("fog_sim.standins.integers", "StandinBackend"),
     "shares": ("fog_sim.standins.shares", "SharesBackend"),
 }
-"""Name -> (module, class). A module is imported when its backend is opened."""
+"""The module and class of each backend. A module is imported only when its backend is opened."""
 
 
 class OpRunner(Protocol):
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
-        """One op. OpError or another FogError, for a person, if the op fails."""
+        """Run one op. If it fails, raise OpError or another FogError with a message for the user."""
         ...
 
 
 class Backend(OpRunner, Protocol):
-    """One job's ops on one node, or on all nodes of a simulated fleet."""
+    """Runs one job's ops on one node, or on all nodes of a simulated fleet.
+
+    Most properties are filled in by the preflight, the check that a node makes before the job starts.
+    """
 
     @property
     def classes(self) -> ClassSet | None:
-        """Meaning of the labels of this node's data; None before the preflight, and where no data is needed."""
+        """The classes of this node's data. It is None before the preflight, and if no data is needed."""
         ...
 
     @property
     def examples(self) -> ExampleSummary | None:
-        """Form and numbers of this node's data, as far as the coordinator may know them; None as for `classes`."""
+        """The shape and statistics of this node's data that the coordinator may know. None when `classes` is."""
         ...
 
     @property
     def blocks(self) -> tuple[BlockReport, ...]:
-        """Blocks of a user's own module; () before the preflight, and for models of the zoo."""
+        """The blocks of a custom module. It is empty before the preflight, and for built-in models."""
         ...
 
     @property
     def weights(self) -> str:
-        """Digest of the file that `model.weights` names; '' before the preflight, and for a job that draws its first weights."""
+        """The digest of the file `model.weights`. It is empty before the preflight, and for random initial weights."""
         ...
 
     @property
     def layout(self) -> str:
-        """Digest of names, types and shapes of the model's tensors; '' before the preflight, and for values that are no tensors."""
+        """The digest of the names, types and shapes of the model's tensors.
+
+        It is empty before the preflight, and if the values are not tensors.
+        """
         ...
 
     def preflight(self) -> list[str]:
-        """Problems that keep the job from running on this node, each as a sentence for a person; [] if there are none."""
+        """Return a sentence for each problem that keeps the job from running on this node."""
         ...
 
     def speed(self) -> NodeSpeed | None:
-        """Measured in about 50 ms; None for a backend whose ops stand for the real ones."""
+        """Measure the node's speed, which takes about 50 ms. A backend that only imitates ops returns None."""
         ...
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
-        """Tasks of this node that own data, by name, with their slots; roster_size: slots of the whole job; inputs: of the job, once it begins."""
+        """Set which of this node's tasks hold data.
+
+        Args:
+            slots: The slot (numbered share of the training data) of each of these tasks, by task name.
+            roster_size: The number of slots in the whole job.
+            inputs: The job's inputs, once the job begins.
+        """
         ...
 
     def encode(self, value: Any) -> bytes | bytearray | memoryview:
-        """A value as bytes."""
+        """Serialise a value."""
         ...
 
     def decode(self, content: Any) -> Any:
-        """The value in a bytes-like `content`. WireError if the bytes are malformed."""
+        """Deserialise a value from a bytes-like object. Raise WireError if the bytes are malformed."""
         ...
 
 
 class BackendDefaults:
-    """The part of a Backend that has nothing to check, measure or report. A subclass adds `run`, `encode` and `decode`."""
+    """A base for backends with nothing to check, measure or report. A subclass adds `run`, `encode` and `decode`."""
 
     classes: ClassSet | None = None
     examples: ExampleSummary | None = None
@@ -110,7 +125,12 @@ class BackendDefaults:
 
 
 def open_backend(name: str, job: JobFile, slots: Mapping[str, int], roster_size: int, **options: Any) -> Backend:
-    """The backend of that name (BACKENDS). options: as its class takes them. KeyError for an unknown name, ConfigError without its library."""
+    """Import and create one of BACKENDS, passing `options` to its class. `Backend.assign` explains the slots.
+
+    Raises:
+        KeyError: The name is unknown.
+        ConfigError: A library that the backend needs is not installed.
+    """
     module, class_name = BACKENDS[name]
     try:
         backend: Backend = getattr(import_module(module), class_name)(job, slots, roster_size, **options)

@@ -1,7 +1,8 @@
-"""The counts of a classifier's evaluation, which add up over batches and nodes. Pure; imports only the standard library.
+"""The counts of a classifier's evaluation, which add up over batches and nodes. Pure; imports only the standard
+library.
 
-They have one of two forms. The confusion matrix is `confusion/TRUE/PREDICTED`. Where that would not fit into a message, each class K has
-`hits/K`, `labels/K` and `predictions/K`. A count that is absent is 0.
+They have one of two forms. The confusion matrix is `confusion/TRUE/PREDICTED`. Where that would not fit into a message,
+each class K has `hits/K`, `labels/K` and `predictions/K`. A count that is absent is 0.
 """
 
 from __future__ import annotations
@@ -13,16 +14,16 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 COUNT_PREFIX: Final = "count/"
-"""Prefix of the numbers of an evaluation that are summed over the nodes."""
+"""The prefix of the values of an evaluation that are summed over the nodes instead of averaged."""
 MAX_MATRIX_CLASSES: Final = 30
 MAX_CLASSES: Final = 300
-"""Either form then has at most 900 numbers, of the 1000 that a message holds."""
+"""With these two limits, either form has at most 900 values, of the 1000 that a message can hold."""
 MAX_METRICS_PER_CALL: Final = 64
-"""Metrics of one training or evaluation, besides the counts of classes."""
+"""The most metrics that one training or evaluation may return, besides the class counts."""
 MAX_METRIC_VALUE: Final = 1e30
-"""Of a metric."""
+"""The largest magnitude that a metric may have."""
 METRIC_NAME_PATTERN: Final = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,39}")
-"""Of a metric."""
+"""The form of a valid metric name."""
 RESERVED: Final = frozenset(
     {
         "round",
@@ -41,7 +42,7 @@ RESERVED: Final = frozenset(
     | {"cumulative_seconds", "cumulative_bytes", "cumulative_joules", "energy_source"}
     | {"rated_loss", "consensus_error", "lost_norm", "slots", "mean_staleness", "most_staleness"}
 )
-"""Columns of a job's history, beside which the metrics of an evaluation stand."""
+"""The built-in columns of a job's history, whose names a metric may not take."""
 TRAIN_PREFIX: Final = "train_"
 """Prefix of the metrics of training, other than `loss`, in a job's history."""
 
@@ -51,7 +52,7 @@ _TOTAL_PATTERN: Final = re.compile(f"(hits|labels|predictions)/{_CLASS_PATTERN}"
 
 
 class ClassTotals(NamedTuple):
-    """The examples that have a class, that were predicted as it, and both."""
+    """For one class, the examples that have it (`labels`), that were predicted as it, and both (`hits`)."""
 
     hits: float = 0.0
     labels: float = 0.0
@@ -71,14 +72,14 @@ class ClassTotals(NamedTuple):
 
 
 def is_class_count(name: str) -> bool:
-    """Tell whether a name is that of a count of classes, within the limits."""
+    """Whether this is the name of a class count in either form, with class numbers within the limits."""
     if cell := _CELL_PATTERN.fullmatch(name):
         return max(int(cell[1]), int(cell[2])) < MAX_MATRIX_CLASSES
     return (total := _TOTAL_PATTERN.fullmatch(name)) is not None and int(total[2]) < MAX_CLASSES
 
 
 def are_counts_consistent(counts: Mapping[str, float]) -> bool:
-    """Tell whether some labels and predictions could have given these counts of classes."""
+    """Whether some labels and predictions could have produced these class counts."""
     if not all(is_class_count(name) and 0 <= value <= 2**53 and value == int(value) for name, value in counts.items()):
         return False
     totals = class_totals(counts).values()
@@ -98,7 +99,9 @@ def confusion_matrix(counts: Mapping[str, float]) -> dict[tuple[int, int], float
 
 
 def class_totals(counts: Mapping[str, float]) -> dict[int, ClassTotals]:
-    """Return the totals of each class that occurs as a label or a prediction, in order. The counts may mix both forms, and other names."""
+    """Return the totals of each class that occurs as a label or a prediction, in order. The counts may mix both forms,
+    and other names.
+    """
     sums: dict[int, dict[str, float]] = defaultdict(lambda: dict.fromkeys(ClassTotals._fields, 0.0))
     for (true, predicted), value in confusion_matrix(counts).items():
         sums[true]["labels"] += value
@@ -113,7 +116,9 @@ def class_totals(counts: Mapping[str, float]) -> dict[int, ClassTotals]:
 
 
 def canonical_class_counts(counts: Mapping[str, float]) -> dict[str, float]:
-    """Return only the counts of classes: the confusion matrix if all have that form, otherwise the totals of each class."""
+    """Return only the counts of classes: the confusion matrix if all have that form, otherwise the totals of each
+    class.
+    """
     if not any(map(_TOTAL_PATTERN.fullmatch, counts)):
         return {name: value for name, value in counts.items() if _CELL_PATTERN.fullmatch(name) and value}
     return {
@@ -125,10 +130,10 @@ def canonical_class_counts(counts: Mapping[str, float]) -> dict[str, float]:
 
 
 def extract_counts(metrics: Mapping[str, float]) -> dict[str, float]:
-    """Return the counts among the numbers of an evaluation, without their prefix."""
+    """Return the counts among the values of an evaluation, without their prefix."""
     return {name.removeprefix(COUNT_PREFIX): value for name, value in metrics.items() if name.startswith(COUNT_PREFIX)}
 
 
 def with_count_prefix(counts: Mapping[str, float]) -> dict[str, float]:
-    """Return counts as numbers of an evaluation; the reverse of `extract_counts`."""
+    """Return the counts under the names that they have in an evaluation. This reverses `extract_counts`."""
     return {COUNT_PREFIX + name: value for name, value in counts.items()}

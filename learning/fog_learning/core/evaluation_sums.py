@@ -1,9 +1,14 @@
-"""The numbers of a rating: parts that add up over rows and nodes, and the metrics that follow from them. Pure.
+"""Pools the evaluations of batches and nodes, and computes a round's metrics from the total.
 
-A part holds `examples`, and means over them: `loss`, `accuracy`, and for each target k of a regression `error/k` (squared error), `target/k` and
-`variance/k` (of the target about its own mean in this part). In a job that chooses its metrics (`job_metrics`) a part may also hold sums,
-`count/NAME`, and a Learner names its means as it likes. A part of an autoencoder holds `mean_score` and a histogram (`anomaly_scores`).
-Under differential privacy a part holds only a noisy accuracy (`noisy_accuracy`).
+A partial result is the evaluation of some rows. It holds `examples`, and means over those examples: `loss`, `accuracy`,
+and for each target k of a regression `error/k` (the squared error), `target/k` and `variance/k` (of the target about
+its mean in these rows).
+
+If the job chooses its metrics (`job_metrics`), a partial result may also hold sums named `count/NAME`, and a Learner
+may name its means freely. That of an autoencoder holds `mean_score` and a histogram (`anomaly_scores`). Under
+differential privacy it holds only a noisy accuracy (`noisy_accuracy`).
+
+Partial results come from other nodes, so they are validated before they are pooled.
 """
 
 from __future__ import annotations
@@ -44,31 +49,31 @@ from fog_learning.core.source_contributions import MAX_REPORTED_SLOTS, without_b
 
 EXAMPLES: Final = "examples"
 MIN_RELATIVE_DEVIATION: Final = 1e-12
-"""Deviation of a target, relative to its mean, below which it is rounding."""
+"""A target whose standard deviation is below this fraction of its mean counts as constant, apart from rounding."""
 ERROR_PREFIX, TARGET_PREFIX, VARIANCE_PREFIX = "error/", "target/", "variance/"
 PER_SLOT_PREFIX: Final = "own/"
-"""`own/SLOT` among the numbers of a round: the most important metric on the held-out rows of that slot alone."""
+"""The metric `own/SLOT` of a round is the primary metric on the held-out rows of that slot alone."""
 
 
 def regression_partial_result(errors: Sequence[float], targets: Sequence[float], variances: Sequence[float]) -> Metrics:
-    """Means over the rows of a part, one entry per target: squared errors, targets, and variances of the targets."""
+    """Return the entries of a regression's partial result from each target's mean squared error, mean and variance."""
     columns = ((ERROR_PREFIX, errors), (TARGET_PREFIX, targets), (VARIANCE_PREFIX, variances))
     return {f"{name}{k}": value for name, values in columns for k, value in enumerate(values)}
 
 
 def is_plausible(value: float | None, minimum: float = -MAX_METRIC_VALUE, maximum: float = MAX_METRIC_VALUE) -> bool:
-    """Whether another node's number may enter a mean."""
+    """Whether a number from another node is present and in range, so that it may enter a mean."""
     return value is not None and minimum <= value <= maximum
 
 
 def weighted_mean(pairs: Iterable[tuple[float, float | None]]) -> float:
-    """sum(n x) / sum(n) over the pairs (n, x) that have an x; 0.0 without any."""
+    """Return the weighted mean of the (weight, value) pairs that have a plausible value, or 0 if none has."""
     valid_pairs = [(n, x) for n, x in pairs if x is not None and is_plausible(x) and n > 0]
     return math.fsum(n * x for n, x in valid_pairs) / math.fsum(n for n, _ in valid_pairs) if valid_pairs else 0.0
 
 
 def _is_valid_partial_result(partial_result: Metrics) -> bool:
-    """Whether another node's rating is one at all: a hostile one may hold anything."""
+    """Whether another node's partial result is well formed. A hostile node may send anything."""
     if is_noisy(partial_result):
         return is_valid_noisy_result(partial_result)
     is_in_range = is_plausible(partial_result.get("accuracy", 0.0), 0.0, 1.0) and is_plausible(
@@ -89,7 +94,7 @@ def _is_valid_partial_result(partial_result: Metrics) -> bool:
 
 
 def sanitise_evaluation(partial_result: Metrics, job_metrics: JobMetrics | UnsetType = UNSET) -> Metrics:
-    """Another node's rating of the whole test part, without names that no rating of this job has; {} if it is not credible."""
+    """Return another node's evaluation of the test set without unexpected names, or {} if it is invalid."""
     if job_metrics is not UNSET:
         return _sanitise_partial_result(partial_result, job_metrics)
     scalar_names, prefixes = (
@@ -107,7 +112,7 @@ def sanitise_evaluation(partial_result: Metrics, job_metrics: JobMetrics | Unset
 
 
 def _sanitise_partial_result(partial_result: Metrics, job_metrics: JobMetrics) -> Metrics:
-    """Check another node's part in a job that chooses its metrics: drop names that no evaluation gives, and return {} if it is not credible."""
+    """Drop unexpected names from a partial result in a job that chooses its metrics. Return {} if it is invalid."""
     if is_noisy(partial_result):
         return partial_result if is_valid_noisy_result(partial_result) else {}
     class_counts = {name: value for name, value in extract_counts(partial_result).items() if "/" in name}
@@ -145,7 +150,10 @@ def _is_metric_name(name: str) -> bool:
 
 
 def _pool_by_name(partial_results: Iterable[Metrics]) -> Metrics:
-    """Pool checked parts, whose names may differ: sum the counts, and weight each mean by the examples of the parts that have it."""
+    """Pool validated results whose names may differ.
+
+    Counts are summed, and each mean is weighted by the examples of the results that have it.
+    """
     terms: dict[str, list[tuple[float, float]]] = defaultdict(list)
     for partial_result in partial_results:
         for name, value in partial_result.items():
@@ -160,7 +168,10 @@ def _pool_by_name(partial_results: Iterable[Metrics]) -> Metrics:
 
 
 def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
-    """The part of all rows of these parts together; {} if they have none. Parts with other names than most have are left out."""
+    """Combine partial results into one for all their rows, or return {} if none is valid.
+
+    Results whose set of names differs from the most common one are left out.
+    """
     valid_results = [partial_result for partial_result in partial_results if _is_valid_partial_result(partial_result)]
     if not valid_results:
         return {}
@@ -196,9 +207,10 @@ def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
 def pool_into_subtotals(
     partial_results: Iterable[Metrics], job_metrics: JobMetrics | UnsetType = UNSET
 ) -> list[Metrics]:
-    """Pool some of the nodes' parts, so that pooling the result with the other parts gives the same as pooling all at once.
+    """Pool the results of some nodes, so that pooling the subtotals later gives the same as pooling all at once.
 
-    In a job that chooses its metrics, parts with different names stay apart, because each mean counts only the examples of the parts that have it.
+    If the job chooses its metrics, results with different names stay apart, because each mean counts only the examples
+    of the results that have it.
     """
     if job_metrics is UNSET:
         return [total] if (total := pool_partial_results(partial_results)) else []
@@ -221,11 +233,14 @@ def _mean_by_examples(partial_results: list[Metrics], values: list[float], total
 
 
 def evaluation_metrics(partial_result: Metrics) -> Metrics:
-    """The rating as it stands in the record of the rated round: metrics, and `loss` as `rated_loss` beside the training loss.
+    """Convert a pooled result into the metrics for the evaluated round's record.
 
-    `examples` is left out, since a round counts those that it trained on. rmse: root of the mean squared error over all targets. r2: mean over
-    the targets of 1 - squared error / variance; absent if no target varies. Counts stay, with the examples as one of them, for
-    `JobMetrics.for_round_record`, and a histogram of scores for `RoundLog.record_evaluation`.
+    `loss` becomes `rated_loss`, to tell it from the training loss. `examples` is left out, because a round counts the
+    examples that it trained on. `rmse` is taken over all targets. `r2` is the mean over the targets of 1 - squared
+    error / variance, and is absent if no target varies.
+
+    The counts, with the examples as one of them, are kept for `JobMetrics.for_round_record`, and a histogram of anomaly
+    scores is kept for `RoundLog.record_evaluation`.
     """
     if is_valid_noisy_result(partial_result):
         return noisy_metrics(partial_result)
@@ -253,7 +268,10 @@ def evaluation_metrics(partial_result: Metrics) -> Metrics:
 
 
 def federated_metrics(partial_results: Mapping[int, Metrics], job_metrics: JobMetrics | UnsetType = UNSET) -> Metrics:
-    """The rating of all held-out rows, and OWN of the first MOST slots, unless it would be noisy. parts: slot -> its part."""
+    """Return the metrics over the held-out rows of all slots, given the partial result of each slot.
+
+    The first MAX_REPORTED_SLOTS slots also get their primary metric as `own/SLOT`, unless it would be noisy.
+    """
     if job_metrics is UNSET:
         pooled_metrics = evaluation_metrics(pool_partial_results(partial_results.values()))
         overall_metrics = without_breakdowns(pooled_metrics) | histogram_of(pooled_metrics)
@@ -280,7 +298,7 @@ def federated_metrics(partial_results: Mapping[int, Metrics], job_metrics: JobMe
 
 
 def primary_metric_value(partial_result: Metrics) -> float | None:
-    """rmse of a regression, the mean score of an autoencoder, otherwise the accuracy; None if this is not a part, or a noisy one."""
+    """Return a regression's rmse, an autoencoder's mean score, or else the accuracy. None if invalid or noisy."""
     if not _is_valid_partial_result(partial_result):
         return None
     errors = [value for name, value in partial_result.items() if name.startswith(ERROR_PREFIX)]

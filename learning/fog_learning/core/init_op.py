@@ -1,4 +1,4 @@
-"""The op that gives a job's first weights."""
+"""The op that produces a job's initial weights."""
 
 from __future__ import annotations
 
@@ -12,8 +12,12 @@ from fog_learning.job.blocks import shared_blocks
 
 
 def init(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights: the first ones, of the whole model or of `layers` (as in fog_learning.job.blocks, with commas). bytes: their size.
-    slot: gives `examples`, too, the slot's number of training rows."""
+    """Return the initial model as the output `weights`, and its size as the metric `bytes`.
+
+    The param `layers` restricts the model to some blocks. It is a comma-separated list in the form that
+    `fog_learning.job.blocks` reads. With the param `slot`, the metric `examples` gives that slot's number of training
+    rows.
+    """
     layers, full_weights = parse_block_names(params.get("layers")), backend.initial_arrays()
     weights = full_weights.only(shared_blocks(layers, full_weights)) if layers else full_weights
     example_count = {"examples": float(backend.count_rows(int(params["slot"])))} if "slot" in params else {}

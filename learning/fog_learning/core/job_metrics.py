@@ -1,4 +1,4 @@
-"""The metrics that a job chooses, in `learner.metrics` or `evaluation.metrics`, and how they follow from an evaluation of all rows. Pure."""
+"""Computes the metrics that a job chooses in `learner.metrics` or `evaluation.metrics` from a pooled evaluation."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from fog_learning.job.learner import Metric
 from fog_learning.job.sections import JobFile
 
 EVALUATION_LOSS: Final = "rated_loss"
-"""Name of an evaluation's `loss` in the record of a round, where `loss` is that of training."""
+"""The name of the evaluation loss in a round's record, where `loss` means the training loss."""
 CLASS_COUNTS_ROUND: Final = "counted/round"
-"""Among the numbers of a result: the round whose evaluation gave its counts of classes."""
+"""The metric of a job's result that says which round's evaluation gave its class counts."""
 PER_CLASS_METRIC: Final = re.compile(r"(recall|hits|labels|predictions)_(0|[1-9][0-9]{0,2})")
 """Names under which a job can read the counts of one class."""
 
@@ -44,25 +44,31 @@ def recorded_name(name: str) -> str:
 
 
 class JobMetrics(Struct, frozen=True):
-    """What the root of such a job needs to know of them."""
+    """The metrics that a job has chosen, in the form in which its root task stores and computes them."""
 
     formulas: dict[str, str] = field(name="named")
-    """Recorded name -> its formula, or ''. The most important first."""
+    """The formula of each metric by its recorded name, the most important first. It is empty for a plain metric."""
     has_learner: bool = field(name="learner")
     """A user's Learner evaluates, so that its metrics may have any name and range."""
 
     @classmethod
     def from_job(cls, job: JobFile) -> JobMetrics | UnsetType:
-        """Return UNSET for a job that has only the metrics of its loss."""
+        """Return the job's metrics, or UNSET if it has only the default metrics of its loss."""
         formulas = {recorded_name(name): metric.formula for name, metric in configured_metrics(job).items()}
         return cls(formulas, job.learner is not UNSET) if formulas or job.learner is not UNSET else UNSET
 
     def primary_name(self, evaluation: Metrics) -> str:
-        """Return the name of the most important metric; of a job that names none, the accuracy if these numbers have it, else the loss."""
+        """Return the name of the most important metric.
+
+        If the job names none, that is the accuracy if the evaluation has one, and otherwise the loss.
+        """
         return next(iter(self.formulas), "accuracy" if "accuracy" in evaluation else EVALUATION_LOSS)
 
     def for_round_record(self, evaluation: Metrics) -> Metrics:
-        """Return the numbers of `evaluation_sums.rated_numbers` for the record of the round: metrics in place of the counts of classes."""
+        """Return the metrics for a round's record, with the class counts replaced by the metrics derived from them.
+
+        `evaluation` is what `evaluation_sums.evaluation_metrics` returns.
+        """
         values, counts = self.formula_inputs(evaluation), extract_counts(evaluation)
         configured_values = {
             name: evaluate_formula(formula, values) if formula else values.get(name)
@@ -83,7 +89,7 @@ class JobMetrics(Struct, frozen=True):
         }
 
     def formula_inputs(self, evaluation: Metrics) -> Metrics:
-        """Return all that a metric or a formula can name. A metric that was returned wins over a derived one of the same name."""
+        """Return every value that a metric or formula can name. A returned metric overrides a derived one."""
         counts = extract_counts(evaluation)
         returned_values = {name: value for name, value in (*evaluation.items(), *counts.items()) if "/" not in name}
         if EVALUATION_LOSS in returned_values:
@@ -91,8 +97,9 @@ class JobMetrics(Struct, frozen=True):
         return self._derive_class_metrics(class_totals(counts)) | returned_values
 
     def _derive_class_metrics(self, totals: dict[int, ClassTotals]) -> Metrics:
-        """Derive `accuracy`, `macro_f1` and those names of PER_CLASS_METRIC that the job reads. As in scikit-learn, the macro average is over the
-        classes that occur as a label or a prediction."""
+        """Derive `accuracy`, `macro_f1` and those names of PER_CLASS_METRIC that the job reads. As in scikit-learn, the
+        macro average is over the classes that occur as a label or a prediction.
+        """
         if not (rows := math.fsum(class_total.labels for class_total in totals.values())):
             return {}
         derived_metrics = {

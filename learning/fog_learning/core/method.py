@@ -1,7 +1,12 @@
-"""The descriptor of a method, read by hosting, placement, simulator, status and metrics.
+"""`Method`, the descriptor that tells the rest of the system all that it needs to know about a learning method.
 
-One folder per method. Nothing outside `methods/NAME/` imports `methods.NAME` or compares with its name: a question about a method is
-a field of this descriptor.
+Workers, placement, the simulator, status and metrics read it. Each method has one folder, and nothing outside
+`methods/NAME/` imports it or compares with its name: any question about a method is answered by a field of the
+descriptor.
+
+A method consists of roles, such as server and trainer. A task is one instance of a role, and runs a state machine. A
+slot is a numbered share of the training data, held by one node. The plan is the job's parsed `method` section, and an
+op is a named tensor computation.
 """
 
 from __future__ import annotations
@@ -32,7 +37,7 @@ AUTO: Final = "auto"
 """Value of a key of the `method` section that placement chooses."""
 
 EXPORTS: Final = "exports"
-"""See Method.gives_exports."""
+"""The name of the result's entry that lists the exports; see `Method.gives_exports`."""
 Section = Literal[
     "data",
     "train",
@@ -47,25 +52,30 @@ Section = Literal[
 ]
 """A section of the job file that only some methods read."""
 AnyPlan: TypeAlias = Any
-"""An instance of `Method.plan`. A method's functions only ever get their own type of plan, and may say so in their signatures."""
+"""An instance of `Method.plan`. A method's functions only ever get their own type of plan, and may say so in their
+signatures.
+"""
 PersonalisationKind = Literal["none", "held", "derived"]
-"""Whether each slot ends with a model of its own (Machine.personalised_model). held: its task has it; derived: its task makes it of the job's result."""
+"""Whether each slot ends with a personalised model (`Machine.personalised_model`).
+
+With `held`, its task already has the model. With `derived`, its task computes it from the job's result.
+"""
 
 
 class PrimaryMetric(Struct, frozen=True):
-    """A number of the rounds that people follow in status, watch, top, plot, the exporter and the demo."""
+    """A metric of each round that users follow in status, watch, top, plot, the exporter and the demo."""
 
     name: str
-    """Key in the numbers of a RoundRecord and of the result."""
+    """Its key in the metrics of a RoundRecord and of the result."""
     title: str
     """Title for a person, e.g. 'accuracy on held-out data'."""
     unit: str = ""
-    """Base unit (s, J, B); '' for a ratio or a plain number."""
+    """The base unit (s, J or B). It is empty for a ratio or a plain number."""
     better: Literal["more", "less"] = "more"
     most: float | None = None
-    """The largest value that is possible; None: no limit."""
+    """The largest possible value, or None if there is no limit."""
     metric: str = ""
-    """A gauge of `fog_common.telemetry.metrics`, by job, that has the number too; '' = `fog_job_headline` alone has it."""
+    """A per-job gauge of `fog_common.telemetry.metrics` that exports the value besides `fog_job_headline`, if any."""
 
 
 ACCURACY: Final = PrimaryMetric("accuracy", "accuracy on held-out data", most=1.0, metric="fog_job_accuracy")
@@ -75,53 +85,71 @@ ANOMALY_SCORE: Final = PrimaryMetric(MEAN_SCORE, "mean anomaly score on held-out
 ANOMALY_THRESHOLD: Final = PrimaryMetric(THRESHOLD, "score above which an example is an anomaly", better="less")
 LOSS: Final = PrimaryMetric("loss", "training loss", better="less", metric="fog_job_loss")
 EVALUATION_METRICS: Final = PrimaryMetric("rating", "metrics of the job's loss on held-out data")
-"""Stands in `Method.headline` for the numbers of METRICS_BY_LOSS; see `Method.headline_of`."""
+"""A placeholder in `Method.headline`, which `Method.headline_of` replaces with the job's evaluation metrics."""
 METRICS_BY_LOSS: Final[dict[str, tuple[PrimaryMetric, ...]]] = {
     "cross_entropy": (ACCURACY,),
     "mse": (RMSE, R2),
     "reconstruction": (ANOMALY_SCORE, ANOMALY_THRESHOLD),
 }
-"""The job's key `loss` -> the metrics that a rating gives with it, the most important first."""
+"""The metrics that an evaluation gives for each value of the job's key `loss`, the most important first."""
 HELD_OUT_LOSS: Final = PrimaryMetric(EVALUATION_LOSS, "evaluation loss", better="less")
 
 
 class Role(Struct, frozen=True):
-    """One part of a method."""
+    """One part of a method, such as `server` or `trainer`: its state machine, and where and how its tasks run."""
 
     name: str
     machine: type[Machine]
     bound: Literal["slot", "free", "tree"]
-    """slot: one task on every roster slot's node; free: `count` tasks, each where placement puts it; tree: one task per inner node of the
-    job's tree."""
+    """How its tasks are placed. `slot` has one task on the node of each slot, `free` has `count` tasks wherever
+    placement puts them, and `tree` has one task on each inner node of the job's tree.
+    """
     count: int | Callable[[JobFile, AnyPlan], int] = 1
-    """free: number of tasks, from the job and its plan. A single task has the role's name as id, several have name-0, name-1 …"""
+    """The number of tasks of a free role, or a function of the job and plan that gives it. A single task has the role's
+    name as its id, and several have name-0, name-1 and so on.
+    """
     talks_to: tuple[str, ...] = ()
-    """Roles to which the role's tasks send; a host refuses what another role says. A task is told of these roles, and of those that send to it."""
+    """The roles to which its tasks may send; a host refuses messages from any other role. A task is given the peers of
+    these roles, and of the roles that send to it.
+    """
     clustered: bool = False
-    """Of the tasks of clustered roles, a task talks only to its parent, its siblings and its children, and need not be told of others."""
+    """Whether, among the tasks of clustered roles, a task needs to know only its parent, siblings and children."""
     casts_to: tuple[str, ...] = ()
-    """Those of them that hear its casts, published once for all. A cast to any other role goes to each of its tasks alone."""
+    """The roles of `talks_to` that receive its broadcasts as one publication. A broadcast to any other role is sent to
+    each task separately.
+    """
     stateful: bool = False
-    """Saves of its tasks are copied to one other node, so that a task whose node is lost goes on elsewhere."""
+    """Whether its checkpoints are replicated to one other node, so that a task can resume if its node is lost."""
     copies: float = 0.0
-    """Values that a task holds at once, in sizes of the whole model, for a method without `demands`; 0: its memory is unknown."""
+    """The memory of a task in copies of the full model, for a method without `demands`. 0 means unknown."""
     insight: bool = False
-    """free, tree: its tasks get samples, activations or labels of other nodes: only nodes with the right `see_samples` run them and keep their Saves."""
+    """Whether the tasks of a free or tree role receive samples, activations or labels of other nodes. If so, only nodes
+    with the right `see_samples` may run them or hold their checkpoints.
+    """
     heritable: bool = False
-    """slot: a node that leaves may hand its task with its Save to a peer of its site, if the job lets samples leave their nodes.
-    Without a data set, and with `stateful`, the task moves to any node that `nodes.select` admits when its own drains or is gone for long."""
+    """Whether a node that leaves may hand its slot's task and checkpoint to a peer at its site, if the job lets samples
+    leave their nodes. In a job without a data set, a `stateful` task moves to any node that `nodes.select` admits when
+    its own node is drained or is gone for long.
+    """
     rates: bool = False
-    """free: its task rates in place of the root (`evaluation.by`). It runs on a node with data, and has no state."""
+    """Whether this free role evaluates in place of the root (`evaluation.by`). Its task runs on a node with data, and
+    has no state.
+    """
     light: bool = False
-    """Its tasks run only ops that need no torch, apart from the root's central evaluation."""
+    """Whether its tasks run only ops that need no torch, apart from the root's central evaluation."""
     trial: str = ""
-    """An op without inputs that a worker with a task of this role runs before it is ready; if it fails, the node refuses the job. '': none."""
+    """The name of an op without inputs that a worker runs as a dry run before it is ready, if any. If the op fails, the
+    node refuses the job.
+    """
     large_copies: Callable[[JobFile, ModelSpec], float] | None = None
-    """In place of `copies` for a large model (fog_learning.core.costs.large_models)."""
+    """Replaces `copies` for a large model (`fog_learning.core.costs.large_models`)."""
 
 
 def evaluation_metrics_of(job: JobFile) -> tuple[PrimaryMetric, ...]:
-    """Return the metrics that the job names, or else those of its loss. Of a Learner whose job names none, those that it may return."""
+    """Return the metrics that the job names, or else the default ones of its loss.
+
+    For a Learner whose job names none, these are the accuracy and the loss, which it may or may not return.
+    """
     primary_metrics = []
     for name, metric in configured_metrics(job).items():
         if name == "loss":
@@ -142,7 +170,7 @@ def evaluation_metrics_of(job: JobFile) -> tuple[PrimaryMetric, ...]:
 
 
 def round_log_of(job: JobFile) -> RoundLog:
-    """The ledger of a root whose job has the sections `train` and `evaluation`."""
+    """Return a new round log for the root of a job that has the sections `train` and `evaluation`."""
     primary_metric = evaluation_metrics_of(job)[0]
     best_metric_name = primary_metric.name if job.evaluation.keep_best else ""
     return RoundLog(
@@ -155,22 +183,25 @@ def round_log_of(job: JobFile) -> RoundLog:
 
 
 class Segments(Struct, frozen=True):
-    """The model is cut into segments, each computed by the tasks of one role."""
+    """How a split-learning method cuts the model into segments, each of which the tasks of one role compute."""
 
     key: str
-    """Key of the `method` section that names the cut, with dots for a key inside another; `auto`: placement chooses."""
+    """The dotted key in the `method` section that names the cut. If its value is `auto`, placement chooses."""
     cut: Callable[[AnyPlan, tuple[str, ...]], tuple[int, ...]]
-    """(plan, names of the model's blocks) -> the first block of each segment after the first. ConfigError for an impossible cut."""
+    """Given the plan and the names of the model's blocks, returns the first block of each segment after the first. It
+    raises ConfigError for an impossible cut.
+    """
     extra_flops: Callable[[JobFile, AnyPlan, ModelSpec, int], tuple[float, float]] = lambda job, plan, spec, slots: (
         0.0,
         0.0,
     )
-    """(job, plan, model, slots) -> FLOPs of one example's forward pass beyond those of the job's model: (of a slot's blocks, in the mean of the
-    slots; of the second segment, which joins their features)."""
+    """Given the job, plan, model and number of slots, returns the FLOPs that the method adds to one example's forward
+    pass: first in a slot's blocks, averaged over the slots, then in the second segment, which joins their features.
+    """
     shapes: Callable[[JobFile, AnyPlan, ModelSpec], Mapping[str, Shape]] = lambda job, plan, spec: (
         spec.parameter_shapes()
     )
-    """(job, plan, model) -> shapes of the parameters of all segments together; none if only placement or the nodes know them."""
+    """Returns the parameter shapes of all segments together, or none if only placement or the nodes know them."""
 
     def is_cut_automatic(self, job: JobFile) -> bool:
         """Whether the job leaves the cut to placement."""
@@ -180,7 +211,7 @@ class Segments(Struct, frozen=True):
         return bool(value == AUTO)
 
     def flops(self, job: JobFile, plan: Struct, spec: ModelSpec, slots: int) -> tuple[float, ...]:
-        """FLOPs of one example's forward pass through each segment; () for a model without a block spec."""
+        """Return the FLOPs of one example's forward pass through each segment, or () if the blocks are unknown."""
         if not spec.blocks:
             return ()
         bounds = (0, *self.cut(plan, spec.block_names), len(spec.blocks))
@@ -200,7 +231,7 @@ class ModelFacts(Struct, frozen=True):
     """All blocks in the order of the forward pass; () unless the method cuts the model."""
 
     def unknown_block_errors(self, key: str, names: Sequence[str]) -> list[str]:
-        """A sentence if a key of the `method` section names blocks that the model does not have."""
+        """Return an error message if `names`, the value of `method.KEY`, has blocks that the model lacks."""
         unknown = sorted(set(names) - set(self.weighted_blocks))
         return (
             [f"method.{key} names {', '.join(unknown)}; model {self.name} has {', '.join(self.weighted_blocks)}"]
@@ -214,7 +245,7 @@ def no_rounds(job: JobFile, plan: Struct) -> int:
 
 
 class Method(Struct, frozen=True):
-    """A learning method: roles, messages, ops, and the answers to every question about it."""
+    """The descriptor of a learning method: its roles, messages and ops, and what it supports."""
 
     name: str
     title: str
@@ -228,81 +259,118 @@ class Method(Struct, frozen=True):
     ops: tuple[Op, ...]
     """Rows of all ops that its machines run."""
     root: str
-    """Role of the task whose Saves free the spools and whose Finish ends the job: a free role with one task, or a slot role."""
+    """The role of the root task, whose Finish ends the job and whose checkpoints let senders delete the messages that
+    they keep on disk. It is a free role with one task, or a slot role.
+    """
     build: Callable[[JobFile, AnyPlan, Peer], Machine]
-    """(job, plan, the task) -> the machine in its initial state, before Started."""
+    """Returns the state machine of a task in its initial state, before the event Started."""
     sections: tuple[Section, ...] = ()
     """Sections of the job file that its machines or ops read; the reader refuses the others."""
     shape: Callable[[JobFile, AnyPlan], tuple[Shape, int] | None] = lambda job, plan: None
-    """Without the section `data`: (job, plan) -> (input shape, outputs) of the model, which the reader writes into `model`; None: the job says them."""
+    """For a method without the section `data`, returns the model's input shape and number of outputs, which validation
+    writes into `model`. If it returns None, the job must state them.
+    """
     slots: Callable[[JobFile, AnyPlan], int | None] = lambda job, plan: None
-    """(job, plan) -> the exact number of slots, which the reader writes into `nodes.count`; None: as the section `nodes` says."""
+    """Returns the exact number of slots, which validation writes into `nodes.count`, or None to leave it to the job."""
     rows: tuple[Literal["arrive", "shared", "public"], ...] = ()
-    """Keys of the section `data` by which rows move or are public, as far as it heeds them; the reader refuses the others."""
+    """The keys of `data` that move rows or make them public and that the method supports. The others are refused."""
     headline: tuple[PrimaryMetric, ...] = ()
-    """Numbers by which its rounds are judged, the most important first; RATING for the metrics of the job's loss."""
+    """The primary metrics of its rounds, the most important first. EVALUATION_METRICS stands for those of the job."""
     pairs: str = ""
-    """Title of the heat map of `RoundRecord.pairs`, e.g. 'nodes that are alike'; '': its rounds tell none."""
+    """The title of the heat map of `RoundRecord.pairs`, such as 'nodes that are alike', if its rounds report one."""
     check: Callable[[JobFile, AnyPlan], None] = lambda job, plan: None
     """Raises ConfigError for a job that this method cannot run. Pure, torch-free."""
     preflight: Callable[[ModelFacts, AnyPlan], list[str]] = lambda model, plan: []
-    """(model, plan) -> sentences for a person about a model that this method cannot train. ConfigError counts as one. Pure."""
+    """Returns a sentence for each reason why the method cannot train this model. A ConfigError that it raises counts as
+    one. It has no side effects.
+    """
     shared: Callable[[AnyPlan], Sequence[str]] = lambda plan: ()
-    """plan -> the model's blocks that the job's result has, as `shared_blocks` reads them; () = all."""
+    """Returns the blocks that the job's result has, in the form that `shared_blocks` reads. Empty means all."""
     demands: Callable[[JobFile, AnyPlan, ModelSpec, int, int], tuple[Requirements, ...]] | None = None
-    """(job, plan, model, data tasks, test examples) -> ways to run the job, of which placement chooses. None: tasks are placed by tier and memory."""
+    """Given the job, plan, model, number of data tasks and number of test examples, returns the options among which
+    placement chooses. Without it, tasks are placed by tier and memory.
+    """
     traffic: (
         Callable[[JobFile, AnyPlan, ModelSpec, Sequence[RoundRecord], int | None], TrafficEstimate | None] | None
     ) = None
-    """(job, plan, model, closed rounds, bytes of a stored value or None) -> bytes of these rounds by formula; None if a fact is missing."""
+    """Given the job, plan, model, closed rounds and the size of a stored value (or None), estimates the bytes that
+    these rounds sent. It returns None if a fact is missing.
+    """
     segments: Segments | None = None
-    """None: every task computes the whole model."""
+    """How the model is cut, or None if every task computes the full model."""
     rounds: Callable[[JobFile, AnyPlan], int] = lambda job, plan: job.train.rounds
-    """(job, plan) -> number of rounds of the job."""
+    """Returns the job's number of rounds."""
     gives_model: bool = True
-    """The job's result is a model whose tensors the workers know: one with others is refused. False: it is what the method says."""
+    """Whether the result is a model whose tensors the workers know, so that one with other tensors is refused.
+    Otherwise the method defines what the result is.
+    """
     own: Callable[[AnyPlan], PersonalisationKind] = lambda plan: "none"
-    """plan -> whether the nodes' own models go with the result. The root must be a free role that talks to the one slot role. That role
-    should not be `stateful`, or the copies of its Saves take models to other nodes that are to stay."""
+    """Returns whether the nodes have personalised models that go with the result. The root must then be a free role
+    that talks to the only slot role. That role should not be `stateful`, because the replicas of its checkpoints would
+    take models to other nodes although they are meant to stay.
+    """
     own_to: Literal["result", "nodes"] = "result"
     """Default of the job's `own_models.to`."""
     gives_exports: bool = False
-    """The result's ref EXPORTS is a JSON list of exports of the job's model, and the other refs are their files. The registry checks and takes them."""
+    """Whether the result's entry EXPORTS is a JSON list of exports of the model, and its other entries are their files.
+    The model registry checks and stores them.
+    """
     branches: bool = False
-    """Each slot has blocks of its own: nodes may see examples of different shapes (`data.views`), no node joins with a further slot, and the
-    result takes rows of each source."""
+    """Whether each slot has its own branch of the model. Nodes may then see examples of different shapes
+    (`data.views`), no node can join with a new slot, and the result takes rows from every source.
+    """
     models_differ: bool = False
     """No weights travel between its slots, so that these may have different models (the section `models`)."""
     rates_at_slots: bool = False
-    """There is no common model: with `evaluation.where: central` each task with data rates its own on the test part, and the root needs no rows."""
+    """Whether each slot evaluates its own model because there is no common one. With `evaluation.where: central` it
+    does so on the test set, and the root needs no data.
+    """
     side_heads: bool = False
-    """Its ops train the whole model on one node by `Loss.batch_loss`, so that side heads (`model.exits`) learn with it."""
+    """Its ops train the whole model on one node by `Loss.batch_loss`, so that side heads (`model.exits`) learn with it.
+    """
     summed: str = ""
-    """The op whose output `weights`, made from its input `weights`, is an update of which only the root needs the weighted mean; '': there is none.
-    A simulated cell can add such updates over the air."""
+    """The op, if any, that turns its input `weights` into an update `weights` of which the root needs only the weighted
+    mean. A simulated radio cell can add such updates over the air.
+    """
     lockstep: bool = False
-    """All tasks advance together: if one has lost steps, the root tells all to go back to a label that all have (the command Rewind). They keep
-    their Saves since the one at which the root would begin again."""
+    """Whether all tasks advance together. If one has lost steps, the root rolls all of them back to a checkpoint that
+    they all have (the command RollBack). They keep every checkpoint since the one from which the root would restart.
+    """
     serves: bool = False
-    """Its jobs answer requests with a model of the registry until they are stopped: no rounds, no result, and no task that the others need."""
+    """Its jobs answer requests with a model of the registry until they are stopped: no rounds, no result, and no task
+    that the others need.
+    """
     registered: bool = False
-    """Its jobs work on a model of the registry, whose file their nodes are given. A method that serves need not say so."""
+    """Its jobs work on a model of the registry, whose file their nodes are given. A method that serves need not say so.
+    """
     variant: Callable[[JobFile], Method | None] = lambda job: None
-    """job -> the descriptor that holds in place of this one, with other roles, messages or ops, and the same name and plan; None: this one."""
+    """Returns the descriptor that replaces this one for a job, or None to keep this one. A variant has the same name
+    and plan, but other roles, messages or ops.
+    """
     learners: bool = False
-    """It reaches model and rows only through the ops `init`, `train`, `evaluate` and `evaluate_local`, so a job may bring a `learner`."""
+    """It reaches model and rows only through the ops `init`, `train`, `evaluate` and `evaluate_local`, so a job may
+    bring a `learner`.
+    """
     idle: Callable[[JobFile, AnyPlan], Iterable[IneffectiveKeys]] = lambda job, plan: ()
-    """(job, plan) -> keys that have no effect in this job, which `check` has passed. A file that has one runs with a warning. Pure."""
+    """Returns the keys that have no effect in a job that has passed `check`. A file that sets one runs with a warning.
+    It has no side effects.
+    """
     autoencoders: bool = False
-    """It trains with `loss: reconstruction`: by the ops for whole models, to one model, whose evaluations pass its Ledger."""
+    """Whether it supports `loss: reconstruction`. For that it must train one common model with the ops for full models,
+    and pass the evaluations through its RoundLog.
+    """
     strategies: bool = False
     """Its root makes each model by ops with `Op.strategy`, so a job may bring a `strategy`."""
     refuses: Mapping[str, str] = {}
-    """Name of a feature in `fog_learning.features.table` -> why the method cannot have it, as the rest of a sentence after "method NAME"."""
+    """The features that the method refuses, by their names in `fog_learning.features.table`. Each reason is the rest of
+    a sentence that begins with "method NAME".
+    """
     secure: bool = False
-    """Its trainers mask their updates. A method that supports `privacy.secure_aggregation` has such a variant, as `secure_variant` makes it."""
+    """Its trainers mask their updates. A method that supports `privacy.secure_aggregation` has such a variant, as
+    `secure_variant` makes it.
+    """
     contacts: bool = False
-    """On nodes that move, its machines get the event Nearby."""
+    """Whether its state machines get the event Nearby when they run on mobile nodes."""
 
     @property
     def reads_data(self) -> bool:
@@ -316,11 +384,11 @@ class Method(Struct, frozen=True):
 
     @property
     def asks_link(self) -> bool:
-        """Whether its root heeds `participation.grants`."""
+        """Whether its root asks the radio link which nodes may send (`participation.grants`)."""
         return "participation" in self.sections and any(op.name == GRANT_OP for op in self.ops)
 
     def judged_by(self, *losses: str) -> tuple[PrimaryMetric, ...]:
-        """The headline of jobs with one of these losses; without any: of all jobs."""
+        """Return the primary metrics of jobs with one of these losses, or of all jobs if no loss is given."""
         loss_metrics = [
             metric
             for loss in losses or METRICS_BY_LOSS
@@ -336,7 +404,7 @@ class Method(Struct, frozen=True):
         )
 
     def headline_of(self, job: JobFile) -> tuple[PrimaryMetric, ...]:
-        """Return the headline of one job, with the metrics that it names."""
+        """Return the primary metrics of one job. Under differential privacy, training metrics are left out."""
         primary_metrics: dict[str, PrimaryMetric] = {}
         for declared_metric in self.headline:
             for primary_metric in (
@@ -352,7 +420,10 @@ class Method(Struct, frozen=True):
         )
 
     def light_roles(self, job: JobFile) -> list[str]:
-        """Roles whose tasks need no torch in this job. Of a user's own module they know only what the file of `model.weights` says."""
+        """Return the roles whose tasks need no torch in this job.
+
+        Such a task knows a custom module only from the tensors in the file `model.weights`.
+        """
         if job.learner is not UNSET:  # a Learner runs in a process of its own, whose preflight names what it lacks
             return [role.name for role in self.roles]
         if (is_custom_model(job.model) and not job.model.get("weights")) or needs_torch_to_export(
@@ -363,7 +434,7 @@ class Method(Struct, frozen=True):
         return [role.name for role in self.roles if role.light and not (root_evaluates and role.name == self.root)]
 
     def learner_roles(self, job: JobFile) -> list[str]:
-        """Roles whose tasks run the job's Learner, so that their nodes need its code, packages and data."""
+        """Return the roles whose tasks run the job's Learner, so that their nodes need its code, packages and data."""
         if job.learner is UNSET:
             return []
         return [
@@ -376,9 +447,11 @@ class Method(Struct, frozen=True):
         return next(role for role in self.roles if role.name == name)
 
     def with_inferred_support(self) -> Method:
-        """Return the descriptor whose `learners`, `strategies`, `side_heads`, `autoencoders` and `contacts` follow from its other fields.
+        """Return the descriptor whose `learners`, `strategies`, `side_heads`, `autoencoders` and `contacts` follow from
+        its other fields.
 
-        A built-in method calls this in place of setting them, and names in `refuses` what it cannot have although its ops would allow it.
+        A built-in method calls this in place of setting them, and names in `refuses` what it cannot have although its
+        ops would allow it.
         """
         ops = {op.name for op in self.ops}
         trains_whole_model = self.rates_model and self.gives_model and self.segments is None
@@ -393,7 +466,7 @@ class Method(Struct, frozen=True):
         )
 
     def holding(self, copies: float, *roles: str) -> Method:
-        """The descriptor in which the tasks of these roles hold so many more models."""
+        """Return a descriptor in which the tasks of these roles hold `copies` more copies of the model."""
         return replace(
             self,
             roles=tuple(
@@ -402,7 +475,7 @@ class Method(Struct, frozen=True):
         )
 
     def op(self, name: str) -> Op:
-        """OpError for an op that the method does not name."""
+        """Return the op with this name. Raise OpError if the method does not list it."""
         for op in self.ops:
             if op.name == name:
                 return op

@@ -1,4 +1,4 @@
-"""The arithmetic of `learner.metrics.NAME.formula`. A formula is parsed and walked, never executed. Pure."""
+"""The arithmetic of `learner.metrics.NAME.formula`. A formula is parsed and walked, never executed."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from functools import lru_cache
 from typing import Final
 
 MAX_FORMULA_LENGTH: Final = 1000
-"""Characters of a formula."""
+"""The most characters that a formula may have."""
 MAX_FORMULA_DEPTH: Final = 100
-"""Operations of a formula inside each other."""
+"""The deepest that a formula's operations may be nested."""
 
 _BINARY_OPERATORS: Final[dict[type[ast.operator], Callable[[float, float], float]]] = {
     ast.Add: operator.add,
@@ -34,7 +34,9 @@ def formula_variables(formula: str) -> frozenset[str]:
 
 
 def evaluate_formula(formula: str, values: Mapping[str, float]) -> float | None:
-    """Return the value of a valid formula; None if a name has no value, or the result is undefined, as after a division by zero."""
+    """Return the value of a valid formula; None if a name has no value, or the result is undefined, as after a division
+    by zero.
+    """
     tree = _parse(formula)
     try:
         result = _evaluate_node(tree, values)

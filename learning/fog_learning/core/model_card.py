@@ -1,7 +1,12 @@
-"""The model that the card of a result describes, checked against its tensors. Torch-free.
+"""Writes and reads model cards, and checks them against the stored tensors, without importing torch.
 
-A result of format version 1 is bare weights, one of version 2 has a card in its metadata, and later ones also name their version there.
-A card may come from anybody. `path` names the result in errors; weights are tensors or arrays by name.
+A job's result is a safetensors file, and its model card describes the architecture, the inputs and their scaling. A
+result of format version 1 holds bare weights. From version 2 on the card is in the file's metadata, and later versions
+also record their version number there.
+
+A card may come from anybody, so it is not trusted. Throughout this module, `path` only names the result in errors, and
+`weights` maps names to tensors or arrays. A block is a named part of a model, and the zoo is the set of built-in
+models. A source is one of several nodes that each supply different features of the same examples.
 """
 
 from __future__ import annotations
@@ -41,7 +46,7 @@ from fog_learning.models.spec import ModelSpec
 
 
 def shared_layout(job: JobFile, tensors: Mapping[str, tuple[str, Iterable[int]]]) -> str:
-    """Layout of the blocks that the job's result has. tensors: name -> (type, shape) of the whole model."""
+    """Return the layout of the blocks in the job's result. `tensors` gives the full model's (dtype, shape) by name."""
     method, plan = plan_of(job)
     shared_block_names = shared_blocks(method.shared(plan), tensors)
     return layout(
@@ -57,7 +62,11 @@ MODELS_ON_NODES_HINT: Final = (
 )
 PERSONALISED_MODEL_HINT: Final = f"take JOB.nodes/NODE.safetensors of `fogctl job result` (--node NODE); {MODELS_ON_NODES_HINT}; `fogctl model push` puts one into the registry"
 MAX_FLOAT32_OFFSET: Final = 32.0
-"""In deviations. Here float32 rounds a raw value by up to 2e-6 deviations, which a model may amplify 50 times before its answer is off by 1e-4."""
+"""The largest distance of raw inputs from 0, in standard deviations, for which float32 is precise enough.
+
+At this distance float32 rounds a raw value by up to 2e-6 deviations, which a model may amplify 50 times before its
+answer is off by 1e-4.
+"""
 
 
 def job_card(
@@ -68,9 +77,15 @@ def job_card(
     classes: tuple[str, ...] = (),
     base_digest: str = "",
 ) -> ModelCard:
-    """The card of a job's model as far as each of its nodes knows it. inputs: of the job's data set; without one the model takes values as they are.
+    """Build the card of a job's model from the facts that every node of the job knows.
 
-    classes: their names, for a job of format version 1, which has no inputs. base_digest: of the frozen weights of a Learner.
+    Args:
+        name: The job's name.
+        job: The job.
+        outputs: The number of the model's outputs, if it is known.
+        inputs: The inputs of the job's data set. The model of a job without a data set takes values unscaled.
+        classes: The class names of a job of format version 1, which has no `inputs`.
+        base_digest: The digest of a Learner's frozen weights.
     """
     if job.learner is not msgspec.UNSET:
         section = msgspec.json.decode(msgspec.json.encode(job.learner))
@@ -119,7 +134,9 @@ def short_digest(base: str) -> str:
 
 
 def check_base_digest(path: str, card: ModelCard, base: str) -> None:
-    """Raise ConfigError unless a Learner whose `base_digest` gives `base` has the frozen weights with which a result was trained."""
+    """Raise ConfigError unless a Learner whose `base_digest` gives `base` has the frozen weights with which a result
+    was trained.
+    """
     if card.base_digest and card.base_digest != short_digest(base):
         raise ConfigError(
             f"{path} was trained on the frozen base {card.base_digest}, but the Learner has {short_digest(base) or 'none'} here; "
@@ -134,7 +151,13 @@ def pack_personalised_model(
     personalised_weights: tensors.Buffer,
     shared_weights: tensors.Buffer | None,
 ) -> bytes:
-    """The file of a node's whole model, with that node's scale. card: of the job; model: the node's section. WireError without tensors."""
+    """Return the file of one node's full model: its personalised weights over the shared ones, with its input scale.
+
+    `card` is the job's card, and `model` is the `model` section that this node uses.
+
+    Raises:
+        WireError: The weights are not encoded tensors.
+    """
     scale, card = (
         card.scales.get(node),
         replace(card, model=with_encoded_input_shape(model, card.inputs), owner=node, scales={}),
@@ -150,7 +173,7 @@ def result_metadata(card: ModelCard) -> dict[str, str]:
 
 
 def personalised_model_path(result: Path, node: str) -> Path:
-    """The file of a node's own model beside JOB.safetensors."""
+    """Return the path of a node's personalised model, in a folder beside the result JOB.safetensors."""
     return result.with_suffix(".nodes") / f"{node}.safetensors"
 
 
@@ -163,11 +186,11 @@ def check_format_version(path: str, metadata: Mapping[str, str]) -> None:
 
 
 def stored_card(path: str, content: tensors.Buffer, card: ModelCard | None = None) -> ModelCard | None:
-    """Read the card in a result; return None for bare weights. card: replaces that of the file.
+    """Return the card in a result, or None for bare weights. If `card` is given, it replaces that of the file.
 
     Raises:
         FormatError: The result has an unknown format version.
-        ConfigError: The bytes are not a whole result.
+        ConfigError: The bytes are not a complete result.
     """
     try:
         metadata = tensors.metadata(content)
@@ -187,7 +210,11 @@ def stored_card(path: str, content: tensors.Buffer, card: ModelCard | None = Non
 
 
 def read_card(path: str, content: tensors.Buffer, card: ModelCard | None = None) -> tuple[ModelCard, Inputs]:
-    """The card of a result, and its inputs. Arguments and errors as of `stored_card`; ConfigError also if either was never stored."""
+    """Return the card of a result and its inputs. For bare weights, infer the card from the tensors' shapes.
+
+    The arguments and errors are those of `stored_card`. It also raises ConfigError if the model or its inputs were
+    never stored.
+    """
     card = stored_card(path, content, card) or model_card_v1.infer_card_from_shapes("", tensor_shapes(content))
     if card is None:
         raise missing_model_error(path)
@@ -202,7 +229,7 @@ def tensor_shapes(content: tensors.Buffer) -> dict[str, Shape]:
 
 
 def missing_model_error(path: str) -> ConfigError:
-    """Make the error for bare weights that are no whole model of the zoo."""
+    """Return the error for bare weights that do not make up a built-in model."""
     return ConfigError(
         f"{path} does not describe its model, and its tensors are not all those of a built-in one. If it is a result of format version 1, give "
         "the job's model section to `fogctl predict` or `fogctl model push`, as in --model '{import: \"our_models:Net\"}' (in Python model={…})"
@@ -229,7 +256,10 @@ def missing_scale_error(path: str, card: ModelCard) -> ConfigError:
 
 
 def served_model(card: ModelCard, inputs: Inputs) -> tuple[ModelSpec, Inputs]:
-    """The model of a result, and its inputs. A pretrained one includes its base, even if the job has trained on features."""
+    """Return the model that a result describes, and its inputs.
+
+    A pretrained model includes its frozen base, even if the job trained only on the base's features.
+    """
     spec = resolve_model(card.model, inputs.shape, card.outputs)
     if (section := pretrained_of(card.model)) is None:
         partial_view = inputs.image and inputs.image.shape != inputs.shape  # it has some of the channels only
@@ -245,20 +275,21 @@ def served_model(card: ModelCard, inputs: Inputs) -> tuple[ModelSpec, Inputs]:
 
 
 def needs_float64(scale: Inputs | Scale) -> bool:
-    """Whether raw rows of this scale lie too far from 0 for float32."""
+    """Whether raw rows with this scale lie too far from 0 to be given as float32."""
     columns = islice(zip(cycle(scale.shift), cycle(scale.divide)), max(len(scale.shift), len(scale.divide)))
     return any(abs(shift) / MAX_FLOAT32_OFFSET > abs(divisor) for shift, divisor in columns)
 
 
 def without_vocabulary(card: ModelCard) -> ModelCard:
-    """The card as it may travel unsealed."""
+    """Return the card without the words of its categorical columns, so that it may be sent unencrypted."""
     return replace(card, inputs=card.inputs and with_vocabulary(card.inputs, None))
 
 
 def card_for_exporter(card: ModelCard, node: str) -> ModelCard:
-    """The card as a node that exports the model gets it: one made-up scale, which needs the same type of input, stands for those of the others.
+    """Return the card for the node that exports the model, without the input scales of other nodes.
 
-    A model over several sources keeps all scales, since they are a part of its graph. The words are left out, since a job file is not sealed.
+    One placeholder scale, which needs the same input dtype, stands in for theirs. A model over several sources keeps
+    all scales, because they are part of its graph. The vocabulary is left out, because a job file is not encrypted.
     """
     card = without_vocabulary(card)
     if card.sources or not card.scales:
@@ -272,14 +303,18 @@ def card_for_exporter(card: ModelCard, node: str) -> ModelCard:
 
 
 def class_names(card: ModelCard, inputs: Inputs) -> tuple[str, ...]:
-    """Names of the classes, in the order of the outputs; () for a regression."""
+    """Return the names of the classes in the order of the outputs. A regression has none."""
     return inputs.classes or tuple(
         str(class_index) for class_index in range(card.outputs or 0 if card.loss == "cross_entropy" else 0)
     )
 
 
 def anomaly_threshold(path: str, card: ModelCard, spec: ModelSpec) -> float | None:
-    """The score above which an example is an anomaly; None for other models than autoencoders. ConfigError if the job has found none."""
+    """Return the score above which an example is an anomaly, or None if the model does not detect anomalies.
+
+    Raises:
+        ConfigError: The job found no threshold, or the model is not an autoencoder.
+    """
     if card.loss != "reconstruction":
         return None
     if spec.name != "autoencoder":
@@ -298,9 +333,14 @@ def joint_spec(
     weights: Mapping[str, Any],
     outline: OutlineFunction | None = None,
 ) -> JointSpec:
-    """The model over several sources. Blocks whose tensors have their usual names are shared. ConfigError unless the weights fit.
+    """Return the spec of a model with one branch for each source, followed by blocks that the sources share.
 
-    A custom module needs `outline`, and the caller checks its weights.
+    The shared blocks are recognised by their tensors, which keep their ordinary names. A custom module needs `outline`,
+    a function that finds its blocks, and the caller must then check the weights.
+
+    Raises:
+        ConfigError: The weights do not fit the model.
+        Refused: The model is a custom module, and `outline` is missing.
     """
     model = {key: value for key, value in card.model.items() if key != "input_shape"}
     default_source = next((name for name, source in card.sources.items() if not (source.data or source.model)), "")
@@ -349,7 +389,7 @@ def check_no_missing_blocks(path: str, card: ModelCard, spec: ModelSpec, weights
 
 
 def check_shapes(path: str, spec: ModelSpec, shapes: Mapping[str, Shape], weights: Mapping[str, Any]) -> None:
-    """ConfigError unless the file has exactly the tensors of its model."""
+    """Raise ConfigError unless the file has exactly the tensors of its model."""
     if missing_blocks := sorted({name.split(".")[0] for name in shapes.keys() - weights.keys()}):
         raise ConfigError(
             f"{path} lacks blocks of model {spec.name}: {', '.join(missing_blocks)}; each node has its own; {PERSONALISED_MODEL_HINT}"
@@ -364,7 +404,10 @@ def check_shapes(path: str, spec: ModelSpec, shapes: Mapping[str, Shape], weight
 
 
 def source_inputs(path: str, card: ModelCard, inputs: Inputs, node: str) -> dict[str, Inputs]:
-    """By name: inputs of each source of a model over several. node: whose scale they have; '': each that of its own node."""
+    """Return the inputs of each source, by name, for a model over several sources.
+
+    All sources use the scale of `node`. If `node` is empty, each uses the scale of its own node.
+    """
     inputs_by_source = {}
     for name, source in card.sources.items():
         if (dataset_inputs := inputs.for_dataset(source.data)) is None:
@@ -380,7 +423,11 @@ def source_inputs(path: str, card: ModelCard, inputs: Inputs, node: str) -> dict
 
 
 def node_inputs(path: str, card: ModelCard, inputs: Inputs, node: str) -> Inputs:
-    """With the scale of that node, if each had its own. ConfigError for a node without one, and for a scale that does not fit the rows."""
+    """Return the inputs with this node's scale, if the job scaled each node's data separately.
+
+    Raises:
+        ConfigError: The node has no scale, or the scale does not fit the rows.
+    """
     if card.scale == "per_node":
         if node not in card.scales:
             known_nodes = ", ".join(card.scales) or "none"

@@ -1,4 +1,8 @@
-"""Cards for results of format version 1, which stored bare weights and no description of their inputs. Torch-free."""
+"""Reconstructs model cards for results of format version 1, without importing torch.
+
+A model card describes a stored model and its inputs. Version 1 stored only the weights, so the description has to be
+inferred from the shapes of the tensors and the name of the data set.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,9 @@ from fog_learning.models.layers import Shape
 
 
 def job_card(job: str, model: dict[str, Any], outputs: int | None, data: Version1Data) -> ModelCard:
-    """Describe the model of a job that stored no inputs. The card has inputs only if they follow from the name of its data set."""
+    """Describe the model of a job that stored no inputs. The card has inputs only if they follow from the name of its
+    data set.
+    """
     card = ModelCard(job=job, model=model, outputs=outputs, version1=data)
     inputs, dataset = default_inputs(data.name), find_known_dataset(data.name)
     if inputs is None or dataset is None or tuple(model.get("input_shape") or inputs.shape) != inputs.shape:
@@ -32,7 +38,7 @@ def default_inputs(data: str) -> Inputs | None:
 
 
 def infer_card_from_shapes(job: str, shapes: Mapping[str, Shape]) -> ModelCard | None:
-    """Recognise a model of the zoo of version 1 by the names and shapes of its tensors; return None for other weights."""
+    """Recognise a built-in model of version 1 by the names and shapes of its tensors. Return None for any other."""
     block_shapes = {
         name.partition(".")[0]: shape
         for name, shape in shapes.items()

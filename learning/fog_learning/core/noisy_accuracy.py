@@ -1,7 +1,7 @@
-"""The part of an evaluation under differential privacy (ADR 76), and the accuracy and error bar that follow from it. Pure.
+"""Federated evaluation under differential privacy: a node's noisy result, and the accuracy and error bar (ADR 76).
 
-A node releases one noisy number: the count of its right answers, which moves by at most 1 if a held-out row is removed or replaced. The part holds two
-means over `examples`, so that it is pooled like any other in `evaluation_sums`.
+A node releases one noisy number, the count of its correct answers, which changes by at most 1 if a held-out row is
+removed or replaced. Its partial result holds two means over `examples`, so `evaluation_sums` pools it like any other.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from fog_common.privacy.error_bar import ERROR_BAR
 from fog_common.runtime.machine import Metrics
 
 ACCURACY: Final = "noisy/accuracy"
-"""It may lie outside 0 to 1, because clamping it on each node would bias the mean of the nodes."""
+"""The key of the noisy accuracy. It may lie outside 0 to 1, because clamping it on each node would bias the mean."""
 VARIANCE: Final = "noisy/variance"
-"""Of the noise in the count of right answers, divided by the examples."""
+"""The key of the variance of the noise in the count of correct answers, divided by the number of examples."""
 Z_95: Final = 1.959964
 MAX_DEVIATIONS: Final = 10.0
-"""No draw of the noise is this large."""
+"""A bound, in standard deviations, that no draw of the noise reaches in practice."""
 MAX_VARIANCE: Final = 1e18
 
 
 def noisy_partial_result(correct: int, examples: int, sigma: float, noise: float) -> Metrics:
-    """Return what may leave a node. noise: a secret draw from the standard normal distribution."""
-    count = correct + round(sigma * noise)  # whole numbers, so that the last bits of a float tell nothing
+    """Return the result that may leave a node. `noise` is a secret draw from the standard normal distribution."""
+    count = correct + round(sigma * noise)  # an integer, so that a float's last bits reveal nothing
     variance = sigma**2 + 1 / 12  # the rounding adds a little
     return {"examples": float(examples), ACCURACY: count / examples, VARIANCE: variance / examples}
 
@@ -34,7 +34,7 @@ def is_noisy(partial_result: Metrics) -> bool:
 
 
 def is_valid_noisy_result(partial_result: Metrics) -> bool:
-    """Return whether another node's noisy part can be a true one."""
+    """Whether another node's noisy result is well formed and within the range that the noise allows."""
     if partial_result.keys() != {"examples", ACCURACY, VARIANCE} or not (
         1 <= partial_result["examples"] <= 2**32 and 0 < partial_result[VARIANCE] <= MAX_VARIANCE
     ):
@@ -44,7 +44,7 @@ def is_valid_noisy_result(partial_result: Metrics) -> bool:
 
 
 def noisy_metrics(partial_result: Metrics) -> Metrics:
-    """Return the accuracy and its error bar for the record of a round. part: a credible one."""
+    """Return the accuracy and its 95 % error bar for a round's record. The result must be a valid one."""
     return {
         "accuracy": min(1.0, max(0.0, partial_result[ACCURACY])),
         ERROR_BAR: min(1.0, Z_95 * _standard_deviation(partial_result)),

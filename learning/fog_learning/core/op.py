@@ -1,6 +1,7 @@
-"""The row of an op: everything that the system knows of an op before it runs. Importing a row imports no torch.
+"""`Op`, which describes a named tensor computation such as `train`, and helpers that estimate its cost.
 
-A row names its function; the simulator and placement read its FLOPs, the worker its training steps, the metrics its family.
+An Op names its function as a string, so importing it does not import torch. The simulator and placement read its FLOPs,
+the worker reads its training steps, and telemetry reads its family.
 """
 
 from __future__ import annotations
@@ -16,24 +17,26 @@ from fog_common.compat.deprecation import keep_old_names
 from fog_common.wire.data.consent import Statistic
 
 Arguments = Mapping[str, float | int | str]
-"""Numbers and names that a machine gives to a Run."""
+"""The params that a state machine passes to an op in RunOp."""
 
 Engine = Literal["plain", "torch", "onnx", "exports"]
-"""The library that computes an op, by the name of its backend. plain: numpy alone."""
+"""The library that computes an op, by the name of its backend. `plain` is numpy alone."""
 
 CONSUME_PARAM: Final = "consume"
-"""Number of a Run whose input `weights` is a blob that the task needs no more. The op may empty that value, to free its memory early."""
+"""The param that says that the task no longer needs the input `weights`, so the op may empty it to free memory."""
 FINAL_PARAM: Final = "final"
-"""Number of a Run that evaluates the job's result on a node's rows. Under differential privacy, a part of the budget is kept for it."""
+"""The param that marks the evaluation of the job's result on a node's rows. Differential privacy reserves a part of the
+budget for it.
+"""
 WEIGHT_PASS_FLOPS: Final = 8.0
-"""Per parameter, for an op that passes the weights through memory once."""
+"""The FLOPs per parameter of an op that passes the weights through memory once."""
 
 
 SORT_FLOPS: Final = 48.0
-"""Per value of an update that is sorted among the others: it takes six times as long as adding."""
+"""The FLOPs per value of sorting an update among the others, which takes six times as long as adding it."""
 
 CODEC_FLOPS: Final = 80.0
-"""Per parameter, for an op that codes a model's change and decodes it again."""
+"""The FLOPs per parameter of an op that compresses a change of the model and decompresses it again."""
 
 
 class Workload(Struct, frozen=True):
@@ -45,12 +48,13 @@ class Workload(Struct, frozen=True):
     batch_size: int
     test_examples: int
     slots: int = 1
-    """Data slots of the job's roster."""
+    """The number of slots, which are the nodes' shares of the job's data."""
     segments: tuple[float, ...] = ()
-    """FLOPs of one example's forward pass through each segment of a cut model, from the input up; () for a whole model."""
+    """FLOPs of one example's forward pass through each segment of a cut model, from the input up; () for a whole model.
+    """
 
     def segment(self, index: int) -> float:
-        """FLOPs of one batch through a segment; 0.0 for a segment that the model does not have."""
+        """Return the FLOPs of one batch through a segment, or 0 if the model has no such segment."""
         return self.segments[index] * self.batch_size if index < len(self.segments) else 0.0
 
     @property
@@ -60,7 +64,7 @@ class Workload(Struct, frozen=True):
 
 
 def weight_pass_flops(workload: Workload, params: Arguments) -> float:
-    """FLOPs of an op that touches every weight once."""
+    """Return the FLOPs of an op that touches every weight once."""
     return WEIGHT_PASS_FLOPS * workload.parameters
 
 
@@ -73,12 +77,12 @@ def adaptation_flops(workload: Workload, params: Arguments) -> float:
 
 
 def robust_rule_flops(parameters: int, updates: float, rule: str) -> float:
-    """FLOPs of comparing so many models value by value, and with krum each with every other."""
+    """Return the FLOPs of comparing `updates` models value by value, and for Krum also pair by pair."""
     return parameters * updates * (SORT_FLOPS + (2.0 * updates if "krum" in rule else 0.0))
 
 
 def row_fraction(params: Arguments) -> float:
-    """Fraction of a step's rows that an op takes, by the number `row_fraction`; 1 without it."""
+    """Return the fraction of a step's rows that an op takes, which is the param `share` or else 1."""
     return float(params.get("share", 1))
 
 
@@ -87,12 +91,12 @@ def no_step(params: Arguments) -> float:
 
 
 def one_step(params: Arguments) -> float:
-    """An op of a cut model is a part of one training step."""
+    """Count one training step, as for an op of a split model, which does a part of one step."""
     return 1.0
 
 
 def steps_from_params(params: Arguments) -> float:
-    """Training steps by the number `steps`; 1 without it."""
+    """Return the number of training steps, which is the param `steps` or else 1."""
     return float(params.get("steps", 1))
 
 
@@ -100,44 +104,53 @@ _import_cached = cache(import_module)
 
 
 def resolve_function(name: str) -> Any:
-    """The function that a row names as 'package.module:function'; its module is imported now."""
+    """Import and return the function that is named as 'package.module:function'."""
     module, _, function = name.partition(":")
     return getattr(_import_cached(module), function)
 
 
 class Op(Struct, frozen=True, kw_only=True):
-    """One op."""
+    """Everything that the system knows about an op before it runs."""
 
     name: str
     function: str
-    """'package.module:function' with the signature (backend, task, inputs, numbers) -> (outputs, numbers)."""
+    """Its function as 'package.module:function', which maps (backend, task, inputs, params) to (outputs, metrics)."""
     family: str
-    """Label `op` of the metrics."""
+    """The value of the label `op` in telemetry."""
     engine: Engine = "torch"
-    """plain: the function takes an ArrayBackend and Arrays, in any worker; torch: a TensorBackend and Weights; onnx: a SessionBackend;
-    exports: an ExportBackend."""
+    """Decides what the function receives. `plain` gives it an ArrayBackend and Arrays, in any worker. `torch` gives it
+    a TensorBackend and Weights, `onnx` a SessionBackend, and `exports` an ExportBackend.
+    """
     flops: Callable[[Workload, Arguments], float] = weight_pass_flops
     """FLOPs of one run."""
     steps: Callable[[Arguments], float] = no_step
     """Training steps of one run; 0 for an op that does not train."""
     trial: str = ""
-    """'package.module:function' with the signature (backend, slot) -> None, which tries the op before a job starts on a node with data, on a
-    copy of the backend whose batches have two rows; '' for none."""
+    """The function for a dry run, if any, as 'package.module:function' with the signature (backend, slot) -> None. A
+    node with data calls it before the job starts, on a copy of the backend whose batches have two rows.
+    """
     rows: bool = False
-    """It decides where rows go. Its input `may_move` is a function (slot of the owner, slot of the receiver) -> whether all consent."""
+    """Whether the op decides where training rows go. It then gets the input `may_move`, a function that takes the
+    owner's slot and the receiver's slot and returns whether everyone consents.
+    """
     files: bool = False
-    """Its input `files` is the node's FileStore."""
+    """Whether it gets the node's FileStore as the input `files`."""
     log: bool = False
-    """Its input `log` is the TaskLog of its task on this node. It must not run aside."""
+    """Whether it gets its task's TaskLog as the input `log`. It must then not run beside other ops (`aside`)."""
     tells: Statistic | None = None
-    """What its numbers are; on a node that withholds this, the machine gets none of them."""
+    """The kind of statistic that its metrics reveal, where "rating" means evaluation results. If the node's policy
+    withholds that kind, the state machine gets none of them.
+    """
     result: str = ""
-    """'package.module:function' with the signature (backend) -> name -> shape, of the tensors of the job's result, if this op makes it and they are
-    not those of the model; '' for all others."""
+    """Set if the op makes the job's result, and its tensors are not the model's. It names a function, as
+    'package.module:function', that takes the backend and returns the shapes of those tensors by name.
+    """
     strategy: bool = False
-    """In a job with the section `strategy`, its input `strategy` is the user's Strategy. Only the root may run it then, and not aside."""
+    """Whether it gets the user's Strategy as the input `strategy`, if the job has one. Only the root may then run it,
+    and not beside other ops (`aside`).
+    """
     secrets: bool = False
-    """Its input `secrets` is the node's NodeSecrets."""
+    """Whether it gets the node's NodeSecrets as the input `secrets`."""
 
 
 keep_old_names(__name__)

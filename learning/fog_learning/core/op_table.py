@@ -1,7 +1,11 @@
-"""The ops that methods share, one row each. Importing the table imports no torch; backends run ops (fog_learning.core.backend).
+"""The table of the ops that methods share. An op is a named tensor computation, such as `train` or `evaluate`.
 
-An op leaves its inputs unchanged, unless the docstring of its function says `in place`; a graph serves one backward. The refs and
-numbers that go in and out stand in the tables of the modules that run the ops. A method that brings ops of its own names their rows in its descriptor (`Method.ops`); they need no entry here.
+The table only describes the ops, so importing it does not import torch. Backends run them
+(`fog_learning.core.backend`), and the module that implements an op documents its inputs and outputs. An op leaves its
+inputs unchanged unless the docstring of its function says `in place`, and an autograd graph can be used for only one
+backward pass.
+
+A method lists its custom ops in `Method.ops`; they need no entry here. `Op` explains the fields of an entry.
 """
 
 from __future__ import annotations
@@ -21,7 +25,10 @@ from fog_learning.core.op import (
 
 
 def op_from_function(function: str, family: str, dry_run: str = "", **op_fields: Any) -> Op:
-    """The op that is named after its function, 'MODULE:NAME' in this package. trial: a function of the same module."""
+    """Return an Op that is named after its function, which is given as 'MODULE:NAME' within this package.
+
+    `dry_run` names a function of the same module that tries the op before a job starts (`Op.trial`).
+    """
     module, _, name = f"fog_learning.{function}".partition(":")
     return Op(
         name=name, function=f"{module}:{name}", family=family, trial=dry_run and f"{module}:{dry_run}", **op_fields
@@ -137,8 +144,9 @@ OPS: Final[Mapping[str, Op]] = {op.name: op for op in _SHARED_OPS}
 
 
 def ops_named(*names: str) -> tuple[Op, ...]:
-    """The rows of these ops, for a descriptor. KeyError for an unknown name."""
+    """Return the shared ops with these names, for `Method.ops`. Raise KeyError for an unknown name."""
     return tuple(OPS[name] for name in names)
 
 
 GRANT_OP: Final = "grant"
+"""The op by which a root asks its radio link which nodes may send in a round (`participation.grants`)."""

@@ -1,8 +1,9 @@
 """The learning methods that this process may load, and the method and plan that a job's section `method` names.
 
-The methods in `methods/` and `research/` (one folder each) are always allowed. Others come with installed packages: an entry point of the group
-`foglearn.methods`, whose name is the method's and whose object is its descriptor, and the method's name in the configuration of the
-process (`methods: [NAME, ...]` of agent, coordinator and fogctl). A job only names a method; it never brings code along.
+The methods in `methods/` and `research/` (one folder each) are always allowed. Others come with installed packages: an
+entry point of the group `foglearn.methods`, whose name is the method's and whose object is its descriptor, and the
+method's name in the configuration of the process (`methods: [NAME, ...]` of agent, coordinator and fogctl). A job only
+names a method; it never brings code along.
 """
 
 from __future__ import annotations
@@ -29,21 +30,25 @@ BUILT_IN_METHODS: Final = {
     for folder in ("methods", "research")
     for file in (Path(__file__).parents[1] / folder).glob("*/method.py")
 }
-"""The name of each method of this package -> its descriptor."""
+"""The import path of each built-in method's descriptor, by the method's name."""
 ENTRY_POINT_GROUP: Final = "foglearn.methods"
 JOB_GAUGES: Final = {"", *(metric.name for metric in METRICS if metric.labels == ("job",))}
-"""Metrics that a headline number may have; '' = `fog_job_headline` alone."""
+"""The gauges that a PrimaryMetric may name. The empty name means that only `fog_job_headline` exports it."""
 
 
 class MethodRegistry(Mapping[str, Method]):
-    """Name -> descriptor, for the methods that the process may load. A descriptor is imported when it is asked for."""
+    """The descriptors of the methods that this process may load, by name. Each is imported on first use."""
 
     def __init__(self, built_in_names: Iterable[str]) -> None:
         self._targets = {name: BUILT_IN_METHODS[name] for name in sorted(built_in_names)}
         self._loaded: dict[str, Method] = {}
 
     def allow(self, names: Iterable[str]) -> None:
-        """Allow methods of installed packages; an allowed name keeps its descriptor. ConfigError unless exactly one package offers a name."""
+        """Allow methods of installed packages. A name that is already allowed keeps its descriptor.
+
+        Raises:
+            ConfigError: No package offers one of the names, or several do.
+        """
         new_names = [name for name in names if name not in self._targets]
         if not new_names:
             return
@@ -63,7 +68,7 @@ class MethodRegistry(Mapping[str, Method]):
 
     @contextmanager
     def allow_temporarily(self, names: Iterable[str]) -> Iterator[None]:
-        """As `allow`, until the block ends: then the process may load the same methods as before, whatever was allowed inside."""
+        """Allow these methods within a `with` block. Everything that was allowed inside it is revoked at its end."""
         previous_targets = dict(self._targets)
         try:
             self.allow(names)
@@ -73,7 +78,7 @@ class MethodRegistry(Mapping[str, Method]):
             self._loaded = {name: method for name, method in self._loaded.items() if name in previous_targets}
 
     def refusal_message(self, name: str) -> str:
-        """Why a name that is not allowed is refused, and what to do: one line."""
+        """Return one line that explains why this name is not allowed, and what to do about it."""
         hint = "`methods:` in the configuration of agents, coordinator and fogctl allows those of installed packages"
         return f"{name!r}: {config.unknown_name_message(name, list(self), 'method')}; {hint}"
 
@@ -114,7 +119,7 @@ METHODS: Final = MethodRegistry(BUILT_IN_METHODS)
 
 
 def method_of(job: JobFile) -> Method:
-    """The descriptor of the job's method, in its variant for this job. ConfigError names the found value and the allowed ones."""
+    """Return the descriptor of the job's method, in its variant for this job. Raise ConfigError if it is unknown."""
     name = job.method.get("name")
     if not isinstance(name, str):
         raise ConfigError(
@@ -126,7 +131,10 @@ def method_of(job: JobFile) -> Method:
 
 
 def plan_of(job: JobFile) -> tuple[Method, Struct]:
-    """The job's method and its plan, without a check against the rest of the job. ConfigError names the key at fault."""
+    """Return the job's method and its plan, which is the parsed `method` section.
+
+    The plan is not checked against the rest of the job. A ConfigError names the key at fault.
+    """
     method = method_of(job)
     return method, config.convert(
         {key: value for key, value in job.method.items() if key != "name"}, method.plan, key="method"
@@ -134,7 +142,7 @@ def plan_of(job: JobFile) -> tuple[Method, Struct]:
 
 
 def personalised_model_terms(job: JobFile) -> CollectionPolicy | None:
-    """How the job collects the own models of its nodes; None if it does not."""
+    """Return how the job collects the personalised models of its nodes, or None if it does not."""
     (method, plan), section = plan_of(job), job.own_models or PersonalisedModelsSection()
     kind, destination = method.own(plan), section.to or method.own_to
     if kind == "none" or destination == "nowhere":

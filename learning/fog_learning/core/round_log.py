@@ -1,8 +1,4 @@
-"""Ledger of a job's rounds: open, close, rate, finish, fail. A plain value that a root holds.
-
-A round with a rating to come stays here until the rating has come; rounds leave in order (`CloseRound`), so the ledger does not grow
-with the number of rounds.
-"""
+"""The round log, in which a job's root task tracks rounds from their opening until they enter the job's history."""
 
 from __future__ import annotations
 
@@ -23,47 +19,65 @@ from fog_learning.job.sections import Evaluation
 
 
 class RoundLog(Struct):
+    """The open round, the closed rounds that are not yet in the history, and the models that the job keeps.
+
+    The root's state machine holds this as a plain value, so it is checkpointed and restored with the machine. Its
+    methods do no I/O; they return commands for the root to pass on. In the names of the stored fields, "rated" means
+    evaluated.
+
+    A round goes through these phases:
+
+    1. It is open from `open` until `close`.
+    2. If it is to be evaluated, it waits in `unrated` until `record_evaluation` or `skip_evaluations`. Its model waits
+       in `held`, if the job may want to keep it.
+    3. Its record is now complete, and waits in `rated` while an older round still awaits its evaluation.
+    4. It leaves the log in a CloseRound command, which adds it to the job's history.
+
+    Evaluations may arrive in any order, but rounds leave in order. The log therefore does not grow with the number of
+    rounds. `finish` or `fail` ends the job.
+    """
+
     rounds: int
     """Number of rounds of the job."""
     evaluation: Evaluation
     round: int = 0
     """The open round, or the last closed one."""
     unrated: dict[int, RoundRecord] = field(default_factory=dict)
-    """Closed rounds that wait for their rating."""
+    """The closed rounds that await their evaluation."""
     rated: dict[int, RoundRecord] = field(default_factory=dict)
-    """Closed rounds that wait for the rating of an older one."""
+    """The complete rounds that wait for the evaluation of an older one."""
     newest: RoundRecord | None = None
-    """The closed, rated round with the highest number."""
+    """The complete round with the highest number."""
     judge: str = ""
-    """The number by which ratings are compared; '' = the job keeps no best model."""
+    """The name of the metric that decides the best round. It is empty if the job keeps no best model."""
     more: bool = True
-    """A larger `judge` is better."""
+    """Whether a larger value of that metric is better."""
     held: dict[int, Ref] = field(default_factory=dict)
-    """Models of rounds that wait for their rating, if the job may keep them."""
+    """The models of rounds that await their evaluation, if the job may keep them."""
     kept: dict[int, Ref] = field(default_factory=dict)
     """Models of earlier rounds that the job keeps; the host hands them in with the result."""
     best: tuple[int, float] | None = None
-    """(round, its `judge`) of the best rating so far."""
+    """The number and the metric value of the best round so far."""
     over: bool = False
     """The job has finished or failed, and the root ignores all further events."""
     metrics: JobMetrics | UnsetType = UNSET
-    """UNSET: the job has only the metrics of its loss."""
+    """The metrics that the job has chosen, or UNSET if it has only those of its loss."""
     classes: tuple[int, Metrics] | UnsetType = UNSET
-    """(round, counts of classes) of the newest evaluation that has any. They go with the result, and are in no round's record."""
+    """The round and class counts of the newest evaluation that has any. They go with the result, not with a record."""
 
     def open(self) -> int:
-        """Begin the next round; returns its number, from 1."""
+        """Open the next round and return its number, counted from 1."""
         self.round += 1
         return self.round
 
     @property
     def displayed_round(self) -> int:
-        """The round for a person; the last one, if the open round only rates the result."""
+        """The round to show to users. An extra round that only evaluates the result is shown as the last one."""
         return min(self.round, self.rounds)
 
     @property
     def is_last_round(self) -> bool:
-        """Whether the open round is the job's last, or only rates the result."""
+        """Whether the open round is the job's last, or an extra one that only evaluates the result."""
         return self.round >= self.rounds
 
     @property
@@ -73,7 +87,7 @@ class RoundLog(Struct):
 
     @property
     def latest_metrics(self) -> Metrics:
-        """Numbers of the newest closed round; {} before the first."""
+        """The metrics of the newest complete round. They are empty before the first."""
         return {} if self.newest is None else dict(self.newest.numbers)
 
     def is_evaluated(self, round_number: int) -> bool:
@@ -89,7 +103,13 @@ class RoundLog(Struct):
         return self.evaluation.where == "central" and self.is_evaluated(round_number)
 
     def close(self, record: RoundRecord, rate: bool = False, weights: Ref | None = None) -> list[Command]:
-        """Close a round. rate: its rating follows by `rate`. weights: the whole model of the round, which the job may keep; None: see `rate`."""
+        """Close a round, and return a CloseRound for each round that can now enter the history.
+
+        Args:
+            record: The round's record.
+            rate: Whether the round must wait for `record_evaluation`.
+            weights: The round's full model, which the job may keep. It can also be given to `record_evaluation`.
+        """
         if rate:
             self.unrated[record.round] = record
             self.hold_model(record.round, weights)
@@ -97,12 +117,16 @@ class RoundLog(Struct):
         return self._add_complete_record(record)
 
     def hold_model(self, round_number: int, weights: Ref | None) -> None:
-        """Hold the model of a round until its rating tells whether the job keeps it."""
+        """Hold the model of a round until its evaluation shows whether the job keeps it."""
         if weights is not None and round_number < self.rounds and (self.judge or self._is_kept(round_number)):
             self.held[round_number] = weights
 
     def record_evaluation(self, round_number: int, metrics: Metrics = {}, weights: Ref | None = None) -> list[Command]:  # noqa: B006 - never changed
-        """Add the rating of a closed round, and measure it; [] for a round that does not wait for one. weights: its model, if it was not held."""
+        """Add the evaluation of a closed round, and return the commands that close rounds and report its metrics.
+
+        `weights` is the round's model, if it is not held already. No commands are returned for a round that does not
+        await an evaluation.
+        """
         metrics = with_threshold(metrics, self.evaluation.false_alarm_share)
         if self.metrics is not UNSET:
             if (
@@ -120,20 +144,19 @@ class RoundLog(Struct):
         metric_reports: list[Command] = [
             ReportMetric(name, metrics[name]) for name in sorted(without_breakdowns(metrics))
         ]
-        if (
-            metric_reports and self.metrics is not UNSET and self.metrics.has_learner
-        ):  # a Measure becomes a gauge, whose name a user must not choose
+        # A ReportMetric becomes a gauge, and a user's code must not choose the names of gauges.
+        if metric_reports and self.metrics is not UNSET and self.metrics.has_learner:
             metric_reports = [ReportMetric("evaluated_round", float(round_number))]
         return [*self._add_complete_record(replace(record, numbers={**record.numbers, **metrics})), *metric_reports]
 
     def add_metrics(self, round_number: int, metrics: Metrics) -> list[Command]:
-        """Add numbers of a closed round before its rating, and measure them."""
+        """Add metrics to a closed round that still awaits its evaluation, and report them."""
         record = self.unrated[round_number]
         self.unrated[round_number] = replace(record, numbers={**record.numbers, **metrics})
         return [ReportMetric(name, metrics[name]) for name in sorted(metrics)]
 
     def reopen(self, round_number: int, now: float) -> list[Command]:
-        """Wait for a rating of this closed round, the newest, once more, and for no other ratings."""
+        """Wait for a new evaluation of this round, the newest closed one, and stop waiting for all others."""
         close_commands: list[Command] = [
             CloseRound(record)
             for other_round, record in sorted((self.rated | self.unrated).items())
@@ -147,20 +170,19 @@ class RoundLog(Struct):
         return close_commands
 
     def skip_evaluations(self) -> list[Command]:
-        """Wait for no rating any more: these rounds stay without one."""
+        """Stop waiting for evaluations, and complete the waiting rounds without one."""
         return [command for round_number in sorted(self.unrated) for command in self.record_evaluation(round_number)]
 
     def awaits_evaluation(self, round_number: int) -> bool:
-        """Whether that round waits for its rating."""
         return round_number in self.unrated
 
     def record(self, round_number: int) -> RoundRecord | None:
-        """A closed round that has not left yet, or the newest."""
+        """Return the record of a closed round if it is still in the log or is the newest, and otherwise None."""
         newest = self.newest if self.newest is not None and self.newest.round == round_number else None
         return self.unrated.get(round_number) or self.rated.get(round_number) or newest
 
     def finish(self, weights: Ref) -> list[Command]:
-        """Finish the job with these weights and the numbers of the newest round, and the newest counts of classes."""
+        """Finish the job with these weights, the metrics of the newest round and the newest class counts."""
         self.over = True
         metrics = self.latest_metrics
         if self.classes is not UNSET:
@@ -177,7 +199,7 @@ class RoundLog(Struct):
         return [Finish({"weights": weights}, metrics)]
 
     def fail(self, why: str) -> list[Command]:
-        """Fail the job. why: the reason, for a person."""
+        """Fail the job. `why` is the reason that the user sees."""
         self.over = True
         return [Finish(why=why)]
 
@@ -203,7 +225,7 @@ class RoundLog(Struct):
             self.kept[round_number] = weights
 
     def _add_complete_record(self, record: RoundRecord) -> list[Command]:
-        """Add a complete record; returns Close for all rounds before the oldest that waits for its rating."""
+        """Add a complete record, and return a CloseRound for each round before the oldest unevaluated one."""
         if self.newest is None or record.round >= self.newest.round:
             self.newest = record
         self.rated[record.round] = record

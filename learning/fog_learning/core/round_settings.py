@@ -11,7 +11,7 @@ from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import BlockName, Count, NonNegative, Positive
 
 START_LOSS: Final = "start_loss"
-"""Number of an update: the loss of its first batch, and so of the round's model on the node's data."""
+"""The metric of an update that gives the loss of its first batch, that is, of the round's model on the node's data."""
 INITIAL_AUTO_STEPS: Final = 10
 """Local steps of the first round with `local_steps: auto`."""
 Decay = Annotated[float, Meta(ge=0, lt=1)]
@@ -21,8 +21,10 @@ class OptimizerSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only
     """Keys of the `method` section that select a server optimiser."""
 
     server_optimizer: Literal["none", "momentum", "adam", "yogi"] = "none"
-    """How the server applies the mean update (FedOpt). `none` takes the average as the new model. `momentum` (FedAvgM), `adam` (FedAdam) and `yogi`
-    (FedYogi) treat the mean update as a gradient. Try `momentum` if the nodes' data differs."""
+    """How the server applies the mean update (FedOpt). `none` takes the average as the new model. `momentum` (FedAvgM),
+    `adam` (FedAdam) and `yogi` (FedYogi) treat the mean update as a gradient. Try `momentum` if the nodes' data
+    differs.
+    """
     server_lr: Positive = 1.0
     """The learning rate of `server_optimizer`."""
     beta1: Decay = 0.9
@@ -33,6 +35,7 @@ class OptimizerSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only
     """For `server_optimizer: adam` or `yogi`, the constant that is added to the square root of the second moment."""
 
     def idle_optimizer_keys(self) -> Iterator[IneffectiveKeys]:
+        """Yield the keys that have no effect with the chosen server optimiser."""
         if self.server_optimizer == "none":
             yield IneffectiveKeys(
                 "method",
@@ -47,15 +50,20 @@ class StarSettings(OptimizerSettings, frozen=True, forbid_unknown_fields=True, k
     """Keys of the `method` section."""
 
     local_steps: Count | Literal["auto"] = 10
-    """The number of optimiser steps that each node takes in a round. With 1, federated averaging becomes FedSGD. When examples arrive during the job
-    (`data.arrive`), this is the number of intervals in a round. With `auto`, the server of `fedavg` chooses the number for each round."""
+    """The number of optimiser steps that each node takes in a round. With 1, federated averaging becomes FedSGD. When
+    examples arrive during the job (`data.arrive`), this is the number of intervals in a round. With `auto`, the server
+    of `fedavg` chooses the number for each round.
+    """
     prox_mu: NonNegative = 0.0
-    """The weight of FedProx's proximal term, which adds `prox_mu / 2` times the squared distance from the round's starting weights to the local loss.
-    0 turns it off. `network_aware` does not accept this key."""
+    """The weight of FedProx's proximal term, which adds `prox_mu / 2` times the squared distance from the round's
+    starting weights to the local loss. 0 turns it off. `network_aware` does not accept this key.
+    """
     layers: list[BlockName] = []
-    """For `fedavg` only, the blocks that are averaged. Each node keeps its own version of the other blocks. An empty list means all blocks."""
+    """For `fedavg` only, the blocks that are averaged. Each node keeps its own version of the other blocks. An empty
+    list means all blocks.
+    """
 
     @property
     def nominal_steps(self) -> int:
-        """`local_steps`; with `auto`, those of the first round."""
+        """The value of `local_steps` or, with `auto`, the steps of the first round."""
         return INITIAL_AUTO_STEPS if self.local_steps == "auto" else self.local_steps

@@ -1,4 +1,8 @@
-"""What each source or node is worth to a model, as numbers of a round such as `adds/SLOT`. Pure."""
+"""The per-slot metrics, such as `adds/SLOT`, that say how much each node contributes to a model.
+
+A slot is a node's numbered share of the data. In vertical learning each slot is a source, which supplies some of the
+features of every example, and a junction layer combines the sources.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +15,15 @@ ADDED_VALUE_PREFIX: Final = "adds/"
 SHARE_PREFIX: Final = "share/"
 """The source's part of the norms of the columns by which the junction layer weighs its sources, 0 to 1."""
 GAIN_PREFIX: Final = "gain/"
-"""With `contributions`: the slot's part of what the round has gained, in the unit of the valued metric; more is better."""
+"""With `contributions`, the slot's part of the round's gain, in the unit of the chosen metric. More is better."""
 POOLED_PREFIX: Final = "pooled/"
-"""Present if the slot's gain is its share, by examples, of that of a cluster."""
+"""Present if the slot's gain is a share of its cluster's gain, in proportion to its examples."""
 MAX_REPORTED_SLOTS: Final = 400
-"""Slots whose worth a round tells: its record has room for fog_common.wire.types.MAX_ITEMS numbers."""
+"""The most slots that a round reports on, because its record holds only `fog_common.wire.types.MAX_ITEMS` metrics."""
 
 
 def contribution_metrics(metrics: Metrics) -> Metrics:
-    """The part of a rating that says what sources are worth, of slots below MOST."""
+    """Return the metrics of an evaluation that value its sources, for slots below MAX_REPORTED_SLOTS."""
     return {
         f"{prefix}{slot}": value
         for prefix in (ADDED_VALUE_PREFIX, SHARE_PREFIX)
@@ -29,11 +33,11 @@ def contribution_metrics(metrics: Metrics) -> Metrics:
 
 
 def without_breakdowns(metrics: Metrics) -> Metrics:
-    """The numbers of the whole round: a name with a `/` is of a part of it, e.g. one source."""
+    """Return the metrics of the whole round. A name with a `/` is a breakdown, such as the value for one source."""
     return {name: value for name, value in metrics.items() if "/" not in name}
 
 
 def metrics_by_slot(metrics: Metrics, prefix: str) -> dict[int, float]:
-    """slot -> ADDS or SHARE, from the numbers of a round."""
+    """Return the values of the metrics named PREFIX + SLOT, by slot."""
     slots = {name.removeprefix(prefix): value for name, value in metrics.items() if name.startswith(prefix)}
     return {int(slot): value for slot, value in sorted(slots.items()) if slot.isdecimal()}

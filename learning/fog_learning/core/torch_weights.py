@@ -1,4 +1,4 @@
-"""The values of refs: named tensors in CPU memory, and their bytes (safetensors)."""
+"""Named torch tensors in CPU memory, on which torch ops work, and their conversion to numpy and safetensors."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ with warnings.catch_warnings():
 
 
 class Weights(dict[str, Tensor]):
-    """Name -> CPU tensor. frozen: the memory belongs to received or stored bytes and is read-only."""
+    """CPU tensors by name. If `frozen` is set, their memory belongs to received or stored bytes and is read-only."""
 
     __slots__ = ("content", "frozen")
 
@@ -30,42 +30,45 @@ class Weights(dict[str, Tensor]):
         super().__init__(items or {})
         self.frozen = frozen
         self.content: bytearray | memoryview | None = None
-        """As Arrays.content."""
+        """The serialised buffer into which the tensors point, if they are packed (see `Arrays.packed`)."""
 
     @property
     def size_bytes(self) -> int:
-        """Of the tensors alone."""
+        """The size of the tensors, without a header."""
         return sum(tensor.nbytes for tensor in self.values())
 
     def own(self) -> Weights:
-        """Itself if it may be written to, else a copy."""
+        """Return writable tensors: these if they are not frozen, and otherwise a copy."""
         return Weights({name: tensor.clone() for name, tensor in self.items()}) if self.frozen else self
 
 
 def encode(value: Weights) -> bytearray | memoryview:
-    """One copy, into the buffer that is returned; none of packed tensors."""
+    """Serialise the tensors. This copies them once, or not at all if they are packed."""
     return getattr(value, "content", None) or as_arrays(value).encode()
 
 
 def decode(content: bytes | bytearray | memoryview) -> Weights:
-    """Tensors that lie in `content` itself: no copy, so frozen. WireError for malformed bytes."""
+    """Return frozen tensors that point into `content`, without a copy. Raise WireError for malformed bytes."""
     return as_weights(Arrays.decode(content))
 
 
 def select_blocks(value: dict[str, Tensor], blocks: set[str], inside: bool = True) -> Weights:
-    """The tensors of these blocks (inside) or of all others. A tensor's block is its name up to the first dot."""
+    """Return the tensors of these blocks, or of all others if `inside` is false.
+
+    A tensor's block is its name up to the first dot.
+    """
     return Weights({name: tensor for name, tensor in value.items() if (name.split(".")[0] in blocks) is inside})
 
 
 def as_arrays(value: Mapping[str, Tensor]) -> Arrays:
-    """The same memory, for a plain op."""
+    """Return numpy arrays that share the tensors' memory."""
     return Arrays(
         {name: _to_array(tensor) for name, tensor in value.items()}, isinstance(value, Weights) and value.frozen
     )
 
 
 def as_weights(value: Arrays) -> Weights:
-    """The same memory, for an op of torch."""
+    """Return torch tensors that share the arrays' memory."""
     weights = Weights({name: _to_tensor(array) for name, array in value.items()}, value.frozen)
     if value.content is not None and is_large(len(value.content)):
         weights.content = value.content

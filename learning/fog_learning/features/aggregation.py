@@ -1,4 +1,4 @@
-"""Rules of aggregation other than the mean: the key `aggregation`. Pure."""
+"""Validates the key `aggregation`, which can choose a robust rule instead of the mean."""
 
 from __future__ import annotations
 
@@ -31,7 +31,11 @@ def check_parameters(job: JobFile) -> None:
 
 
 def check_decentralised_rule(job: JobFile, aggregators: str | None) -> None:
-    """ConfigError if the job's rule compares all updates in one place, and `aggregators` has no such place. who: None if there is one."""
+    """Raise ConfigError if the job's rule needs all updates in one place, and the method never collects them.
+
+    `aggregators` describes, for the error, the tasks that average among themselves. It is None if one task does see all
+    updates.
+    """
     rule, clip = job.averaging.rule, job.averaging.clip
     if aggregators and rule not in ("mean", "clipped"):
         raise ConfigError(

@@ -1,4 +1,4 @@
-"""Anomaly detection: `loss: reconstruction`, the model `autoencoder` and `evaluation.false_alarms`. Pure."""
+"""Validates anomaly detection: `loss: reconstruction`, the model `autoencoder` and `evaluation.false_alarms`."""
 
 from __future__ import annotations
 

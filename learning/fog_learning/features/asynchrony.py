@@ -1,4 +1,4 @@
-"""Asynchronous rounds: the section `rounds`. Pure."""
+"""Validates the section `rounds`: asynchronous rounds, which close as soon as a buffer of updates is full."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _synchronous_codec_errors(job: JobFile) -> dict[str, str]:
 
 
 def _overshoot_warnings(job: JobFile) -> dict[str, str]:
-    """Dotted key -> warning, if momentum enlarges the steps of stale updates."""
+    """Return a warning, by dotted key, if server momentum enlarges the steps of stale updates."""
     plan = plan_of(job)[1]
     if job.rounds is None or not isinstance(plan, OptimizerSettings) or plan.server_optimizer != "momentum":
         return {}
@@ -77,7 +77,9 @@ WITHOUT_CLUSTERS: Final = Feature(
 
 
 def check_asynchronous_star(job: JobFile, plan: OptimizerSettings) -> None:
-    """Check the section `rounds`, for the `Method.check` of a method whose nodes send their updates directly to the buffer."""
+    """Check the section `rounds`, for the `Method.check` of a method whose nodes send their updates directly to the
+    buffer.
+    """
     run_validation_step(job, (WITHOUT_CLUSTERS,))
     check_buffer(job, plan)
 

@@ -1,4 +1,4 @@
-"""A root that chooses the number of local steps for each round: `method.local_steps: auto`. Pure."""
+"""Validates `method.local_steps: auto`, with which the root chooses the number of local steps for each round."""
 
 from __future__ import annotations
 

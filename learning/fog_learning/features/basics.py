@@ -1,4 +1,4 @@
-"""The checks that hold for every job, whatever features it has: of its method, model, data, nodes and evaluation. Pure."""
+"""The checks of a job's method, model, data, nodes and evaluation that apply whatever features it has."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from fog_learning.job.sections import Evaluation, FixedScale, JobFile, Partition
 from fog_learning.models import check_model, is_custom_model, resolve_model
 
 MAX_KEPT_MODELS: Final = 10
-"""Models of earlier rounds that a job may keep: the root holds them in memory, and hands them in with the result."""
+"""The most models of earlier rounds that a job may keep. The root holds them in memory until it sends the result."""
 DATASET_ONLY_KEYS: Final = ("loss", "privacy")
-"""Keys of the job file that hold for all methods with a data set."""
+"""The keys of the job file that only methods with a data set read."""
 
 # Features without rules of their own, which a method may refuse.
 CUSTOM_MODULE: Final = Feature(
@@ -91,7 +91,7 @@ def check_sections(job: JobFile) -> None:
 
 
 def unread_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
-    """Keys that other keys of their section leave without effect. They are refused unless they have their default."""
+    """Yield the keys that other settings leave without effect. They are refused unless they have their default."""
     partition, stragglers, evaluation = job.data.partition, job.stragglers, job.evaluation
     if not job.data.local:
         yield IneffectiveKeys("data", ("min_rows",), "all nodes have all rows of this data set (data.local: false)")
@@ -171,7 +171,7 @@ def check_named_model(job: JobFile) -> None:
 
 
 def check_plan(job: JobFile) -> None:
-    """Check the section `method` against the type of its plan."""
+    """Check the section `method` against the method's settings type (`Method.plan`)."""
     plan_of(job)
 
 
@@ -189,7 +189,7 @@ def check_model_source(job: JobFile) -> None:
 
 
 def check_unread_sections(job: JobFile) -> None:
-    """ConfigError if a section that the method does not read differs from its default, because it would have no effect."""
+    """Raise ConfigError if a section that the method does not read differs from its default."""
     method = method_of(job)
     for section in (
         *get_args(Section),
@@ -215,7 +215,7 @@ def run_method_check(job: JobFile) -> None:
 
 
 def with_model_shape(job: JobFile) -> JobFile:
-    """The job whose model says its input shape and outputs, if no data set does."""
+    """Return the job with the model's input shape and outputs filled in, if its method reads no data set."""
     method, plan = plan_of(job)
     if method.reads_data or "registry" in job.model:
         return job
@@ -242,7 +242,7 @@ def with_model_shape(job: JobFile) -> JobFile:
 
 
 def with_node_count(job: JobFile) -> JobFile:
-    """The job with as many slots as its method needs."""
+    """Return the job with `nodes.count` filled in, if its method needs an exact number of nodes."""
     method, plan = plan_of(job)
     slots, nodes = method.slots(job, plan), job.nodes
     if slots is None or job.stated_slots == slots:

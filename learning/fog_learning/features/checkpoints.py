@@ -1,4 +1,7 @@
-"""Fewer checkpoints: the section `checkpoint`. A root that goes back by many rounds needs nodes that can train all of them again. Pure."""
+"""Validates the section `checkpoint`, which makes the root write checkpoints less often than every round.
+
+After a crash the root may then go back many rounds, so the nodes must be able to train all of them again.
+"""
 
 from __future__ import annotations
 

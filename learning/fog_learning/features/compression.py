@@ -1,4 +1,8 @@
-"""Compressed updates and models: the section `compression`. These rules hold where a root averages coded updates. Pure."""
+"""Validates the section `compression`, for methods whose root averages compressed updates.
+
+`up` is the codec for updates, and `down` the codec for the models that are sent back. `fog_learning.job.compression`
+explains the codecs.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from fog_learning.job.sections import JobFile
 
 
 def _schemes(job: JobFile) -> tuple[Scheme, Scheme]:
-    """The codecs (up, down) of a job that has passed AUTO."""
+    """Return the codecs (up, down) of a job in which AUTO_CODEC has already replaced `auto`."""
     assert job.compression is not None
     up, down = job.compression.up_scheme, job.compression.down_scheme
     assert up is not None and down is not None
@@ -37,7 +41,7 @@ def _check_auto(job: JobFile) -> None:
 
 
 def _with_first_codec(job: JobFile) -> JobFile:
-    """The job with the first codec that `auto` tries, so that the rules of named codecs apply."""
+    """Return the job with the first codec that `auto` tries, so that the rules for named codecs apply."""
     assert job.compression is not None
     return replace(
         job,

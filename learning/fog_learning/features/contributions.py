@@ -1,4 +1,4 @@
-"""What each node's update adds to the model: the key `contributions`. Pure."""
+"""Validates the key `contributions`, with which the root measures how much each node's update improves the model."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from fog_learning.job.sections import JobFile
 
 
 def too_many_nodes_reason(job: JobFile, nodes: int) -> str | None:
-    """Return why the rounds of a job on so many nodes cannot be valued; None if they can."""
+    """Return why a job with this many nodes has too many updates in a round to value, or None if it has not."""
     count = nodes_per_round(job, nodes)
     return (
         f"a round can value at most {MAX_REPORTED_SLOTS} nodes, and this job has {count}; sample fewer with `participation`"
@@ -28,7 +28,7 @@ def too_many_nodes_reason(job: JobFile, nodes: int) -> str | None:
 
 
 def contribution_metric(job: JobFile) -> PrimaryMetric:
-    """Return the metric whose gain `contributions` divides. ConfigError if the job has none of that name."""
+    """Return the metric whose gain is divided among the nodes. Raise ConfigError if the job has no such metric."""
     assert job.valuation is not None
     metrics = {
         metric.name: metric

@@ -1,4 +1,4 @@
-"""Training with noise that hides each row or each node: the section `privacy.dp`. Pure."""
+"""Validates the section `privacy.dp`: training with noise that hides each row (DP-SGD) or each node (DP-FedAvg)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import JobFile
 
 MIN_RECOMMENDED_NODES: Final = 100
-"""With fewer in a round, noise for each node drowns most models."""
+"""With fewer nodes in a round, the noise that hides a whole node drowns most models."""
 MEASURED_SCALE_REASON: Final = "the mean and standard deviation of the rows would get no noise; give numbers, as in `scale: {shift: [0], divide: [255]}`, or none"
 _EVALUATE_CENTRALLY_HINT: Final = "evaluate centrally on public rows, or set none"
 _ONLY_ACCURACY_REASON: Final = "the nodes release only a noisy accuracy"
@@ -25,7 +25,7 @@ _ERROR_TEMPLATE: Final = "{key}: this does not go with privacy.dp, because {reas
 
 
 def few_nodes_warning(job: JobFile, nodes: int) -> dict[str, str]:
-    """Return key -> warning. nodes: with data; 0 if unknown."""
+    """Return a warning, by key, if a round has too few nodes. `nodes` counts those with data, and is 0 if unknown."""
     if not job.privacy.per_node_dp or not 0 < (count := nodes_per_round(job, nodes)) < MIN_RECOMMENDED_NODES:
         return {}
     return {

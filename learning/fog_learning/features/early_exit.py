@@ -1,4 +1,7 @@
-"""Side heads that let easy examples leave a model early: `model.exits`. `fog_learning.models.exits` reads their keys. Pure."""
+"""Validates `model.exits`, which adds side heads: small classifiers at which easy examples leave the model early.
+
+`fog_learning.models.exits` reads their keys.
+"""
 
 from __future__ import annotations
 

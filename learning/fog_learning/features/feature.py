@@ -1,4 +1,8 @@
-"""The types in which a feature states its rules, and the loop that applies them to a job. Pure."""
+"""The types in which a feature states its validation rules, and the loop that applies them to a job.
+
+A feature is something optional that a job file can ask for, such as compression or differential privacy. Its rules are
+conflicts with other settings, and free-form checks. `table.py` lists all features.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +17,16 @@ from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import JobFile
 
 Check = Callable[[JobFile], JobFile | None]
-"""Raises a ConfigError that begins with the key at fault. It may return the job with keys filled in, which later checks then get."""
+"""A function that validates a job, and raises a ConfigError that begins with the key at fault.
+
+It may return the job with keys filled in, which later checks then get.
+"""
 
 DEFAULT_JOB: Final = JobFile(name="default", method={})
 BLAME_SETTING: Final = "{key}: {reason}"
-"""A wording that blames the key with which the feature conflicts."""
+"""An error template that blames the key with which the feature conflicts."""
 BLAME_FEATURE: Final = "{feature}: {reason}"
-"""A wording that blames the feature's key."""
+"""An error template that blames the feature's key."""
 
 
 def _value_at(job: JobFile, key: str) -> Any:
@@ -30,27 +37,31 @@ def _value_at(job: JobFile, key: str) -> Any:
 
 
 def has_setting(job: JobFile, setting: str) -> bool:
-    """Return whether the job has a setting: `KEY: WORD`, or `KEY` with any value that is not empty, false or 0. Keys are dotted paths."""
+    """Return whether the job has a setting: `KEY: WORD`, or `KEY` with any value that is not empty, false or 0. Keys
+    are dotted paths.
+    """
     key, _, expected_value = setting.partition(": ")
     return bool(_value_at(job, key) == expected_value if expected_value else _value_at(job, key))
 
 
 class Conflict(Struct, frozen=True):
-    """A setting that does not go with a feature. The reference lists it with its reason."""
+    """A setting that cannot be combined with a feature. The generated reference lists it with its reason."""
 
     setting: str
-    """As `has_setting` reads it, such as `rounds` or `stragglers.late: accept`."""
+    """The setting in the form that `has_setting` reads, such as `rounds` or `stragglers.late: accept`."""
     reason: str
-    """The reason and, after a semicolon, the remedy. `$method` and `$rule` stand for the job's method and its rule of aggregation."""
+    """The reason and, after a semicolon, the remedy. `$method` and `$rule` stand for the job's method and its rule of
+    aggregation.
+    """
     when: Callable[[JobFile], object] | None = None
     """Whether the job has the conflict, if `has_setting` cannot tell."""
     find_violations: Callable[[JobFile], Mapping[str, str]] | None = None
-    """In place of `when`, if the error quotes more of the job: key -> reason, for each fault."""
+    """Replaces `when` if the error must quote more of the job. It returns the reason for each key at fault."""
     error_template: str | None = None
-    """In place of the feature's."""
+    """Overrides the feature's error template."""
 
     def violations(self, job: JobFile) -> Mapping[str, str]:
-        """Return key -> reason; empty if the job does not have this conflict."""
+        """Return the reason for each key at fault, or nothing if the job does not have this conflict."""
         if self.find_violations:
             return self.find_violations(job)
         if not (self.when(job) if self.when else has_setting(job, self.setting)):
@@ -65,12 +76,12 @@ def conflict_unless_default(key: str, reason: str) -> Conflict:
 
 
 class Feature(Struct, frozen=True):
-    """One row of the table of features."""
+    """Something that a job can ask for, with the rules that the job must then obey."""
 
     key: str
     """The setting by which a job asks for it, as `has_setting` reads it."""
     title: str
-    """Its heading in the reference, which rows may share."""
+    """Its heading in the generated reference, which several features may share."""
     rules: tuple[Conflict | Check, ...] = ()
     """What must hold for a job that asks for it, in the order of checking."""
     when: Callable[[JobFile], object] | None = None
@@ -78,15 +89,19 @@ class Feature(Struct, frozen=True):
     name: str | None = None
     """Its key in `Method.refuses`."""
     error_template: str = "{key}: this does not go with {feature}, because {reason}"
-    """The error of a conflict."""
+    """The format of the error for a conflict."""
     error_group: str | None = None
-    """The conflicts of a step's rows of one family are reported together. Without a family, the first conflict ends the step."""
+    """Within a validation step, the conflicts of all features in one group are reported together. Without a group, the
+    first conflict ends the step.
+    """
     resolve_paths: Callable[[JobFile, Path], JobFile] = lambda job, folder: job
-    """(job, folder of its file) -> the job in which the feature's paths are absolute. This and the next two also get jobs without the feature."""
+    """Given the job and the folder of its file, returns the job with the feature's paths made absolute. This and the
+    next two functions are also called for jobs without the feature.
+    """
     ineffective_keys: Callable[[JobFile], Iterable[IneffectiveKeys]] = lambda job: ()
-    """Its keys that have no effect in a checked job."""
+    """Returns the feature's keys that have no effect in a validated job."""
     warnings: Callable[[JobFile], Mapping[str, str]] = lambda job: {}
-    """Key -> warning, for settings of a checked job that are likely to harm the model."""
+    """Returns a warning, by key, for each setting of a validated job that is likely to harm the model."""
 
     @property
     def conflicts(self) -> list[Conflict]:
@@ -107,14 +122,14 @@ class Feature(Struct, frozen=True):
 
 
 ValidationStep = tuple[Feature | Check, ...]
-"""Rows that are checked in order until one fails. A plain Check holds for every job."""
+"""Features and checks that are applied in order until one fails. A plain Check applies to every job."""
 
 
 def run_validation_step(job: JobFile, step: ValidationStep) -> JobFile:
-    """Check the job against the rows of one step, and return it with the keys that they fill in.
+    """Apply the features and checks of one step, and return the job with the keys that they fill in.
 
     Raises:
-        ConfigError: The first rule that the job breaks. Its `others` are the further conflicts of that feature's family.
+        ConfigError: The first rule that the job breaks. Its `others` are the further conflicts in the same error group.
     """
     for entry in step:
         if not isinstance(entry, Feature):

@@ -1,4 +1,4 @@
-"""Folders of images: the section `data.image`. Pure."""
+"""Validates the section `data.image`, for data sets that are folders of images."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def _trains_a_model(job: JobFile) -> bool:
 
 
 def with_input_shape(job: JobFile) -> JobFile:
-    """Return the job, whose model has the shape that `data.image.size` implies if the server has no data."""
+    """Check `data.image.size` against the model, and derive the input shape from it if the server has no data."""
     data, image = job.data, job.data.image
     if image is UNSET or image.height_and_width is None or not _trains_a_model(job) or is_pretrained(job.model):
         return job

@@ -1,4 +1,4 @@
-"""A user's own training code in place of `model`, `data` and `loss`: the section `learner`."""
+"""Validates the section `learner`, with which a user's training code replaces `model`, `data` and `loss`."""
 
 from __future__ import annotations
 
@@ -49,7 +49,17 @@ def _with_project(job: JobFile, folder: Path) -> JobFile:
 
 
 def project_folder(section: str, reference: str, configured_path: str, folder: Path) -> str:
-    """Return the absolute path of a section's `project`, or '' for installed code. named: as the job has it. folder: of the job file."""
+    """Return the absolute path of the folder with a user's code, or '' if the code must be installed on the nodes.
+
+    Args:
+        section: The name of the job's section, for errors.
+        reference: The code, as 'module:Name'.
+        configured_path: The section's key `project`, as the job has it.
+        folder: The folder of the job file.
+
+    Raises:
+        ConfigError: `project` is not a folder, or the reference names a file instead of a module.
+    """
     project = (folder / Path(configured_path).expanduser()).resolve()
     module = reference.partition(":")[0].partition(".")[0]
     if configured_path and not project.is_dir():

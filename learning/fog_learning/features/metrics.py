@@ -1,4 +1,4 @@
-"""The metrics that a job names, in `evaluation.metrics` or `learner.metrics`, and whether a Learner returns them. Pure."""
+"""The metrics that a job names, in `evaluation.metrics` or `learner.metrics`, and whether a Learner returns them."""
 
 from __future__ import annotations
 
@@ -116,14 +116,15 @@ FEATURE: Final = Feature(
 def missing_metrics(job: JobFile, evaluation: Metrics) -> list[str]:
     """Find the metrics that the job names and a Learner does not return.
 
-    One node may lack a class or a count that another has, so a formula is reported only if none of its names is returned.
+    One node may lack a class or a count that another has, so a formula is reported only if none of its names is
+    returned.
 
     Args:
         job: The job.
-        numbers: Those of the op `evaluate` in a trial: `examples`, and what `as_numbers` gives.
+        evaluation: The metrics of the op `evaluate` in a dry run, including `examples`.
 
     Returns:
-        A sentence for each missing metric; none if the trial evaluated no example.
+        A sentence for each missing metric, or none if the dry run evaluated no example.
     """
     job_metrics = JobMetrics.from_job(job)
     if job_metrics is UNSET or not evaluation.get(EXAMPLES):

@@ -1,4 +1,7 @@
-"""Client sampling: the section `participation`. Pure."""
+"""Validates the section `participation` (client sampling).
+
+With `participation.grants`, the root also asks its radio link which of the sampled nodes may send.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ def uses_importance_sampling(job: JobFile) -> bool:
 
 
 def nodes_per_round(job: JobFile, nodes: int) -> int:
-    """Count the nodes that train in one round, of so many with data."""
+    """Return how many nodes train in one round, if `nodes` of them have data."""
     return nodes if job.participation is None else job.participation.sample_size(nodes)
 
 

@@ -1,4 +1,4 @@
-"""A model for each node: fine-tuning the result (`adaptation`), and where personalised models go (`own_models`). Pure."""
+"""Validates `adaptation`, which fine-tunes the result on each node, and `own_models`, where personalised models go."""
 
 from __future__ import annotations
 

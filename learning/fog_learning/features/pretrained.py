@@ -1,4 +1,4 @@
-"""Fine-tuning a pretrained model: `model: {name: pretrained}`. The nodes check the rest, once they know its base."""
+"""Validates a job that fine-tunes a pretrained model. The nodes check the rest once they know the base model."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def _check_one_column(job: JobFile) -> None:
 
 
 def _with_source_folder(job: JobFile, folder: Path) -> JobFile:
-    """The job whose `model.source` is an absolute path if it names a folder. folder: where the job file is."""
+    """Make `model.source` an absolute path if it names a folder. `folder` is where the job file is."""
     if not is_pretrained(job.model):
         return job
     source = job.model["source"]

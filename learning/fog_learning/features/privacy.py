@@ -1,4 +1,4 @@
-"""The conflicts that secure aggregation and differential privacy share, and `privacy.secret_seeds`. Pure."""
+"""The conflicts that secure aggregation and differential privacy share, and the check of `privacy.secret_seeds`."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ NODE_EXPOSURE_CONFLICTS: Final = (
         uses_importance_sampling,
     ),
 )
+"""Settings that would reveal something about a single node by other means than its update."""
 UPDATE_EXPOSURE_CONFLICTS: Final = (
     Conflict(
         "checkpoint.every_s",
@@ -34,7 +35,7 @@ UPDATE_EXPOSURE_CONFLICTS: Final = (
     Conflict("stragglers.late: accept", "a late update would count on its own; set late: drop"),
     Conflict("participation.grants", "the link would choose and garble single updates; remove the key"),
 )
-"""For features that hide an update among the others of its round."""
+"""Settings that defeat any feature that hides an update among the others of its round."""
 
 
 def check_secret_seeds(job: JobFile) -> None:

@@ -1,4 +1,4 @@
-"""Unlabelled examples that every node has: the section `data.public`. Pure."""
+"""Validates the section `data.public`, which describes unlabelled examples that every node has."""
 
 from __future__ import annotations
 

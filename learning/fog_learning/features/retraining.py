@@ -1,6 +1,7 @@
-"""A job that starts from a version: the section `retrain`.
+"""Validates the section `retrain`, with which a job starts from a model version in the registry.
 
-Each node decides itself whether such a job also trains on its captured rows, so no job moves a captured row. Pure.
+Captured rows are requests that a node has stored while serving the model. Each node decides for itself whether the job
+also trains on them, so no job ever moves a captured row.
 """
 
 from __future__ import annotations
@@ -71,5 +72,5 @@ def captured_rows_conflict(job: JobFile) -> tuple[str, str] | None:
 
 
 def check_can_train_on_captured(job: JobFile) -> None:
-    """Raise ConfigError unless the job can train on captured rows, as that of a loop must."""
+    """Raise ConfigError unless the job can train on captured rows, as the job of a retraining loop must."""
     raise_first(WITHOUT_OLD_ROWS.errors(job, _CAPTURED_ROW_CONFLICTS)[:1])

@@ -1,4 +1,4 @@
-"""Masked updates, of which a server or cluster head learns only the sum: `privacy.secure_aggregation`. Pure."""
+"""Validates `privacy.secure_aggregation`, in which a server or cluster head learns only the sum of masked updates."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from fog_learning.job.sections import JobFile
 
 
 def too_few_nodes_reason(job: JobFile, nodes: int) -> str | None:
-    """Return why a job with secure aggregation cannot run on so many nodes with data; None if it can."""
+    """Return why `nodes` nodes with data are too few for secure aggregation, or None if they are enough."""
     if (count := nodes_per_round(job, nodes)) >= MIN_GROUP_SIZE:
         return None
     remedy = "use more nodes" if nodes < MIN_GROUP_SIZE else "raise `participation`"

@@ -1,4 +1,4 @@
-"""How the root makes the next model: a user's own `strategy`, or `method.server_optimizer`."""
+"""Validates how the root makes the next model: with a custom `strategy`, or with `method.server_optimizer`."""
 
 from __future__ import annotations
 

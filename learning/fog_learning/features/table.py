@@ -1,4 +1,4 @@
-"""The table of features, in the order in which a job is checked. A new feature is one more row of STEPS. Pure."""
+"""Lists all features, in the order in which a job is validated. A new feature is added to VALIDATION_STEPS."""
 
 from __future__ import annotations
 
@@ -45,9 +45,8 @@ def _check_refused_features(job: JobFile) -> None:
     method = method_of(job)
     for name, reason in method.refuses.items():
         feature = FEATURES_BY_NAME[name]
-        if (
-            feature.is_requested(job) and feature is not anomalies.FEATURE
-        ):  # its own rule names the methods that have it
+        # Anomaly detection has its own rule, whose error names the methods that support it.
+        if feature.is_requested(job) and feature is not anomalies.FEATURE:
             raise ConfigError(
                 f"{feature.key}: method {method.name} {reason}; do without it, or choose a method that has it (see `fogctl docs features`)"
             )
@@ -68,7 +67,7 @@ METHOD_STEP: Final[ValidationStep] = (
     basics.run_method_check,
     participation.LINK_GRANTS,
 )
-"""Whether the job fits its method. A node repeats this step before it builds a task."""
+"""Checks that the job fits its method. A node repeats this step before it builds a task."""
 
 SECTIONS_STEP: Final[ValidationStep] = (
     basics.check_sections,
@@ -81,7 +80,7 @@ SECTIONS_STEP: Final[ValidationStep] = (
     basics.check_unread_keys,
     basics.check_limits,
 )
-"""Whether the job's sections fit each other, whatever its method and model are."""
+"""Checks that the job's sections fit each other, whatever its method and model are."""
 
 VALIDATION_STEPS: Final[tuple[ValidationStep, ...]] = (
     (views.with_slot_per_view, windows.FEATURE, images.AUGMENTATION, images.with_input_shape),
@@ -109,7 +108,9 @@ VALIDATION_STEPS: Final[tuple[ValidationStep, ...]] = (
         views.FEATURE,
     ),
 )
-"""A job is refused with its first error. To list all problems, `validate` goes on with the next step, so no step may rely on an earlier one."""
+"""A job is refused with its first error. To list all problems, `validate` goes on with the next step, so no step may
+rely on an earlier one.
+"""
 
 CHECKED_BY_METHODS: Final = (
     *(compression.AUTO_CODEC, compression.FEATURE, compression.SIGN_CODEC),
@@ -117,7 +118,7 @@ CHECKED_BY_METHODS: Final = (
     *(strategy.WITH_COMPRESSION, strategy.SERVER_OPTIMIZER),
     *(basics.CUSTOM_MODULE, basics.REGRESSION, basics.FEDERATED_EVALUATION),
 )
-"""Their rules depend on the protocol, so a method that has one of them applies these in its `Method.check`."""
+"""Features whose rules depend on the protocol. A method that supports one applies it in its `Method.check`."""
 
 FEATURES: Final = (
     *(entry for step in VALIDATION_STEPS for entry in step if isinstance(entry, Feature)),

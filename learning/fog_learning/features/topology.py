@@ -1,4 +1,4 @@
-"""The aggregation tree: the section `topology`, and `topology: auto`. Pure."""
+"""Validates the section `topology`, which describes the tree of cluster heads that aggregate updates."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from fog_learning.job.sections import JobFile
 
 
 def check_explicit_topology(job: JobFile) -> None:
-    """ConfigError if `layers` and `parents` are both given, or `parents` has a circle."""
+    """Raise ConfigError if `layers` and `parents` are both given, or if `parents` has a cycle."""
     topology = job.given_topology
     if topology.parents and topology.layers is not None:
         raise ConfigError(

@@ -1,4 +1,4 @@
-"""Which training ops support which optional keys of `train`. A job with a key that one of its ops would ignore is refused."""
+"""Checks that the job's training ops support its optional `train` keys. A key that an op would ignore is refused."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from fog_learning.job.sections import JobFile
 
 OPTIONAL_TRAIN_KEYS: Final = ("schedule", "local_epochs", "clip_norm", "class_weights", "label_smoothing", "precision")
 ROW_MOVEMENT_MODULE: Final = "protocols.offload.movement.row_ops"
-"""Its op trains in place of all others if rows arrive during the job."""
+"""The module whose training op replaces all others if rows arrive during the job."""
 UNSUPPORTED_BY_MODULE: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     "training.ops": ((), ""),
     "methods.per_fedavg.ops": ((), ""),
@@ -40,7 +40,7 @@ UNSUPPORTED_BY_MODULE: Final[dict[str, tuple[tuple[str, ...], str]]] = {
         "cuts the model, so that no node has the whole training step",
     ),
 }
-"""Module of a training op, in this package -> (the options that it does not support, the reason after "method NAME")."""
+"""For each module with a training op, the keys that it does not support, and a reason that follows "method NAME"."""
 UNSUPPORTED_BY_DEFAULT: Final = (OPTIONAL_TRAIN_KEYS, "has its own training step")
 
 
@@ -78,7 +78,7 @@ def check_train_options(job: JobFile, ops: tuple[Op, ...]) -> None:
 
 
 def ineffective_keys_of_one_step(job: JobFile, local_steps: int) -> Iterator[IneffectiveKeys]:
-    """Keys without effect if each round is a single step from the round's weights, with a fresh optimiser, as the op `train` takes it."""
+    """Yield the keys that have no effect if a round is a single step, which starts with a fresh optimiser."""
     if local_steps == 1 and job.data.arrive is None and job.learner is UNSET:
         yield IneffectiveKeys(
             "method", ("prox_mu",), "the proximal term is 0 in the first step of a round", "raise method.local_steps"
@@ -100,7 +100,7 @@ def check_class_weights(weights: tuple[float, ...], classes: int) -> None:
 
 
 def _unsupported_reason(job: JobFile, ops: tuple[Op, ...], key: str) -> str | None:
-    """The reason why the job's training ops do not support the key; None if they do."""
+    """Return why the job's training ops do not support the key, or None if they do."""
     modules = {op.function.partition(":")[0].removeprefix("fog_learning.") for op in ops if op.steps is not no_step}
     modules = (
         {ROW_MOVEMENT_MODULE}

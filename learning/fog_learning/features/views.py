@@ -1,4 +1,7 @@
-"""Sources that each see the same examples from their own side: the section `data.views`. Pure."""
+"""Validates the section `data.views`, in which several sources see different features of the same examples.
+
+A source is a node with data, and its view is what it sees, such as some columns or a transformed image.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from fog_learning.models.groups import check_model_section
 
 
 def with_slot_per_view(job: JobFile) -> JobFile:
-    """The job with a slot for each of its views, on the node that the view names, unless it says another number."""
+    """Return the job with one node for each view, using the nodes that the views name. An explicit count is kept."""
     nodes, view_count, source_nodes = (
         job.nodes,
         len(job.data.views),
@@ -35,7 +38,7 @@ def with_slot_per_view(job: JobFile) -> JobFile:
 
 
 def _check_sources(job: JobFile) -> None:
-    """Keys of views that are of use only to sources with data or a model of their own."""
+    """Check the keys with which a source names its own node, data set or model."""
     data, views, method = job.data, job.data.resolved_views, method_of(job)
     if data.local and not method.branches:
         raise ConfigError(

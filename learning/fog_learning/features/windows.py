@@ -1,4 +1,4 @@
-"""Time series: the section `data.windows`. Pure."""
+"""Validates the section `data.windows`, which cuts a time series into examples of consecutive rows."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The job file as types. Read `sections.py` first. The checks between keys are in `features/`, and `validation/` reads a file."""
+"""The job file as types. Read `sections.py` first. The checks between keys are in `features/`, and `validation/` reads
+a file.
+"""
 
 from fog_common.compat.deprecation import keep_old_names
 

@@ -1,4 +1,7 @@
-"""Base weights from the registry: `NAME:N` or `NAME:TAG` in `model.weights` and `learner.weights`. A name alone is the node's own file."""
+"""Handles references to base weights in `model.weights` and `learner.weights`.
+
+`NAME:N` or `NAME:TAG` refers to the coordinator's model registry. A name alone refers to a local file on each node.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +24,13 @@ def local_name(reference: str) -> str:
 
 
 def pinned_base_files(model: Mapping[str, Any]) -> dict[str, StoredFile]:
-    """Return `NAME:N` -> file for a submitted `model` section: its weights and its pretrained base. Raises ConfigError if it is malformed.
+    """Return the registry files that a submitted `model` section needs, by `NAME:N`: its weights and pretrained base.
 
-    The export of a result needs that result's base only if the result lacks it, which its card tells by having a seed.
+    To export a result, its base weights are needed only if the result lacks them, which its card shows by having a
+    seed.
+
+    Raises:
+        ConfigError: The section is malformed.
     """
     section = pretrained_of(model)
     base = {section.source: section.base.file} if section and section.base and section.in_registry else {}

@@ -1,4 +1,7 @@
-"""The blocks of a model that travel, if nodes keep the others."""
+"""Decides which blocks of a model the nodes exchange, when each node keeps the others to itself.
+
+A block is a top-level part of the model: a tensor belongs to the block that its name gives before the first dot.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +9,11 @@ from collections.abc import Collection, Iterable
 from typing import Final
 
 EXCLUDE_PREFIX: Final = "!"
-"""Among `layers`, before the name of a block: all blocks but this one travel. Alone it stands for the last block with weights."""
+"""In `layers`, `!NAME` means all blocks except that one, and `!` alone excludes the last block with weights."""
 
 
 def shared_blocks(layers: Collection[str], tensors: Iterable[str]) -> set[str]:
-    """Names of the blocks that `layers` means; empty `layers` mean all. tensors: names of the model's tensors, in its order."""
+    """Return the blocks that `layers` selects, or all if it is empty. `tensors` are the tensor names in model order."""
     blocks = list(dict.fromkeys(tensor.split(".")[0] for tensor in tensors))
     excluded_blocks = {
         name.removeprefix(EXCLUDE_PREFIX) or last_block

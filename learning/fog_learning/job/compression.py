@@ -22,13 +22,15 @@ class CodecChoice(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     ternary: KeptFraction | None = None
     """Like `topk`, but sends only the signs of the chosen values and one shared magnitude."""
     tcs: KeptFraction | None = None
-    """Sends this fraction of the values by time-correlated sparsification, in which both ends already know most of the positions. It cannot be used
-    for activations."""
+    """Sends this fraction of the values by time-correlated sparsification, in which both ends already know most of the
+    positions. It cannot be used for activations.
+    """
     lowrank: Annotated[int, Meta(ge=1, le=256)] | None = None
     """Sends each matrix as two factors of this rank. It cannot be used for activations."""
     rounding: Literal["nearest", "stochastic"] = "nearest"
-    """How `quantize` rounds. `nearest` takes the nearest level. `stochastic` rounds at random so that the result is unbiased (QSGD), and cannot be
-    used for activations."""
+    """How `quantize` rounds. `nearest` takes the nearest level. `stochastic` rounds at random so that the result is
+    unbiased (QSGD), and cannot be used for activations.
+    """
 
     def __post_init__(self) -> None:
         if sum(getattr(self, name) is not None for name in PARAMETERISED_CODECS) != 1:
@@ -44,25 +46,30 @@ class CodecChoice(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
 
 class Compression(Struct, frozen=True, forbid_unknown_fields=True):
     up: Literal["none", "float16", "sign", "auto"] | CodecChoice = "none"
-    """The codec for updates. `none` sends them uncompressed, and `float16` in half precision. `sign` sends one bit for each value, and moves each
-    weight by majority vote (signSGD). `auto` chooses a codec for each node to suit its link. Codecs with a parameter are written as a mapping with
-    one codec, such as `{ternary: 0.01}`."""
+    """The codec for updates. `none` sends them uncompressed, and `float16` in half precision. `sign` sends one bit for
+    each value, and moves each weight by majority vote (signSGD). `auto` chooses a codec for each node to suit its link.
+    Codecs with a parameter are written as a mapping with one codec, such as `{ternary: 0.01}`.
+    """
     down: Literal["none", "float16", "sign", "union", "auto"] | CodecChoice | None = None
-    """The codec for the models that are sent to the nodes. It has the same choices as `up`, and also `union`, which sends exactly the values that the
-    round's updates changed and needs `topk`, `ternary` or `tcs` for `up`. If it is left out, it is the same as `up`."""
+    """The codec for the models that are sent to the nodes. It has the same choices as `up`, and also `union`, which
+    sends exactly the values that the round's updates changed and needs `topk`, `ternary` or `tcs` for `up`. If it is
+    left out, it is the same as `up`.
+    """
     feedback: bool = True
-    """Turns on error feedback: whatever the codec drops from one update, the sender adds to its next. With `false`, that part is lost."""
+    """Turns on error feedback: whatever the codec drops from one update, the sender adds to its next. With `false`,
+    that part is lost.
+    """
     step: Annotated[float, Meta(gt=0, le=1e6)] = 0.001
     """With `up: sign`, how far each weight moves in a round."""
 
     @property
     def up_scheme(self) -> Scheme | None:
-        """None: auto."""
+        """The codec for updates, or None for `auto`."""
         return _to_scheme(self.up)
 
     @property
     def down_scheme(self) -> Scheme | None:
-        """None: auto."""
+        """The codec for models, or None for `auto`."""
         return _to_scheme(self.up if self.down is None else self.down)
 
 

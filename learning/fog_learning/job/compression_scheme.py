@@ -1,4 +1,4 @@
-"""The name of a way to compress tensors, for machines and messages. Imports no numpy."""
+"""`Scheme`, which names a tensor compression codec in state machines and messages, without importing numpy."""
 
 from __future__ import annotations
 
@@ -19,16 +19,18 @@ class Scheme(Struct, frozen=True, array_like=True, omit_defaults=True):
 
     codec: CodecName = "none"
     amount: NonNegativeFloat = 0.0
-    """quantize: bits; topk, ternary, tcs: fraction of the values; lowrank: rank; 0 for the others."""
+    """The bits for `quantize`, the fraction of values for `topk`, `ternary` and `tcs`, or the rank for `lowrank`. It is
+    0 for the other codecs.
+    """
     stochastic: bool = False
-    """quantize: unbiased stochastic rounding (QSGD) in place of the nearest value."""
+    """Whether `quantize` uses unbiased stochastic rounding (QSGD) instead of the nearest value."""
 
     @property
     def is_dense(self) -> bool:
         return self.codec in DENSE_CODECS
 
     def __str__(self) -> str:
-        """The form in the numbers of a Run, e.g. 'ternary 0.01'; `parse` is the inverse."""
+        """Return the form that is used in an op's params, such as 'ternary 0.01'. `parse` is the inverse."""
         return " ".join(
             [
                 self.codec,

@@ -11,18 +11,22 @@ ContributionRule = Literal["shapley", "leave_one_out"]
 
 class Contributions(Struct, frozen=True, forbid_unknown_fields=True):
     by: ContributionRule = "shapley"
-    """`shapley` is a node's mean gain over the orders in which the updates could be added, so the values add up to the round's gain. If the nodes'
-    data differ, it can reward a node that does not train. `leave_one_out` is what the round's model loses without the node. It is cheaper and exposes
-    such a node, but values nodes with similar data near zero."""
+    """`shapley` is a node's mean gain over the orders in which the updates could be added, so the values add up to the
+    round's gain. If the nodes' data differ, it can reward a node that does not train. `leave_one_out` is what the
+    round's model loses without the node. It is cheaper and exposes such a node, but values nodes with similar data near
+    zero.
+    """
     permutations: Annotated[int, Meta(ge=2, le=10_000)] = 16
-    """For `shapley`, the number of orders that are sampled. Each costs up to one evaluation for each node. If evaluating all subsets of the nodes
-    costs no more, the values are exact."""
+    """For `shapley`, the number of orders that are sampled. Each costs up to one evaluation for each node. If
+    evaluating all subsets of the nodes costs no more, the values are exact.
+    """
     every: Annotated[int, Meta(ge=1)] = 1
     """The number of rounds between valuations, which begin with the first round."""
     metric: str | None = None
-    """The metric whose gain is divided: `loss`, or one of the job's metrics, such as `accuracy`. If it is left out, it is the first of
-    `learner.metrics`, or else the evaluation loss."""
+    """The metric whose gain is divided: `loss`, or one of the job's metrics, such as `accuracy`. If it is left out, it
+    is the first of `learner.metrics`, or else the evaluation loss.
+    """
 
     def max_evaluations(self, updates: int) -> int:
-        """Return the most evaluations that valuing so many updates takes."""
+        """Return the most evaluations that it takes to value this number of updates."""
         return updates + 2 if self.by == "leave_one_out" else min(1 << updates, (self.permutations + 1) * updates)

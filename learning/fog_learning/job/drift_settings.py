@@ -1,4 +1,4 @@
-"""The section `method.drift` of a job that serves."""
+"""The section `method.drift` of a serving job, which sets how nodes measure drift in the requests that they get."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ class Drift(Struct, frozen=True, forbid_unknown_fields=True):
     enabled: bool = True
     """Whether the nodes measure drift."""
     every_s: Annotated[float, Meta(ge=0, le=86_400)] = 1.0
-    """A node counts one example in this many seconds, because similar examples in a row would look like drift. `0` counts all."""
+    """A node counts one example in this many seconds, because similar examples in a row would look like drift. `0`
+    counts all.
+    """
     window_rows: Annotated[int, Meta(ge=100, le=10_000)] = 500
     """The number of counted examples in a window."""
     reference_windows: Annotated[int, Meta(ge=1, le=10_000)] = 4

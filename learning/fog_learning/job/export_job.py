@@ -1,4 +1,4 @@
-"""The job in which a node exports a version."""
+"""Builds the job in which one node exports a model version from the registry to ONNX."""
 
 from __future__ import annotations
 
@@ -16,7 +16,13 @@ CODE_KEYS: Final = ("import", "flower", "arguments", "shipped", "timeout_s")
 
 
 def export_job_spec(version: ModelVersion, precision: Precision, caller_names_data: bool = False) -> dict[str, Any]:
-    """With the data of the job that has trained it. ConfigError if that is needed and unknown. data_named: the caller will name a data set."""
+    """Return the spec of the job that exports a version, using the data set on which it was trained.
+
+    `caller_names_data` says that the caller will put a data set into the spec.
+
+    Raises:
+        ConfigError: The export needs data, but the version's data set is unknown or protected by differential privacy.
+    """
     card, suffix = version.card, f"-v{version.number}-{precision}"
     assert card is not None
     spec: dict[str, Any] = {
@@ -25,9 +31,8 @@ def export_job_spec(version: ModelVersion, precision: Precision, caller_names_da
         "model": {"registry": version.ref, "precision": precision},
         "nodes": {"count": 1},
     }
-    if (
-        card.privacy and card.privacy.data and not caller_names_data
-    ):  # whatever an export measures on those rows would get no noise
+    # The export must not use rows that differential privacy protects, because its measurements get no noise.
+    if card.privacy and card.privacy.data and not caller_names_data:
         if precision != "float32":
             raise ConfigError(
                 f"{version.ref} protects the rows of {version.data}, so {precision} needs public ones: --set data.name=NAME"

@@ -1,4 +1,4 @@
-"""How a job names one of Flower's built-in strategies (ADR 80). `fog_learning.strategies.flower` has their arithmetic. Pure."""
+"""How a job names one of Flower's built-in strategies (ADR 80). `fog_learning.strategies.flower` has their arithmetic."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ STRATEGY_PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "Bulyan": {"num_malicious_nodes": _Count},
     "IterativeBulyan": {"num_malicious_nodes": _Count},
 }
-"""Strategy -> the types of its arguments."""
+"""The types of each strategy's arguments."""
 CLOSEST_RULE: Final = {
     "FedMedian": "median",
     "FedTrimmedAvg": "trimmed_mean",
@@ -47,7 +47,7 @@ CLOSEST_RULE: Final = {
     "Bulyan": "multi_krum",
     "IterativeBulyan": "multi_krum",
 }
-"""The strategies that compare all updates of a round -> the value of `aggregation` that comes closest."""
+"""For each strategy that compares all updates of a round, the value of `aggregation` that comes closest."""
 
 
 def validate_arguments(strategy: FlowerStrategy) -> dict[str, float]:
@@ -73,7 +73,7 @@ def validate_arguments(strategy: FlowerStrategy) -> dict[str, float]:
 
 
 def job_keys(strategy: FlowerStrategy) -> dict[str, Any]:
-    """Return the keys of a job file that run this strategy. ConfigError as of `validate_arguments`."""
+    """Return the keys of a job file that run this strategy. It raises the errors of `validate_arguments`."""
     section = {"import": f"{STRATEGY_MODULE}:{strategy.name}", "arguments": validate_arguments(strategy)}
     return {"strategy": section} | ({"aggregation": "each"} if strategy.name in CLOSEST_RULE else {})
 
@@ -112,7 +112,9 @@ def format_call(name: str, arguments: Mapping[str, Any]) -> str:
 
 
 def explicit_aggregation_keys(job: JobFile) -> str | None:
-    """Return the keys by which a job chooses how updates become a model, as in `aggregation: median`; None if it leaves that open."""
+    """Return the keys by which a job chooses how updates become a model, as in `aggregation: median`; None if it leaves
+    that open.
+    """
     if job.strategy is not UNSET:
         return f"strategy: {job.strategy.title}"
     rule = job.aggregation.rule if isinstance(job.aggregation, Aggregation) else job.aggregation

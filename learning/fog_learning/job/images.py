@@ -1,4 +1,4 @@
-"""The section `data.image`."""
+"""The section `data.image` of a job file, which says how images are resized, augmented and cached."""
 
 from __future__ import annotations
 
@@ -12,18 +12,26 @@ from fog_common.wire.data.media import FitMode, ImageSide
 class ImageSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     # Not tuple[Side, Side]: msgspec 0.22 corrupts memory with the union of a bounded number and a tuple of fixed length.
     size: ImageSide | Annotated[tuple[ImageSide, ...], Meta(min_length=2, max_length=2)] | None = None
-    """The size to which every image is brought: one number for a square, or `[height, width]`. If it is left out, it is that of a pretrained model,
-    or that in `model.input_shape`, or the images' own if all have the same, or else 224."""
+    """The size to which every image is brought: one number for a square, or `[height, width]`. If it is left out, it is
+    that of a pretrained model, or that in `model.input_shape`, or the images' own if all have the same, or else 224.
+    """
     fit: FitMode | None = None
-    """What happens to an image of another aspect ratio. `crop` keeps its centre, `pad` adds black bars, and `stretch` distorts it. If it is left
-    out, a pretrained model does what it was trained with, and other models crop."""
+    """What happens to an image of another aspect ratio. `crop` keeps its centre, `pad` adds black bars, and `stretch`
+    distorts it. If it is left out, a pretrained model does what it was trained with, and other models crop.
+    """
     augment: tuple[Literal["flip", "crop", "color"], ...] = ()
-    """Random changes to each training image, which follow from the job's seed. `flip` mirrors half of them from left to right, `crop` enlarges a part
-    with 70 to 100 % of each side, and `color` changes brightness, contrast and saturation by up to 20 %."""
+    """Random changes to each training image, which follow from the job's seed. `flip` mirrors half of them from left to
+    right, `crop` enlarges a part with 70 to 100 % of each side, and `color` changes brightness, contrast and saturation
+    by up to 20 %.
+    """
     broken: Literal["skip", "refuse"] = "skip"
-    """What happens to a file that cannot be decoded. `skip` leaves it out with a warning that names it, and `refuse` ends the job."""
+    """What happens to a file that cannot be decoded. `skip` leaves it out with a warning that names it, and `refuse`
+    ends the job.
+    """
     cache_mb: Annotated[int, Meta(ge=0, le=1 << 20)] = 100
-    """The memory, in MB, in which a worker keeps resized images. The others are decoded again whenever a batch needs them."""
+    """The memory, in MB, in which a worker keeps resized images. The others are decoded again whenever a batch needs
+    them.
+    """
 
     @property
     def height_and_width(self) -> tuple[int, int] | None:

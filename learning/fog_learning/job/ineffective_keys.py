@@ -1,8 +1,11 @@
-"""Keys that have no effect in a job: `refuse_ineffective_keys` refuses them, and an `IneffectiveKeys` only warns the job's author. Pure.
+"""Handles keys that have no effect in a job, so that its author is not misled.
 
-def idle(job, plan):                # the descriptor's field `ineffective`
-    if not plan.u_shaped:
-        yield Idle("method", ("tail",), "only u_shaped: true reads it")
+`refuse_ineffective_keys` rejects the job, whereas yielding an `IneffectiveKeys` only gives a warning. A method does the
+latter in the function that it sets as `Method.idle`:
+
+    def ineffective_keys(job, plan):
+        if not plan.u_shaped:
+            yield IneffectiveKeys("method", ("tail",), "only u_shaped: true reads it")
 """
 
 from __future__ import annotations
@@ -25,11 +28,14 @@ class IneffectiveKeys(Struct, frozen=True):
     why: str
     """The reason, for a person."""
     instead: str = ""
-    """What would give them an effect, as in "set mode: d2d"; '' if the reason says it."""
+    """What would give them an effect, such as "set mode: d2d". It is empty if the reason already says so."""
 
 
 def refuse_ineffective_keys(section: Struct, path: str, keys: tuple[str, ...], reason: str) -> None:
-    """ConfigError if one of these keys, which have no effect in this job, differs from its default. why: the reason, for a person."""
+    """Raise ConfigError if one of these keys, which have no effect in this job, differs from its default.
+
+    `path` is the section's dotted path, and `reason` is shown to the user.
+    """
     defaults = type(section)()
     for key in keys:
         if getattr(section, key) != getattr(defaults, key):
@@ -37,7 +43,10 @@ def refuse_ineffective_keys(section: Struct, path: str, keys: tuple[str, ...], r
 
 
 def ineffective_key_warnings(ineffective_keys: Iterable[IneffectiveKeys], raw_job: Mapping[str, Any]) -> dict[str, str]:
-    """Dotted key -> warning, for those of the keys that the job has as it was written. One that is null, false, 0 or empty asks for nothing."""
+    """Return a warning, by dotted key, for each of the keys that the job's author has written.
+
+    A key that is null, false, 0 or empty asks for nothing, and gets no warning.
+    """
     warnings: dict[str, str] = {}
     for ineffective in ineffective_keys:
         section: Any = raw_job

@@ -32,35 +32,44 @@ class Metric(Struct, frozen=True, forbid_unknown_fields=True):
     goal: Goal
     """`max` if higher values are better, or `min` if lower values are better."""
     formula: str = ""
-    """Computes the metric from counts that are summed over all nodes, as in `tp / (tp + fp + fn)`. If it is left out, the Learner returns the metric
-    itself."""
+    """Computes the metric from counts that are summed over all nodes, as in `tp / (tp + fp + fn)`. If it is left out,
+    the Learner returns the metric itself.
+    """
 
 
 class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     factory: Reference = field(default="", name="import")
-    """Your Learner, as `"module:Name"`. It is a subclass of `foglearn.Learner`, or a function that returns one, and is called with the context and
-    `arguments`."""
+    """Your Learner, as `"module:Name"`. It is a subclass of `foglearn.Learner`, or a function that returns one, and is
+    called with the context and `arguments`.
+    """
     flower: Reference = ""
     """A Flower `ClientApp`, `NumPyClient` or `client_fn` to run instead of `import`, as `"module:name"`."""
     arguments: dict[str, Any] = {}
-    """Keyword arguments for the Learner. For `flower` they are `run_config`, `node_config`, `initial`, and for serving `module`, `example_input`,
-    `classes`, `features`, `image` and `sound`."""
+    """Keyword arguments for the Learner. For `flower` they are `run_config`, `node_config`, `initial`, and for serving
+    `module`, `example_input`, `classes`, `features`, `image` and `sound`.
+    """
     config: dict[str, Any] = {}
     """Values that the Learner receives in every round as `round.config`."""
     metrics: Annotated[dict[MetricName, Goal | Metric], Meta(max_length=MAX_METRICS)] = {}
-    """The metrics to follow, with the most important first. Each name maps to `max` or `min`, as in `{f1: max}`, or to a section with `goal` and
-    `formula`. `evaluation.keep_best` uses the first. Signs in a name become `_`, so `val/acc` is shown as `val_acc`."""
+    """The metrics to follow, with the most important first. Each name maps to `max` or `min`, as in `{f1: max}`, or to
+    a section with `goal` and `formula`. `evaluation.keep_best` uses the first. Signs in a name become `_`, so `val/acc`
+    is shown as `val_acc`.
+    """
     timeout_s: Annotated[float, Meta(gt=0, le=7 * 86_400)] = 3600.0
     """How many seconds one call of the Learner may take."""
     project: str = ""
-    """The folder with your code, relative to the job file. It is sent to the nodes. If it is left out, the job file's folder is used if the module is
-    there, and otherwise the module must be installed on the nodes."""
+    """The folder with your code, relative to the job file. It is sent to the nodes. If it is left out, the job file's
+    folder is used if the module is there, and otherwise the module must be installed on the nodes.
+    """
     # `str` is checked below: msgspec 0.22 corrupts memory when it frees the union of a text with a pattern and a list.
     weights: str | Annotated[tuple[models.ModelReference, ...], Meta(max_length=MAX_WEIGHT_FILES)] = ()
-    """Pretrained weights from the registry, as `NAME:N` or `NAME:TAG`, or a list of these. On a node, `context.weights(NAME)` returns the path of the
-    file."""
+    """Pretrained weights from the registry, as `NAME:N` or `NAME:TAG`, or a list of these. On a node,
+    `context.weights(NAME)` returns the path of the file.
+    """
     shipped: ShippedProject | None = None
-    """Do not set this yourself. When the job is submitted, it replaces `project` and describes the folder's archive and signature."""
+    """Do not set this yourself. When the job is submitted, it replaces `project` and describes the folder's archive and
+    signature.
+    """
     weight_files: dict[str, StoredFile] = {}
     """Do not set this yourself. The coordinator records here the files that `weights` refers to."""
     roles: tuple[str, ...] = ()

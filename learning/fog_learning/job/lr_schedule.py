@@ -14,8 +14,9 @@ class Schedule(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     """Lengths are in rounds, so that nodes with different numbers of steps follow the same curve."""
 
     kind: ScheduleKind = "constant"
-    """`constant` keeps the learning rate at `lr`. `cosine` lowers it from `lr` to `min_lr` over the whole job. `step` multiplies it by `factor` at
-    intervals of `every` rounds."""
+    """`constant` keeps the learning rate at `lr`. `cosine` lowers it from `lr` to `min_lr` over the whole job. `step`
+    multiplies it by `factor` at intervals of `every` rounds.
+    """
     warmup_rounds: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
     """The number of rounds during which the learning rate first rises linearly. It may be a fraction."""
     min_lr: Annotated[float, Meta(ge=0)] = 0.0

@@ -1,4 +1,6 @@
-"""The name under which a user's metric is recorded. Imports only the standard library, because a Learner's process uses it too."""
+"""The name under which a user's metric is recorded. Imports only the standard library, because a Learner's process uses
+it too.
+"""
 
 from __future__ import annotations
 

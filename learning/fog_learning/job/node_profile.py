@@ -1,4 +1,8 @@
-"""A node as placement sees it: measured figures where there are some, a guess by tier, named as such, where not. Pure."""
+"""The speed, link and energy figures by which placement compares nodes.
+
+Measured values are used where they exist. The rest are defaults, some by the node's tier, and the profile can list
+which ones. Suffixes give the units: `_s` is seconds, `_w` watts, `_j` joules, and `bytes_s` bytes per second.
+"""
 
 from __future__ import annotations
 
@@ -26,15 +30,15 @@ DEFAULT_ENERGY_VALUES: Final[dict[str, set[float | None]]] = {
     "core_w": {board.core_w for board in BOARDS.values()},
     "byte_j": {radio.end_to_end_j_per_byte / 2 for radio in RADIOS.values()},
 }
-"""Figures of an agent whose configuration has none of its own: those of the table of hardware."""
+"""The values from the hardware table, which an agent reports if its configuration gives none."""
 
 
 class NodeProfile(Struct, frozen=True, dict=True):
-    """A node as placement sees it. A figure is worked out once, when first asked for: prices read it many thousand times."""
+    """A node as placement sees it. The properties are cached, because pricing reads them many thousands of times."""
 
     node: str
     facts: NodeFacts | None = None
-    """None: the node was never seen."""
+    """What the node has reported, or None if it was never seen."""
 
     def __hash__(self) -> int:
         return hash(self.node)
@@ -70,17 +74,17 @@ class NodeProfile(Struct, frozen=True, dict=True):
 
     @cached_property
     def checkpoint_s(self) -> float:
-        """Seconds of a Save, whatever its size: the disk's, and handling like that of a message. Left out until a worker has measured it."""
+        """The fixed time of a checkpoint: that of the disk, plus handling as for a message. It is 0 until measured."""
         return self.effective_facts.save_s + 2 * self.message_end_s if self.effective_facts.save_s else 0.0
 
     @cached_property
     def rtt_s(self) -> float:
-        """To the broker and back."""
+        """The round-trip time to the broker."""
         return self.effective_facts.rtt_s if self.effective_facts.rtt_s is not None else DEFAULT_RTT_S
 
     @cached_property
     def bytes_s(self) -> float:
-        """Of its link to the broker, each way."""
+        """The bandwidth of its link to the broker, in each direction."""
         return self.effective_facts.bandwidth_bytes_s or DEFAULT_BYTES_S
 
     @cached_property
@@ -97,12 +101,12 @@ class NodeProfile(Struct, frozen=True, dict=True):
 
     @cached_property
     def memory_bytes(self) -> int | None:
-        """Free; None = unknown, or not to be counted."""
+        """The free memory, or None if it is unknown or should be ignored."""
         return self.effective_facts.memory_free_bytes or None
 
     @property
     def unmeasured_fields(self) -> tuple[str, ...]:
-        """Figures that were not measured."""
+        """The names of the values that were not measured."""
         if self.facts is None:
             return ("everything",)
         measurements = {
@@ -126,5 +130,5 @@ class NodeProfile(Struct, frozen=True, dict=True):
         )
 
     def without_memory_limit(self) -> NodeProfile:
-        """The same place where memory does not count: it is given already, or another question."""
+        """Return the profile without its memory limit, for when memory is already reserved or is checked separately."""
         return self if self.facts is None else NodeProfile(self.node, replace(self.facts, memory_free_bytes=0))

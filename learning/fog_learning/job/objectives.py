@@ -1,4 +1,4 @@
-"""The objectives of placement, one row each: `placement.objective` names a row, and the plan with the smallest price is chosen."""
+"""The objectives that placement can minimise. `placement.objective` names one, and the cheapest placement wins."""
 
 from __future__ import annotations
 
@@ -11,11 +11,13 @@ from fog_learning.job.node_profile import NodeProfile
 
 Price = Annotated[float, Meta(ge=0)]
 TIE_BREAK_PER_S: Final = 1e-9
-"""Per second: plans of equal price are told apart by their seconds."""
+"""A tiny price per second, so that the faster of two otherwise equal placements wins."""
 
 
 class Prices(Struct, frozen=True, forbid_unknown_fields=True):
-    """The section `placement.weights`, for objectives that weigh: what a second, a joule and a megabyte of a training step cost."""
+    """The section `placement.weights`, for objectives that weigh: what a second, a joule and a megabyte of a training
+    step cost.
+    """
 
     latency: Price = 1.0
     """The price of one second."""
@@ -36,7 +38,7 @@ class Cost(Struct, frozen=True):
 
 
 ShortlistKey = Callable[[NodeProfile], float]
-"""The smaller, the sooner a node is among the few that are priced in a large fleet."""
+"""A sort key, smallest first, for the shortlist of nodes that are priced in a large fleet."""
 SPEED_KEYS: Final[tuple[ShortlistKey, ...]] = (
     lambda node_profile: -node_profile.flops,
     lambda node_profile: -node_profile.bytes_s,
@@ -52,7 +54,7 @@ ENERGY_KEYS: Final[tuple[ShortlistKey, ...]] = (
 
 
 class Objective(Struct, frozen=True):
-    """A row of the table."""
+    """One objective: how it prices a training step, and which nodes are worth pricing."""
 
     name: str
     help: str
@@ -61,7 +63,7 @@ class Objective(Struct, frozen=True):
     shortlist_keys: tuple[ShortlistKey, ...] = SPEED_KEYS
     """Everything that can make a node the best choice under this objective."""
     uses_weights: bool = False
-    """True: the price reads the weights of the job."""
+    """Whether the price depends on the job's `placement.weights`."""
 
 
 def _weighted_price(cost: Cost, weights: Prices) -> float:
@@ -78,7 +80,7 @@ OBJECTIVES: Final[dict[str, Objective]] = {
             lambda cost, _: TIE_BREAK_PER_S * cost.seconds + cost.joules,
             (*ENERGY_KEYS, *SPEED_KEYS),
         ),
-        # every node that owns data saves the same bytes, every other node none: the seconds decide
+        # A task saves the same bytes on any node with data, and none elsewhere, so time breaks the many ties.
         Objective(
             "bytes", "megabytes on the network", lambda cost, _: TIE_BREAK_PER_S * cost.seconds + cost.bytes / 1e6
         ),
@@ -91,5 +93,5 @@ OBJECTIVES: Final[dict[str, Objective]] = {
         ),
     )
 }
-"""Name -> row, in the order in which they are listed."""
+"""The objectives by name, in the order in which they are listed to users."""
 DEFAULT_OBJECTIVE: Final = "latency"

@@ -1,4 +1,7 @@
-"""The job's section `participation`: client sampling (McMahan et al. 2017). Only some of the nodes with data train in a round."""
+"""The job's section `participation`, which samples the nodes that train in a round (McMahan et al. 2017).
+
+The rules work on slots, which are the nodes' numbered shares of the data.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from typing import Annotated, Final
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 EXPLORE_EVERY: Final = 5
-"""fast: every such round goes to the slots that have waited longest."""
+"""Once in this many rounds, the rule `fast` chooses the slots that have waited longest instead."""
 
 
 class SlotSamplingStats(Struct, omit_defaults=True):
@@ -19,20 +22,24 @@ class SlotSamplingStats(Struct, omit_defaults=True):
     last_called_round: int = field(default=0, name="called")
     """The last round that chose it, or in which it first joined."""
     response_time_s: float = field(default=0.0, name="seconds")
-    """From call to answer, the last time; 0: not measured yet."""
+    """The seconds that it last took to answer, or 0 if that has not been measured yet."""
     update_norm: float | None = field(default=None, name="norm")
     """Euclidean length of its last update, as it claims."""
 
 
 class SamplingRule(Struct, frozen=True):
+    """One way to choose the slots of a round."""
+
     rank: Callable[[SlotSamplingStats, int], float] = lambda stats, round_number: 0.0
-    """(a live slot, the round) -> its rank. The lowest ranks are chosen, and of equal ones the lowest lots."""
+    """Ranks a live slot in a round. The lowest ranks are chosen, and `random_draw` breaks ties."""
     keeps_stats: bool = True
-    """False: the root keeps no SlotSamplingStats."""
+    """Whether the root keeps SlotSamplingStats."""
     needs_measurements: bool = False
-    """The rule needs the seconds or the norms of answers."""
+    """Whether the rule needs response times or update norms."""
     reweights_updates: bool = False
-    """Slots are drawn with unequal chances and get gains (fog_learning.protocols.rounds.sampling); the rank only orders substitutes."""
+    """Whether slots are drawn with unequal chances and their updates are rescaled
+    (`fog_learning.protocols.rounds.sampling`). The rank then only orders the substitutes.
+    """
 
 
 SAMPLING_RULES: Final[dict[str, SamplingRule]] = {
@@ -48,7 +55,7 @@ SAMPLING_RULES: Final[dict[str, SamplingRule]] = {
 
 
 def random_draw(seed: int, round_number: int, slot: int) -> float:
-    """A uniform number from 0 to 1 that depends on nothing else, so that a node's absence changes no other node's lot."""
+    """Return a uniform number from 0 to 1 that depends only on the arguments, not on which other nodes are present."""
     return (
         int.from_bytes(blake2b(f"participation/{seed}/{round_number}/{slot}".encode(), digest_size=8).digest()) / 2**64
     )
@@ -56,16 +63,23 @@ def random_draw(seed: int, round_number: int, slot: int) -> float:
 
 class Participation(Struct, frozen=True, forbid_unknown_fields=True):
     fraction: Annotated[float, Meta(gt=0, le=1)] | None = None
-    """The fraction of the live nodes with data that train in a round, rounded up. In asynchronous rounds, that train at a time."""
+    """The fraction of the live nodes with data that train in a round, rounded up. In asynchronous rounds, that train at
+    a time.
+    """
     count: Annotated[int, Meta(ge=1)] | None = None
-    """The number of nodes that train in a round, or at a time in asynchronous rounds. If fewer are live, all of them train."""
+    """The number of nodes that train in a round, or at a time in asynchronous rounds. If fewer are live, all of them
+    train.
+    """
     by: str = "random"
-    """How the nodes are chosen. `random` gives each the same chance. `importance` prefers nodes with many examples and large updates, and rescales
-    their updates so that the mean stays unbiased, which needs `aggregation: mean`. `fast` takes the nodes that answered fastest, except that every
-    fifth round is `fair`. `fair` takes the nodes that have waited longest."""
+    """How the nodes are chosen. `random` gives each the same chance. `importance` prefers nodes with many examples and
+    large updates, and rescales their updates so that the mean stays unbiased, which needs `aggregation: mean`. `fast`
+    takes the nodes that answered fastest, except that every fifth round is `fair`. `fair` takes the nodes that have
+    waited longest.
+    """
     grants: bool | UnsetType = UNSET
-    """If `true`, the root asks its link which of the chosen nodes may send. Only a simulated cell with a scheduler ever refuses a node, and the
-    simulator sets this key itself."""
+    """If `true`, the root asks its link which of the chosen nodes may send. Only a simulated cell with a scheduler ever
+    refuses a node, and the simulator sets this key itself.
+    """
 
     def __post_init__(self) -> None:
         if (self.fraction is None) == (self.count is None):
@@ -78,5 +92,5 @@ class Participation(Struct, frozen=True, forbid_unknown_fields=True):
         return SAMPLING_RULES[self.by]
 
     def sample_size(self, nodes: int) -> int:
-        """Number of nodes that a round chooses from so many."""
+        """Return how many of `nodes` nodes a round chooses."""
         return min(nodes, self.count or max(1, ceil((self.fraction or 1.0) * nodes - 1e-9)))

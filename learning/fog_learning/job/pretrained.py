@@ -26,10 +26,13 @@ class PinnedBase(Struct, frozen=True):
 
 class Pretrained(Struct, frozen=True, forbid_unknown_fields=True):
     source: Annotated[str, Meta(min_length=1, max_length=255)]
-    """The model to start from: a name on the Hugging Face Hub such as `facebook/dinov2-small`, a folder that `save_pretrained` wrote, relative to
-    the job file, or `NAME:N` of a base that is in the registry already."""
+    """The model to start from: a name on the Hugging Face Hub such as `facebook/dinov2-small`, a folder that
+    `save_pretrained` wrote, relative to the job file, or `NAME:N` of a base that is in the registry already.
+    """
     train: Literal["head", "lora", "all"] = "head"
-    """What is trained and sent. `head` is a new linear layer on the frozen base, `lora` adds low-rank adapters to that, and `all` is every weight."""
+    """What is trained and sent. `head` is a new linear layer on the frozen base, `lora` adds low-rank adapters to that,
+    and `all` is every weight.
+    """
     lora_rank: Annotated[int, Meta(ge=1, le=256)] = 8
     """With `train: lora`, the rank of the adapters."""
     max_tokens: TokenCount = 128
@@ -39,7 +42,7 @@ class Pretrained(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def pinned(self) -> PinnedBase:
-        """The key `base`. ConfigError without it."""
+        """The base model that was fixed when the job was submitted. It raises ConfigError before that."""
         if self.base is None:
             raise ConfigError(
                 f"model.source: {self.source} is only fetched when a job with it is submitted, planned or simulated"
@@ -48,7 +51,7 @@ class Pretrained(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def raw_shape(self) -> tuple[int, ...]:
-        """Of the pixels or token ids of one example."""
+        """The shape of one example's pixels or token ids."""
         return self.pinned.image.shape if self.pinned.image else (self.max_tokens,)
 
     @property

@@ -11,46 +11,57 @@ from fog_common.privacy.budget import DEFAULT_DELTA, Delta, Epsilon
 from fog_common.wire.data.consent import SharingScope
 
 MIN_GROUP_SIZE: Final = 3
-"""Of secure aggregation. Each of two nodes could subtract its own update from the sum."""
+"""The fewest nodes in a secure sum. With only two, each could subtract its own update and learn the other's."""
 MAX_GROUP_SIZE: Final = 32
 
 
 class SecureAggregation(Struct, frozen=True, forbid_unknown_fields=True):
     bound: Annotated[float, Meta(ge=1e-6, le=1e9)] = 16.0
-    """The largest change of one weight in one round on one node. Larger changes are cut to it, counted as `train_cut_values` in the history,
-    and reported among the job's problems. Updates are rounded to steps of `bound` / 2³¹."""
+    """The largest change of one weight in one round on one node. Larger changes are cut to it, counted as
+    `train_cut_values` in the history, and reported among the job's problems. Updates are rounded to steps of `bound` /
+    2³¹.
+    """
 
 
 class DifferentialPrivacy(Struct, frozen=True, forbid_unknown_fields=True):
     epsilon: Epsilon
-    """The privacy loss ε that the whole job may cause on each node. A smaller value protects better and needs more noise."""
+    """The privacy loss ε that the whole job may cause on each node. A smaller value protects better and needs more
+    noise.
+    """
     delta: Delta = DEFAULT_DELTA
     """The δ of (ε, δ)-differential privacy. Choose it well below 1 / the number of protected rows or nodes."""
     clip: Annotated[float, Meta(gt=0, le=1e6)] = 1.0
     """The L2 norm to which each row's gradient is clipped, or with `unit: node` each node's update."""
     unit: Literal["row", "node"] = "row"
-    """What is protected. With `row`, each node adds noise to its own gradients (DP-SGD) and trusts nobody. With `node`, the server adds noise to the
-    mean of the updates (DP-FedAvg), which protects all rows of a node together, but not from the server."""
+    """What is protected. With `row`, each node adds noise to its own gradients (DP-SGD) and trusts nobody. With `node`,
+    the server adds noise to the mean of the updates (DP-FedAvg), which protects all rows of a node together, but not
+    from the server.
+    """
     classes: Annotated[tuple[str | int, ...], Meta(max_length=10_000)] = ()
-    """With `data.local`, the names of all classes, in any order. They are required unless the labels are numbers from 0,
-    because a node may not tell which ones occur in its rows."""
+    """With `data.local`, the names of all classes, in any order. They are required unless the labels are numbers from
+    0, because a node may not tell which ones occur in its rows.
+    """
 
 
 class Privacy(Struct, frozen=True, forbid_unknown_fields=True):
     """What the job may reveal of the nodes' data."""
 
     share_samples: SharingScope = False
-    """The nodes to which raw samples may be sent. `true` or `fleet` allows all nodes, `false` or `none` allows none, `site` allows those at the same
-    site as the samples' owner, and a list allows the named nodes. Methods that send samples, such as `centralized`, need this consent. The policies
-    of both nodes must allow the transfer as well."""
+    """The nodes to which raw samples may be sent. `true` or `fleet` allows all nodes, `false` or `none` allows none,
+    `site` allows those at the same site as the samples' owner, and a list allows the named nodes. Methods that send
+    samples, such as `centralized`, need this consent. The policies of both nodes must allow the transfer as well.
+    """
     secure_aggregation: bool | SecureAggregation | UnsetType = UNSET
-    """With `true`, the nodes mask their updates, so that the server of `fedavg` or a cluster head of `fog` learns only their sum. It needs at least
-    3 nodes in a round or cluster. Give a section instead to set `bound`."""
+    """With `true`, the nodes mask their updates, so that the server of `fedavg` or a cluster head of `fog` learns only
+    their sum. It needs at least 3 nodes in a round or cluster. Give a section instead to set `bound`.
+    """
     dp: DifferentialPrivacy | UnsetType = UNSET
     """Trains with differential privacy, which limits what the model reveals about any one row or node."""
     secret_seeds: bool | UnsetType = UNSET
-    """Set this to `true` if your own Learner or Strategy adds noise for privacy. Its random numbers then come from a secret of the node, because
-    anyone who knows the job's `seed` could subtract the noise. The job is then not repeatable. Opacus and Flower's own noise need no key."""
+    """Set this to `true` if your own Learner or Strategy adds noise for privacy. Its random numbers then come from a
+    secret of the node, because anyone who knows the job's `seed` could subtract the noise. The job is then not
+    repeatable. Opacus and Flower's own noise need no key.
+    """
 
     def __post_init__(self) -> None:
         if self.share_samples in ("fleet", "none"):
@@ -79,5 +90,7 @@ class Privacy(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def forbids_repeated_rounds(self) -> bool:
-        """Whether closing a round a second time would reveal something, so that no task may fall back behind what it has sent."""
+        """Whether closing a round a second time would reveal something, so that no task may fall back behind what it
+        has sent.
+        """
         return bool(self.secure or self.per_node_dp)

@@ -17,18 +17,24 @@ from fog_learning.job.sections import JobFile
 
 class RegisteredModel(Struct, frozen=True, forbid_unknown_fields=True):
     registry: ModelReference
-    """A trained model in the registry, as `NAME:N`, `NAME:TAG`, or just `NAME` for the newest version. The version is fixed when the job is
-    submitted."""
+    """A trained model in the registry, as `NAME:N`, `NAME:TAG`, or just `NAME` for the newest version. The version is
+    fixed when the job is submitted.
+    """
     precision: Precision = "float32"
     """With `registry`, which export of the version to use, by the type of its weights."""
     module: ShippedModule | None = None
-    """Do not set this beside `registry`. The coordinator records here the code of the version's model, if the job runs it."""
+    """Do not set this beside `registry`. The coordinator records here the code of the version's model, if the job runs
+    it.
+    """
     source: StoredFile | None = None
     """Do not set this yourself. For a job that does not serve, the coordinator records here the version's file."""
     card: ModelCard | None = None
-    """Do not set this yourself. For a job that does not serve, the coordinator records here the version's description."""
+    """Do not set this yourself. For a job that does not serve, the coordinator records here the version's description.
+    """
     learner: dict[str, Any] | None = None
-    """Do not set this yourself. `fogctl model export --project` records here the Learner that exports the version in place of its own."""
+    """Do not set this yourself. `fogctl model export --project` records here the Learner that exports the version in
+    place of its own.
+    """
 
     @property
     def name(self) -> str:
@@ -36,18 +42,24 @@ class RegisteredModel(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def version(self) -> int:
-        """0 unless a number is given."""
+        """The version number, or 0 if the reference has a tag or only a name."""
         number = split_reference(self.registry)[1]
         return number if isinstance(number, int) else 0
 
 
 def registered_model(job: JobFile) -> RegisteredModel | None:
-    """None for a job with another kind of model. ConfigError names the key at fault."""
+    """Parse the job's `model` section if it names a model in the registry, and otherwise return None.
+
+    Raises:
+        ConfigError: The section is malformed. The error names the key at fault.
+    """
     return config.convert(job.model, RegisteredModel, key="model") if "registry" in job.model else None
 
 
 def card_learner(card: ModelCard | None) -> LearnerSection | None:
-    """Read the `learner` section of a card; None if it has none. Raises ConfigError if it is malformed, since a card may come from anybody."""
+    """Read the `learner` section of a card; None if it has none. Raises ConfigError if it is malformed, since a card
+    may come from anybody.
+    """
     return (
         None if card is None or card.learner is UNSET else config.convert(card.learner, LearnerSection, key="learner")
     )

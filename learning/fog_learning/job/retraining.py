@@ -1,4 +1,6 @@
-"""The section `retrain`: a job that starts from a version, and may train on the rows that the nodes have captured of it (ADR 70)."""
+"""The section `retrain`: a job that starts from a version, and may train on the rows that the nodes have captured of it
+(ADR 70).
+"""
 
 from __future__ import annotations
 
@@ -12,11 +14,14 @@ from fog_common.wire.serving.deployment import StoredFile
 
 class Retrain(Struct, frozen=True, forbid_unknown_fields=True):
     model: ModelReference
-    """The version to start from, as `NAME:N` or `NAME:TAG`. The job keeps its scale, columns and classes. A classifier that is trained with
-    `fedavg`, `fog` or `gossip` also gets the labelled examples that each node has captured of NAME, unless the job moves examples."""
+    """The version to start from, as `NAME:N` or `NAME:TAG`. The job keeps its scale, columns and classes. A classifier
+    that is trained with `fedavg`, `fog` or `gossip` also gets the labelled examples that each node has captured of
+    NAME, unless the job moves examples.
+    """
     old_rows: Annotated[float, Meta(ge=0, lt=1)] = 0.5
-    """The fraction of each batch that comes from `data`, so that the model does not forget. With `0` the nodes need no data set. Differential
-    privacy per row samples all examples alike, and a Learner mixes them itself."""
+    """The fraction of each batch that comes from `data`, so that the model does not forget. With `0` the nodes need no
+    data set. Differential privacy per row samples all examples alike, and a Learner mixes them itself.
+    """
     reason: Annotated[str, Meta(max_length=500)] = ""
     """Why the new version is made. The registry keeps it."""
     source: StoredFile | None = None

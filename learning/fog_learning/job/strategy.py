@@ -19,23 +19,29 @@ EntryName = Annotated[
 
 class StrategySection(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     factory: Reference = field(default="", name="import")
-    """Your Strategy, as `"module:Name"`. It is a subclass of `foglearn.Strategy`, or a function that returns one, and is called with `arguments`."""
+    """Your Strategy, as `"module:Name"`. It is a subclass of `foglearn.Strategy`, or a function that returns one, and
+    is called with `arguments`.
+    """
     name: EntryName = ""
-    """An installed Strategy to run instead of `import`, by the name of its entry point in the group `foglearn.strategies`. The node that aggregates
-    must have the package, and list its module in `allow_models`."""
+    """An installed Strategy to run instead of `import`, by the name of its entry point in the group
+    `foglearn.strategies`. The node that aggregates must have the package, and list its module in `allow_models`.
+    """
     arguments: dict[str, Any] = {}
     """Keyword arguments for the Strategy."""
     timeout_s: Annotated[float, Meta(gt=0, le=86_400)] = 600.0
     """How many seconds one call of the Strategy may take."""
     project: str = ""
-    """The folder with your code, relative to the job file. It is sent to the node that aggregates. If it is left out, the job file's folder is used
-    if the module is there, and otherwise the module must be installed on that node."""
+    """The folder with your code, relative to the job file. It is sent to the node that aggregates. If it is left out,
+    the job file's folder is used if the module is there, and otherwise the module must be installed on that node.
+    """
     shipped: ShippedProject | None = None
-    """Do not set this yourself. When the job is submitted, it replaces `project` and describes the folder's archive and signature."""
+    """Do not set this yourself. When the job is submitted, it replaces `project` and describes the folder's archive and
+    signature.
+    """
     roles: tuple[str, ...] = ()
     """Do not set this yourself. The coordinator records here the roles whose nodes need the project."""
 
     @property
     def title(self) -> str:
-        """What the job calls it."""
+        """The name by which the job refers to the Strategy."""
         return self.factory or self.name

@@ -17,16 +17,24 @@ class TableFormat(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     decimal: Literal[".", ","] | None = None
     """The decimal mark. The other of the two may then group thousands."""
     encoding: Annotated[str, Meta(min_length=1, max_length=40)] | None = None
-    """The encoding of the text, such as `utf-8`, `utf-16`, `windows-1250` or `shift_jis`. A byte order mark in the file takes precedence."""
+    """The encoding of the text, such as `utf-8`, `utf-16`, `windows-1250` or `shift_jis`. A byte order mark in the file
+    takes precedence.
+    """
     skip_rows: Annotated[int, Meta(ge=0, le=10_000)] | None = None
     """The number of lines above the table, empty ones included."""
     sheet: Annotated[str, Meta(min_length=1, max_length=100)] | None = None
     """The name of the sheet to read from a workbook. It is needed if several sheets hold data."""
     day_first: bool | None = None
-    """Whether a date such as `01/02/2026` begins with the day or with the month. It is needed if no date in the column shows that."""
+    """Whether a date such as `01/02/2026` begins with the day or with the month. It is needed if no date in the column
+    shows that.
+    """
     time_format: Annotated[str, Meta(min_length=2, max_length=100)] | None = None
     """The spelling of timestamps in the codes of `strptime`, such as `%Y%m%d %H%M`, for one that is not recognised."""
     not_missing: tuple[str, ...] = ()
-    """Words such as `NA` that are real classes, ids or values of a column of words, and do not mark a missing value. Letter case is ignored."""
+    """Words such as `NA` that are real classes, ids or values of a column of words, and do not mark a missing value.
+    Letter case is ignored.
+    """
     multiline: bool = False
-    """Whether a quoted field over several lines is one text even if its lines look like rows. Otherwise that is refused as a stray quote."""
+    """Whether a quoted field over several lines is one text even if its lines look like rows. Otherwise that is refused
+    as a stray quote.
+    """

@@ -12,22 +12,32 @@ ColumnName = Annotated[str, Meta(min_length=1, max_length=1000)]
 
 
 class Windows(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Each example is a window of consecutive rows of a table, with the shape (columns, length). No window crosses a gap or a group."""
+    """Each example is a window of consecutive rows of a table, with the shape (columns, length). No window crosses a
+    gap or a group.
+    """
 
     length: RowCount
     """The number of rows in a window."""
     step: RowCount | None = None
-    """The number of rows from the start of one window to the start of the next. If it is left out, it is `length`, or 1 with `forecast`."""
+    """The number of rows from the start of one window to the start of the next. If it is left out, it is `length`, or 1
+    with `forecast`.
+    """
     time: ColumnName | None = None
-    """The column with the time of each row, as a timestamp or a plain number. Rows are sorted by it, and it is not a feature. If it is left out, rows
-    are taken in the order of the file, and gaps go unnoticed."""
+    """The column with the time of each row, as a timestamp or a plain number. Rows are sorted by it, and it is not a
+    feature. If it is left out, rows are taken in the order of the file, and gaps go unnoticed.
+    """
     group: ColumnName | None = None
-    """The column that tells several series in one table apart, such as the machine or the person. It is not a feature."""
+    """The column that tells several series in one table apart, such as the machine or the person. It is not a feature.
+    """
     forecast: RowCount | None = None
-    """Makes the model predict this many next values of the column `data.label`, whose past values are among the features. It needs `loss: mse`."""
+    """Makes the model predict this many next values of the column `data.label`, whose past values are among the
+    features. It needs `loss: mse`.
+    """
     gap: Annotated[float, Meta(gt=0, le=1e300)] | None = None
-    """The longest time between two rows of a window, in seconds, or in the unit of `time` if that holds plain numbers. If it is left out, it is 1.5
-    times the usual time between rows, and all rows must come at the same rate. Set it for rows that come irregularly."""
+    """The longest time between two rows of a window, in seconds, or in the unit of `time` if that holds plain numbers.
+    If it is left out, it is 1.5 times the usual time between rows, and all rows must come at the same rate. Set it for
+    rows that come irregularly.
+    """
 
     def __post_init__(self) -> None:
         if self.gap is not None and self.time is None:

@@ -1,4 +1,5 @@
-"""One folder per method: its descriptor in `method.py`, its own state machines, and in `ops` the tensor code that only it uses.
+"""One folder per method: its descriptor in `method.py`, its own state machines, and in `ops` the tensor code that only
+it uses.
 
 Read `fedavg/method.py` first.
 """

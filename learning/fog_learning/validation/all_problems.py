@@ -1,7 +1,8 @@
-"""Finds all problems of a job file with checks that stop at the first.
+"""Finds all problems of a job file, using checks that stop at the first.
 
-The checks run again and again, each time without the keys at fault so far. A check whose key cannot be taken out is passed over. Both may cause
-problems that the file does not have, so in doubt a later problem is left for the next run.
+The checks are run repeatedly, each time without the keys that were at fault so far. A check whose key cannot be removed
+is skipped. Both can cause errors that the original file does not have, so a later problem that may be such a side
+effect is not reported until the user validates again.
 """
 
 from __future__ import annotations
@@ -15,11 +16,13 @@ from fog_common.errors import ConfigError
 
 MAX_PROBLEMS: Final = 20
 Check = Callable[[Document, Collection[str]], object]
-"""Raises the first ConfigError of a document, except that it passes over checks whose errors have one of the given texts."""
+"""A function that raises the first ConfigError of a document, skipping errors whose texts are among those given."""
 
 
 def collect_all_problems(document: Document, first_error: ConfigError, check: Check) -> ConfigError:
-    """Return one error with a line for each problem, in the order of the file. It is `first_error` if there is no other."""
+    """Return one error with a line for each problem, in the order of the file. It is `first_error` if there is no
+    other.
+    """
     problems: list[_Problem] = []
     seen_messages: set[str] = set()
     reduced_document, error = document, first_error

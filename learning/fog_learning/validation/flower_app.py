@@ -1,4 +1,8 @@
-"""What a job makes of a Flower app's server side: it takes the strategy, refuses to lose its privacy, and warns of the rest (ADR 80). Pure."""
+"""Maps the server side of a Flower app onto a job, which runs without Flower's server (ADR 80).
+
+The job adopts the app's built-in strategy, is refused if it would lose the app's privacy protection, and warns about
+everything else that is ignored.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ class PrivacyComponent(Struct, frozen=True):
     """The key of the section `privacy` that takes its place."""
     clip: float = 1.0
     used: bool = True
-    """False: the ServerApp's code names it, but has started a strategy without it."""
+    """False if the ServerApp's code mentions the component, but started a strategy without it."""
 
 
 class ServerAppInfo(Struct, frozen=True):
@@ -39,7 +43,7 @@ class ServerAppInfo(Struct, frozen=True):
     strategy: FlowerStrategy | None = None
     """The built-in strategy that the ServerApp runs, or from which its own one derives."""
     custom_strategy: str | None = field(default=None, name="custom")
-    """What makes the app's next model, unless that is a built-in strategy."""
+    """The name of the custom code that makes the app's next model, or None if a built-in strategy does."""
     privacy_components: tuple[PrivacyComponent, ...] = field(default=(), name="private")
     ignored_settings: tuple[str, ...] = field(default=(), name="ignored")
     """Settings and methods of the strategy that are not used."""
@@ -54,7 +58,8 @@ class ServerAppInfo(Struct, frozen=True):
 
 
 def with_flower_strategy(job: JobFile, strategy: FlowerStrategy) -> JobFile | None:
-    """Return the job with the keys that run its ServerApp's strategy; None if it needs none, or makes a choice of its own.
+    """Return the job with the keys that run its ServerApp's strategy; None if it needs none, or makes a choice of its
+    own.
 
     Raises:
         ConfigError: The strategy is unknown, or does not go with the job. The text has the remedy.
@@ -80,7 +85,7 @@ def with_flower_strategy(job: JobFile, strategy: FlowerStrategy) -> JobFile | No
 
 
 def read_server_app_info(job: JobFile, raw_info: object, nodes: int) -> ServerAppInfo:
-    """Convert the answer of the Learner's process. nodes: with data.
+    """Parse and check what the Learner's process found in the app. `nodes` is the number of nodes with data.
 
     Raises:
         ConfigError: The job would lose the app's privacy, or could never change the model.
@@ -126,7 +131,7 @@ def _lost_privacy_message(lost_components: list[PrivacyComponent], required_keys
 
 
 def server_warnings(job: JobFile, server: ServerAppInfo, has_started: bool) -> Iterator[str]:
-    """Yield what the user should know about the parts of the app that do not run. begun: the job's keys can no longer change."""
+    """Yield warnings about the parts of the app that do not run. If the job `has_started`, its keys are fixed."""
     if text := _strategy_warning(job, server, has_started):
         yield text
     if dp_component := next(
@@ -147,9 +152,8 @@ def server_warnings(job: JobFile, server: ServerAppInfo, has_started: bool) -> I
             else f" (set `participation: {{fraction: {server.sample_fraction:.3g}}}`)"
         )
         ignored.insert(0, f"the sampling by fraction_train or fraction_fit{remedy}")
-    if server.evaluates and (
-        ignored or job.evaluation.where == "none"
-    ):  # Flower's quickstart has one, and the job's evaluation stands for it
+    # Flower's quickstart has an evaluate_fn, which the job's evaluation replaces, so that alone is worth no warning.
+    if server.evaluates and (ignored or job.evaluation.where == "none"):
         ignored.append("evaluate_fn (the section `evaluation` runs the client's evaluate)")
     if ignored:
         yield f"these parts of the Flower ServerApp are ignored: {', '.join(ignored)}"

@@ -1,10 +1,10 @@
-"""Reading of a job file into a JobFile whose method and model exist and fit each other. Torch-free.
+"""Reading of a job file into a JobFile whose method and model exist and fit each other. It does not import torch.
 
     load_job("examples/digits.yaml")            # ConfigError: file, line, key, found value, allowed values
     job_from(request.spec, "job digits-7")      # the same for a job from a message
 
-The checks are the rows of `fog_learning.features.table`.
-Facts that only a node knows (its data, its free memory) are checked by the job's preflight, before the first training step.
+The checks are the rows of `fog_learning.features.table`. Facts that only a node knows (its data, its free memory) are
+checked by the job's preflight, before the first training step.
 """
 
 from __future__ import annotations
@@ -31,12 +31,20 @@ from fog_learning.validation.startable import check_startable
 
 
 def load_job(path: str | Path, fit: bool = False) -> JobFile:
-    """The checked job in a file. fit: also refuse one that could never start, by the known facts of its data set and the limits of a fleet."""
+    """Read and validate a job file.
+
+    Args:
+        path: The job file.
+        fit: Also refuse a job that could never start, given what is known of its data set and the limits of a fleet.
+
+    Raises:
+        ConfigError: The job is invalid. The error has a line for each problem.
+    """
     return job_from_document(config.read(path), fit)
 
 
 def job_from_document(document: config.Document, require_startable: bool = False) -> JobFile:
-    """As load_job, of a file that is read already. The ConfigError has a line for each of the file's problems."""
+    """Validate a file that has already been read, as `load_job` does."""
     try:
         return _validate_file(document, require_startable=require_startable)
     except ConfigError as error:
@@ -65,7 +73,10 @@ def _validate_file(
 
 
 def missing_shape_reason(job: JobFile) -> str | None:
-    """Lack of a model shape, for a person; None unless each node has files of its own and neither their name nor the job gives the shape."""
+    """Return a message if the model's shape cannot be known, and otherwise None.
+
+    That happens if each node has its own files, and neither the data set's name nor the job gives the shape.
+    """
     if job.data.local and known_shape(job.data.name) is None and not job.shape_said and "registry" not in job.model:
         keys = "model.input_shape" if job.regression or job.finds_anomalies else "model.input_shape and model.classes"
         keys = "model.classes" if is_pretrained(job.model) or (job.data.image and job.data.image.size) else keys
@@ -74,23 +85,26 @@ def missing_shape_reason(job: JobFile) -> str | None:
 
 
 def job_from(spec: Mapping[str, Any], source: str = "") -> JobFile:
-    """The job in builtins (a message, a stored job), checked like a file; a ConfigError names source and key."""
+    """Validate a job that comes as built-in types, from a message or a store. A ConfigError names `source` and the key."""
     return _validate_document(config.Document(dict(spec), source))
 
 
 def resolve_method(job: JobFile) -> tuple[Method, Struct]:
-    """The job's method and its checked plan. ConfigError names the key, the found value and the allowed ones."""
+    """Return the job's method and its parsed `method` section. Raise ConfigError if the job does not fit the method."""
     return plan_of(run_validation_step(job, METHOD_STEP))
 
 
 def rounds_of(job: JobFile) -> int:
-    """Number of rounds of the job. ConfigError as of resolve_method."""
+    """Return the job's number of rounds, which is 0 for serving. It raises the errors of `resolve_method`."""
     method, plan = resolve_method(job)
     return 0 if method.serves else method.rounds(job, plan)
 
 
 def _validate_document(document: config.Document, reported_errors: Collection[str] = ()) -> JobFile:
-    """reported: errors after which the checks go on with the next step. With any, the job that is returned is not a valid one."""
+    """Run all validation steps. After an error in `reported_errors`, go on with the next step.
+
+    If any error is skipped in this way, the returned job is not valid.
+    """
     try:
         job, locate_errors = document.to(JobFile), partial(_locate_errors, document, reported_errors)
     except ConfigError as error:

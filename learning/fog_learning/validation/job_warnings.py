@@ -1,4 +1,7 @@
-"""The warnings of a checked job: keys without effect, and settings that may harm the model. Its method and its features name most of them. Pure."""
+"""Collects the warnings of a valid job: keys without effect, and settings that may harm the model.
+
+Most of them come from the job's method and features.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +21,10 @@ from fog_learning.job.sections import JobFile, NodeConstraints, Topology, job_sp
 
 
 def collect_warnings(document: Document, job: JobFile, is_flat_fleet: bool = False) -> list[str]:
-    """A line with file, line and key for each key of the document that has no effect or is likely to harm the model, in the file's order.
+    """Return a warning with file, line and key for each ineffective or harmful key, in the order of the file.
 
-    job: as read from the document. flat: it is known to run on nodes of one tier and one site.
+    `job` was read from `document`. `is_flat_fleet` says that it is known to run on nodes of one tier at one site, and
+    so without cluster heads.
     """
     raw_job = document.root
     if raw_job.keys() >= job_spec(job).keys():  # a stored job has all defaults, which nobody has asked for
@@ -36,7 +40,10 @@ def collect_warnings(document: Document, job: JobFile, is_flat_fleet: bool = Fal
 
 
 def flat_tree_warnings(job: JobFile, roles: Collection[str]) -> list[str]:
-    """A line for each key of `method` that has no effect because the fleet has given the job's tree no inner node. roles: of its tasks."""
+    """Return a warning for each key of `method` that has no effect because the job was given no cluster heads.
+
+    `roles` are the roles of the tasks that were placed.
+    """
     tree_roles = {role.name for role in method_of(job).roles if role.bound == "tree"}
     if not (tree_roles and roles) or tree_roles & set(roles):
         return []
@@ -55,7 +62,7 @@ def has_cluster_head_keys(job: JobFile) -> bool:
 
 
 def _as_star(job: JobFile) -> JobFile:
-    """The job without inner nodes, unless it names some."""
+    """Return the job without cluster heads, unless it specifies its own tree."""
     return replace(job, topology=Topology(layers=[])) if job.topology == Topology() else job
 
 
@@ -66,9 +73,8 @@ def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
     yield from _ineffective_placement_keys(job, method, plan)
     if job.nodes.select.names:
         yield IneffectiveKeys("nodes.select", ("tier",), "nodes.select.names chooses the nodes, whatever their tier")
-    evaluates_on_views = (
-        job.evaluation.where == "federated" and job.data.views and not job.data.local
-    )  # each node evaluates on its view of the test part
+    # In this case each node evaluates on its view of the test set.
+    evaluates_on_views = job.evaluation.where == "federated" and job.data.views and not job.data.local
     if job.evaluation.where != "central" and not evaluates_on_views:
         yield IneffectiveKeys(
             "data",

@@ -1,6 +1,7 @@
-"""What keeps a checked job from starting on any fleet, as far as its file tells. Works on shapes alone, and builds no model. Pure.
+"""Finds what would keep a valid job from starting on any fleet, from its file and without building its model.
 
-These checks are for a job that is about to be submitted. A job that is stored already must stay readable, so `job_from` makes none of them.
+These checks are for a job that is about to be submitted. A job that is already stored must stay readable, so `job_from`
+makes none of them.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ MAX_MODEL_BYTES: Final = MAX_BLOB_BYTES
 
 
 def check_startable(job: JobFile) -> None:
-    """ConfigError, which begins with the key at fault, for a job that the coordinator or the nodes would refuse."""
+    """Raise a ConfigError, which begins with the key at fault, if the coordinator or the nodes would refuse the job."""
     method, plan = plan_of(job)
     check_placement(job, method)
     if job.given_topology.layers and job.stated_slots == 1:
@@ -61,7 +62,7 @@ def check_startable(job: JobFile) -> None:
 
 
 def check_placement(job: JobFile, method: Method) -> None:
-    """ConfigError if the section `placement` asks for a choice that cannot be made."""
+    """Raise ConfigError if the section `placement` asks for a choice that cannot be made."""
     if job.placement is None:
         return
     movable_roles = [role.name for role in method.roles if role.bound != "slot"]
@@ -141,7 +142,10 @@ def _check_data(job: JobFile) -> None:
 
 
 def _resolve_model_spec(job: JobFile, method: Method) -> ModelSpec | None:
-    """The job's model; None if only the nodes know the shape of its data. ConfigError if it, or that of a group, does not fit that shape."""
+    """Return the job's model, or None if only the nodes know the shape of its data.
+
+    Raise ConfigError if that model, or the model of a group of nodes, does not fit the shape.
+    """
     dataset_shape = (
         known_shape(job.data.name, job.regression, job.data.view(job.data.default_view_slot))
         if method.reads_data
@@ -159,7 +163,7 @@ def _resolve_model_spec(job: JobFile, method: Method) -> ModelSpec | None:
 
 
 def _check_size(job: JobFile, method: Method, plan: Struct, spec: ModelSpec) -> None:
-    """The job's result travels as one blob, however its updates are compressed or its model is cut."""
+    """Refuse a model that is too large for one transfer. The result is sent in full despite compression or a cut."""
     shapes = spec.parameter_shapes() if method.segments is None else method.segments.shapes(job, plan, spec)
     shared_block_names = shared_blocks(method.shared(plan), shapes)
     parameter_count = sum(prod(shape) for name, shape in shapes.items() if name.partition(".")[0] in shared_block_names)

@@ -1,1 +1,1 @@
-"""What a job costs by formula: FLOPs, bytes and memory, for placement and status. Read `demands.py` first."""
+"""Estimates a job's FLOPs, bytes and memory by formula, for placement and status. Read `demands.py` first."""

@@ -1,4 +1,8 @@
-"""How many values and bytes a codec sends, for plans and cost models. Imports no numpy."""
+"""Estimates how many values and bytes a compression codec sends, for the cost models. It does not import numpy.
+
+Two codecs have short names: `tcs` is time-correlated sparsification, and `union` sends exactly the values that a
+round's sparse updates changed.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +13,14 @@ from typing import Final
 from fog_learning.job.compression_scheme import Scheme
 
 Shapes = Sequence[tuple[int, ...]]
-"""Of the tensors that lie one after the other in a vector."""
+"""The shapes of the tensors that are concatenated into one vector."""
 
 QUANTIZE_BUCKET_SIZE: Final = 512
-"""quantize: the values of a tensor that share their scales."""
+"""The number of a tensor's values that share their scale factors in `quantize`."""
 TCS_LOCAL_SHARE: Final = 1 / 11
-"""tcs: the part of the sent values whose positions the sender chooses; the paper has 0.001 beside 0.01."""
+"""The share of the values sent by `tcs` whose positions the sender chooses. The paper adds 0.001 to 0.01."""
 TCS_BITS: Final = 5
-"""tcs: bits of a value, a sign and one of 16 magnitudes."""
+"""The bits of one value in `tcs`: a sign, and one of 16 magnitudes."""
 
 
 def total_values(shapes: Shapes) -> int:
@@ -24,33 +28,33 @@ def total_values(shapes: Shapes) -> int:
 
 
 def kept_value_count(fraction: float, size: int) -> int:
-    """The most values that a sparse codec sends of `size`; at least one if there is one."""
+    """Return how many of `size` values a sparse codec sends at most. It is at least one, unless there are none."""
     return min(size, max(1, round(fraction * size)))
 
 
 def scales_per_bucket(bits: int) -> int:
-    """quantize: the scales of a bucket."""
+    """Return the number of scale factors that `quantize` sends for each bucket."""
     return 2 if bits == 2 else 1
 
 
 def low_rank_matrix_shape(shape: tuple[int, ...], rank: int) -> tuple[int, int] | None:
-    """lowrank: rows and columns of a tensor as a matrix; None if its factors are not smaller than the tensor."""
+    """Return a tensor's shape as a matrix, or None if its low-rank factors would be no smaller than the tensor."""
     rows, columns = prod(shape[:1]), prod(shape[1:])
     return (rows, columns) if rank * (rows + columns) < rows * columns else None
 
 
 def position_bits(count: int, size: int) -> float:
-    """The entropy of `count` positions among `size`, all sets being equally likely."""
+    """Return the entropy of `count` positions among `size`, if all sets of positions are equally likely."""
     if not 0 < count < size:
         return 0.0
     return count * log2(size / count) + (size - count) * log2(size / (size - count))
 
 
 def payload_bytes(scheme: Scheme, shapes: Shapes, value_bytes: int = 4) -> int:
-    """An estimate of the length of `coding.encode`; value_bytes: of the model's dtype.
+    """Estimate the size of an encoded update. `value_bytes` is the size of the model's dtype.
 
-    Positions count as evenly spread; those of a real update cluster and cost a little less. For union the amount is the expected fraction of
-    changed values, and all of them if it is 0.
+    Positions are assumed to be evenly spread; those of a real update cluster and cost a little less. For `union`, the
+    scheme's amount is the expected fraction of changed values, and 0 means all of them.
     """
     size, amount = total_values(shapes), int(scheme.amount)
     count = kept_value_count(scheme.amount or 1.0, size)

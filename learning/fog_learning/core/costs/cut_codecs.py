@@ -1,4 +1,8 @@
-"""The codecs of the rows that cross a cut of a model, in training and in serving: their names and sizes. Imports no numpy."""
+"""The names and sizes of the codecs for activations that cross a cut, in training and in serving.
+
+A cut is the point at which a model is split between two nodes. A row holds the values of one example at that point.
+This module does not import numpy.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +18,14 @@ CutType = Literal["float32", "float16", "int8"]
 CutCodec = CutType | CodecChoice
 """A value of `method.wire` or `method.activations`."""
 BYTES_PER_VALUE: Final = {"float16": 2, "int8": 1}
-"""Of a value."""
+"""The size of one encoded value."""
 SCALE_BYTES: Final = 4
-"""Of a row's scales. Serving's float16 has none, and its int8 has twice as many."""
+"""The size of a row's scale factors. In serving, float16 has none, and int8 needs twice this size."""
 PER_ROW_CODECS: Final = ("quantize", "topk", "ternary")
 
 
 def check_cut_codec(codec: CutCodec, key: str) -> None:
-    """Raises ConfigError for a codec that cannot code a row by itself."""
+    """Raise ConfigError for a codec that cannot encode each row separately."""
     if isinstance(codec, str):
         return
     if codec.scheme.codec not in PER_ROW_CODECS:
@@ -33,19 +37,23 @@ def check_cut_codec(codec: CutCodec, key: str) -> None:
 
 
 def cut_codec_name(codec: CutCodec) -> str:
-    """The form in the numbers of a Run: the type's name, or as `Scheme.parse` reads it."""
+    """Return the codec as an op's param: the name of the dtype, or the text that `Scheme.parse` reads."""
     return codec if isinstance(codec, str) else str(codec.scheme)
 
 
 def position_encoding(count: int, size: int) -> tuple[int | None, int]:
-    """How a row names up to `count` of its `size` positions: the low bits of an Elias-Fano code or None for a bitmap, and the length in bits."""
+    """Choose the shorter way for a sparse row to encode up to `count` of its `size` positions.
+
+    Returns:
+        The number of low bits of an Elias-Fano code, or None for a bitmap, and the encoded length in bits.
+    """
     low_bits = (size // count).bit_length() - 1
     length = count * (low_bits + 1) + (size - 1 >> low_bits)
     return (low_bits, length) if length < size else (None, size)
 
 
 def coded_row_bytes(scheme: Scheme, value_count: int) -> int:
-    """The exact length of a row of `value_count` > 0 values in one of PER_ROW_CODECS."""
+    """Return the exact size of a non-empty row that is encoded with one of PER_ROW_CODECS."""
     if scheme.codec == "quantize":
         return SCALE_BYTES + ceil(value_count * scheme.amount / 8)
     count = kept_value_count(scheme.amount, value_count)

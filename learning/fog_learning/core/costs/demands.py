@@ -1,13 +1,17 @@
-"""Demands of a method's tasks, by which placement compares nodes: FLOPs, bytes, memory. No tensors, no nodes, no clock.
+"""Describes the FLOPs, bytes and memory that a method's tasks require, so that placement can compare nodes.
 
-A cycle repeats in training and consists of phases that follow each other. In a phase all tasks of one role compute side by side, then
-send; the next phase begins when the slowest message has arrived. FLOPs follow fog_learning.models.layers: forward 1x, backward 2x.
+Training repeats a cycle, which is a sequence of phases. In a phase, all tasks of one role compute in parallel and then
+send. The next phase begins when the slowest message has arrived. FLOPs are counted as in `fog_learning.models.layers`,
+and a backward pass costs two forward passes.
 
-    fcddt, cut after c1:  front  forward   -> trunk  activations
-                          trunk  2x        -> front  gradients of the cut
-                          front  backward  -> trunk  gradients of its weights
-                          trunk  update    => front  weights, cast
-                          trunk  1x        gradients of its own weights, beside the next forward
+For example, this is the cycle of the split-learning method `fcddt`, whose `front` tasks hold the data and the first
+blocks, and whose `trunk` task holds the rest of the model:
+
+1. The fronts run forward and send their activations to the trunk.
+2. The trunk computes for the cost of two forward passes and returns the gradients at the cut.
+3. The fronts run backward and send the gradients of their weights.
+4. The trunk updates those weights and broadcasts them.
+5. The trunk computes the gradients of its own weights (one forward pass's cost) during the fronts' next forward pass.
 """
 
 from __future__ import annotations
@@ -30,7 +34,8 @@ from fog_learning.models import ModelSpec
 def expected_steps(job: JobFile, local_steps: int, slots: int) -> int:
     """Estimate the steps of the average node in a round.
 
-    With `train.local_epochs` they follow from the size of the data set, if its name or `data.train_limit` tells that; else they are `local_steps`.
+    With `train.local_epochs` they follow from the size of the data set, if its name or `data.train_limit` tells that;
+    else they are `local_steps`.
     """
     data = job.data
     known_train_examples = DATASETS[data.name].train_examples if data.name in DATASETS and not data.local else 0
@@ -45,19 +50,23 @@ def expected_steps(job: JobFile, local_steps: int, slots: int) -> int:
 WORKER_BYTES: Final = 250_000_000
 """Memory of a worker that has imported torch, without a model."""
 TORCH_FREE_WORKER_BYTES: Final = 60_000_000
-"""The same without torch."""
+"""Memory of a worker that has not imported torch, without a model."""
 LARGE_MODEL_EXTRA_BYTES: Final = 70_000_000
 LARGE_TORCH_FREE_EXTRA_BYTES: Final = 30_000_000
-"""What each of the two adds for a large model: full windows of frames, and the pages of its libraries."""
+"""What a worker with and without torch adds for a large model: full transfer windows, and its libraries' pages."""
 TORCH_FREE_MARKER: Final = 999
-"""The last three digits of a need from WORKER_BYTES on that includes no torch. A need is stored as one number, which must tell its interpreter."""
+"""The last three digits that mark a memory requirement of WORKER_BYTES or more as one without torch.
+
+A requirement is stored as one number, from which `interpreter_bytes` must be able to tell the kind of worker.
+"""
 SERVING_WORKER_BYTES: Final = 110_000_000
-"""The same with ONNX Runtime and an HTTP server in place of torch."""
+"""Memory of a worker with ONNX Runtime and an HTTP server instead of torch, without a model."""
 TRANSFORMERS_BYTES: Final = 300_000_000
 """What a pretrained model adds besides its weights: the library, one example's activations, and the cache of images."""
 UPDATE_FLOPS: Final = 8.0
-"""FLOPs per parameter of an operation that touches the weights once (an optimiser step, a mean); bound by memory, hence more than its
-arithmetic."""
+"""FLOPs per parameter of an operation that touches the weights once (an optimiser step, a mean); bound by memory, hence
+more than its arithmetic.
+"""
 BACKWARD_PASS_COST: Final = 2.0
 """Cost of a backward pass, in forward passes."""
 TRAINING_STEP_COST: Final = 3.0
@@ -67,7 +76,7 @@ BENCHMARK_MODEL_BLOCKS: Final = 4
 
 
 class Phase(Struct, frozen=True):
-    """Work that all tasks of `role` do side by side."""
+    """Work that all tasks of one role do in parallel, and the message that each sends afterwards."""
 
     role: str
     flops: float
@@ -75,30 +84,33 @@ class Phase(Struct, frozen=True):
     ops: float = 1.0
     """Number of dispatches, each of which costs a node's overhead."""
     to: str = ""
-    """Role to which the tasks send; '': nothing is sent."""
+    """The role to which the tasks send. It is empty if they send nothing."""
     bytes: float = 0.0
-    """Bytes from or to one data task: data tasks are many, other tasks are one."""
+    """The bytes sent from or to one task with data. There are many of those, but only one task of any other role."""
     cast: bool = False
-    """The message is published once for all receivers."""
+    """Whether the message is a broadcast, which is published once for all receivers."""
     often: float = 1.0
     """Fraction of the cycles in which the phase happens."""
     steps: float = 0.0
-    """Training steps inside the ops, counted in steps of the standard model; each has an overhead of its own."""
+    """The training steps inside the ops, counted in steps of the benchmark model. Each adds overhead."""
     saves: float = 0.0
-    """Saves for which a task waits before it sends."""
+    """The number of checkpoints for which a task waits before it sends."""
     rates: bool = False
-    """The FLOPs are those of an evaluation."""
+    """Whether the FLOPs are those of an evaluation."""
     parts: int = 1
-    """One task computes for many in so many equal parts, and sends after each."""
+    """The number of equal parts in which one task computes for many others. It sends after each part."""
 
 
 class Requirements(Struct, frozen=True, kw_only=True):
-    """One way to run a method."""
+    """The costs of one option for running a method, such as one cut point. Placement chooses among the options.
+
+    A data task is a task that holds training data.
+    """
 
     title: str
     """Title for a person, e.g. 'cut after c1'."""
     settings: dict[str, Any] = {}
-    """Keys of the job's `method` section that this way fixes."""
+    """The keys of the job's `method` section that this option sets."""
     blocks: int | None = None
     """Number of blocks of the first segment; None for a model that is not cut."""
     cycle: tuple[Phase, ...]
@@ -109,9 +121,9 @@ class Requirements(Struct, frozen=True, kw_only=True):
     overlaps: bool = False
     """Cycles overlap, so that the slowest phase sets the pace instead of the sum of all."""
     chosen: int | None = None
-    """Data tasks that take part in a cycle, drawn at random; None: all."""
+    """The number of data tasks that are sampled for a cycle, or None if all take part."""
     waits_for: float = 1.0
-    """Fraction of the data tasks that take part, the fastest, for which a phase waits."""
+    """The fraction of the participating data tasks for which a phase waits, counted from the fastest."""
     buffered: bool = False
     """All data tasks work all the time, and a cycle ends whenever `chosen` of them are done."""
     round: tuple[Phase, ...] = ()
@@ -119,11 +131,11 @@ class Requirements(Struct, frozen=True, kw_only=True):
     beside: tuple[Phase, ...] = ()
     """Work of other roles during the first phase of a cycle; the second phase waits for both."""
     head_start: tuple[Phase, ...] = ()
-    """The end of the cycle before, during which that work runs already."""
+    """The last phases of the previous cycle, during which the work in `beside` is already running."""
     memory: dict[str, int] = {}
-    """role -> bytes of its worker."""
+    """The memory of each role's worker, in bytes."""
     concurrency: int | None = None
-    """With `buffered`: only so many data tasks work at a time; None: all."""
+    """With `buffered`, the number of data tasks that work at one time, or None if all do."""
 
     @property
     def round_steps(self) -> int:
@@ -131,12 +143,12 @@ class Requirements(Struct, frozen=True, kw_only=True):
 
 
 def value_bytes(job: JobFile) -> int:
-    """Bytes of one value of the job's dtype."""
+    """Return the size of one value of the job's dtype."""
     return 8 if job.train.dtype == "float64" else 4
 
 
 def shared_parameter_count(spec: ModelSpec, layers: Sequence[str]) -> int:
-    """Parameters of the blocks that travel."""
+    """Return the number of parameters in the blocks that nodes exchange."""
     if not layers:
         return spec.exchanged
     blocks = {block.name: block.parameters for block in spec.facts() if block.parameters}
@@ -144,16 +156,17 @@ def shared_parameter_count(spec: ModelSpec, layers: Sequence[str]) -> int:
 
 
 def worker_memory_bytes(job: JobFile, parameters: int, activations: float, copies: float) -> int:
-    """Estimated memory of a worker in bytes. copies: of all parameters; activations: values alive at once."""
+    """Estimate the memory of a worker that holds `copies` of all parameters, and `activations` further values."""
     return WORKER_BYTES + int(value_bytes(job) * (parameters * copies + activations))
 
 
 def role_memory_bytes(
     job: JobFile, spec: ModelSpec, copies: float, trains: bool = False, torch_free: bool = False
 ) -> int:
-    """Memory of a worker that holds `copies` of the whole model and, if it trains, what a batch keeps for its backward pass.
+    """Estimate the memory of a worker that holds `copies` of the full model.
 
-    light: it needs no torch.
+    If it `trains`, this includes the activations that a batch keeps for its backward pass. `torch_free` says that the
+    worker does not import torch.
     """
     memory_bytes = worker_memory_bytes(
         job, spec.parameters, activation_count(spec) * job.train.batch_size * 2 if trains else 0, copies
@@ -171,7 +184,7 @@ def role_memory_bytes(
 
 
 def interpreter_bytes(memory_bytes: int) -> int:
-    """The part of a worker's memory that its tasks share."""
+    """Return the part of a memory requirement that is the interpreter, which all tasks of a worker share."""
     return (
         WORKER_BYTES
         if memory_bytes >= WORKER_BYTES and memory_bytes % 1000 != TORCH_FREE_MARKER
@@ -180,7 +193,7 @@ def interpreter_bytes(memory_bytes: int) -> int:
 
 
 def evaluation_phases(job: JobFile, spec: ModelSpec, role: str, test_examples: int) -> tuple[Phase, ...]:
-    """The phase of a central evaluation, with its average cost per round; () without one."""
+    """Return the phase of central evaluation with its average cost per round, or nothing if the job has none."""
     if job.evaluation.where != "central" or not test_examples:
         return ()
     return (
@@ -191,7 +204,7 @@ def evaluation_phases(job: JobFile, spec: ModelSpec, role: str, test_examples: i
 
 
 def activation_count(spec: ModelSpec, first: int = 0, last: int | None = None) -> int:
-    """Values that a forward pass of one example through blocks first..last-1 keeps for its backward."""
+    """Return how many values one example's forward pass through `blocks[first:last]` keeps for the backward pass."""
     return sum(prod(facts.output_shape) for facts in spec.facts()[first:last])
 
 

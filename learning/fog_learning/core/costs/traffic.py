@@ -1,6 +1,6 @@
-"""Bytes that a method sends, by formula, shown beside the measured bytes. Each method has its own formulas (`Method.traffic`).
+"""Types and helpers for estimating the bytes that a method sends. The estimate is shown beside the measured bytes.
 
-Only payload of tensors counts, without headers and repairs.
+Each method has its own formulas (`Method.traffic`). Only tensor payloads count, not headers or retransmissions.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from fog_learning.core.costs.cut_codecs import BYTES_PER_VALUE, SCALE_BYTES, Cut
 
 
 class Traffic(Struct, frozen=True):
-    """Bytes of one step, or their mean if steps differ. cast: published once for any number of nodes."""
+    """The bytes of one step, or their mean if steps differ. A `broadcast` is published once for all receivers."""
 
     up: float
     down: float
@@ -23,7 +23,7 @@ class Traffic(Struct, frozen=True):
 
 
 def row_bytes(value_count: int, codec: CutCodec, value_bytes: int) -> float:
-    """Bytes on the wire of one row of `value_count` values, with its scales. value_bytes: of the job's dtype."""
+    """Return the encoded size of a row of values, with its scales. `value_bytes` is the size of the job's dtype."""
     if codec == "float32" or not value_count:
         return value_count * value_bytes
     return (
@@ -34,19 +34,22 @@ def row_bytes(value_count: int, codec: CutCodec, value_bytes: int) -> float:
 
 
 def target_bytes(outputs: int, number_bytes: int = 0) -> int:
-    """Bytes on the wire of one row's target: a class, or with `number_bytes` as many numbers of that size as the model has outputs."""
+    """Return the encoded size of one row's target.
+
+    The target is a class index or, if `number_bytes` is given, one number of that size for each output of the model.
+    """
     return number_bytes * outputs or (1 if outputs <= 256 else 4)
 
 
 class TrafficEstimate(Struct, frozen=True):
-    """Bytes of all closed rounds of a job."""
+    """The estimated bytes of all closed rounds of a job."""
 
     steps: int
     formula_bytes: float
-    """Bytes of this implementation."""
+    """The bytes that this implementation should send."""
     paper_bytes: float | None
-    """Bytes by the paper's formula: its number of values, each as wide as the job's dtype. None: it has no formula."""
+    """The bytes by the paper's formula, with values as wide as the job's dtype, or None if the paper has none."""
     step_name: str = "step"
     """The method's word for a step."""
     comparison_bytes: dict[str, float] = {}
-    """Title -> bytes of a part of `formula_bytes`, or of another way to learn. A job with these shows them in each summary."""
+    """The bytes of parts of `formula_bytes`, or of other ways to learn, by title. Every job summary shows them."""

@@ -1,6 +1,8 @@
-"""Ditto (Li et al. 2021, Algorithm 1): federated averaging, beside which each node trains a model of its own that is pulled to the shared one.
+"""Ditto (Li et al. 2021, Algorithm 1): federated averaging, plus a personalised model on each node.
 
-The protocol is that of `fog_learning.protocols.star`. The ops take and give as `train` and `evaluate_local` do; `own` is the node's whole model.
+Each node trains its personalised model with a pull towards the shared one. The protocol is that of
+`fog_learning.protocols.star`. The ops have the inputs and outputs of `train` and `evaluate_local`, and also `own`,
+which is the node's full personalised model.
 """
 
 from __future__ import annotations
@@ -29,8 +31,10 @@ from fog_learning.protocols.star.trainer import TrainerOps
 
 class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     pull: NonNegative = 0.1
-    """How strongly a node's personalised model is pulled towards the shared one (lambda in the paper). Its loss includes `pull / 2` times their
-    squared distance. With 0, each node learns alone, and with a large value all nodes end up with the shared model."""
+    """How strongly a node's personalised model is pulled towards the shared one (lambda in the paper). Its loss
+    includes `pull / 2` times their squared distance. With 0, each node learns alone, and with a large value all nodes
+    end up with the shared model.
+    """
     own_steps: Count | None = None
     """The number of optimiser steps on the personalised model in each round. If it is left out, it is `local_steps`."""
 

@@ -1,4 +1,7 @@
-"""Ops of a node that has a model of its own, which is pulled to the shared one (Li et al. 2021, Algorithm 1)."""
+"""The ops of Ditto, which train and evaluate a node's personalised model (Li et al. 2021, Algorithm 1).
+
+The input and output `own` is that model, and `weights` is the shared one.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +22,14 @@ from fog_learning.training.local_loop import (
 from fog_learning.training.ops import train
 
 PERSONALISED_STREAM: Final = "own"
-"""Lane of the batches of a node's own model."""
+"""The name of the random stream from which the personalised model's batches are drawn."""
 
 
 def train_both(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """As `train`; and own: `personalised_weights` (absent: `weights`) after `own_steps` optimiser steps on the loss + pull/2 |own - weights|²."""
+    """Train the shared model as `train` does, and then the personalised one for `own_steps` optimiser steps.
+
+    The personalised model minimises the loss + pull/2 |own - weights|². The first time, it starts from `weights`.
+    """
     outputs, metrics = train(backend, task, {"weights": inputs["weights"]}, params)
     steps, round_number, module = int(params["own_steps"]), int(params["round"]), backend.models.training_module()
     backend.models.load(module, inputs["weights"], inputs.get("own"))
@@ -47,7 +53,7 @@ def train_both(backend: TensorBackend, task: str, inputs: dict[str, Any], params
 
 
 def evaluate_own(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """As `evaluate_local`, of `personalised_weights`; of `weights` on a node that has not trained yet."""
+    """Evaluate the personalised model on the held-out rows, or the shared one if the node has not trained yet."""
     return {}, evaluate_rows(
         backend, backend.rows.held_out(backend.slot_of(task, params)), inputs["weights"], inputs.get("own")
     )

@@ -1,12 +1,14 @@
-"""Export: one node writes a version of the registry as ONNX files of `model.precision`, where that needs rows or torch (ADR 29).
+"""The method `export`, in which one node converts a model version to ONNX files of `model.precision` (ADR 29).
 
-| op            | inputs            | numbers in | outputs                              | numbers out                 |
-|---------------|-------------------|------------|--------------------------------------|-----------------------------|
-| convert_model | the node's files  | node       | converted                            | metrics lost, `examples`    |
-| hand_in_files | converted         | the rating | `exports` (JSON), each file          |                             |
+It is used when the export needs data or torch. Its one task runs two ops:
 
-With side heads `convert_model` also gives `exit_rows`; their table is handed in only if that number has passed the node's policy.
-The task saves nothing: after a crash it begins again, and writes the same bytes.
+1. `convert_model` reads the node's files and outputs `converted`. Its metrics say how much each evaluation metric has
+   worsened, and on how many `examples`.
+2. `hand_in_files` takes `converted` and those metrics, and outputs `exports` (JSON) and each file.
+
+For a model with side heads (early exits), `convert_model` also reports `exit_rows`. The table of the heads' accuracy is
+part of the result only if the node's policy has let that metric through. The task writes no checkpoint: after a crash
+it starts again, and produces the same bytes.
 """
 
 from __future__ import annotations
@@ -43,16 +45,16 @@ _WITHHOLDS_REASON: Final = "withholds evaluation results (policy in its agent's 
 
 
 class Converter(Machine, kw_only=True):
-    """The one task of an export: it converts the model, judges what is lost, and hands in the files."""
+    """The only task of an export. It converts the model, checks the loss of quality, and finishes with the files."""
 
     precision: Precision
     node: str
     needs_exit_table: bool = field(default=False, name="wants_table")
-    """The table of the model's side heads is the only purpose of the job."""
+    """Whether the job's only purpose is to measure the accuracy of the model's side heads."""
     metric_degradation: Metrics = field(default_factory=dict, name="lost")
-    """Metric -> by how much it is worse than in float32; {}: not measured, or withheld."""
+    """How much worse each metric is than in float32. It is empty if that was not measured, or is withheld."""
     examples: float = 0.0
-    """Held-out rows behind `metric_degradation`."""
+    """The number of held-out rows on which `metric_degradation` was measured."""
     done: bool = False
 
     def step(self, event: Event, now: float) -> list[Command]:

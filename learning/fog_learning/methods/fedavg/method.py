@@ -1,5 +1,9 @@
-"""Federated averaging. The protocol and its ops are those of `fog_learning.protocols.star`; nodes may share rows, see `fog_learning.protocols.offload.sharing`.
-With the section `rounds` they are those of `fog_learning.protocols.buffered`."""
+"""The descriptor of federated averaging, which has three variants.
+
+Synchronous rounds use the protocol and ops of `fog_learning.protocols.star`, and nodes may share training rows
+(`fog_learning.protocols.offload.sharing`). A job with the section `rounds` is asynchronous and uses
+`fog_learning.protocols.buffered`. A job with secure aggregation uses `fog_learning.protocols.secure`.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +76,7 @@ SYNCHRONOUS = Method(
     preflight=star.preflight,
     shared=star.shared_layers,
     own=star.personalised_model_kind,
-    own_to="nodes",  # `layers` has promised since 0.1.0 that the other blocks do not leave
+    own_to="nodes",  # `layers` promises that the other blocks do not leave the node
     demands=requirements,
     traffic=traffic,
     summed="train",

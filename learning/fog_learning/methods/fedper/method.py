@@ -1,6 +1,7 @@
-"""FedPer (Arivazhagan et al. 2019, Algorithms 1 and 2): nodes average the model's base, and each keeps a head of its own.
+"""FedPer (Arivazhagan et al. 2019, Algorithms 1 and 2): nodes average the model's base, and each keeps its head.
 
-This is the star with `layers` (fog_learning.protocols.star.descriptor), whose blocks are named from the other side.
+This is federated averaging with `layers` (`fog_learning.protocols.star.descriptor`), except that the job names the
+blocks that stay local instead of those that are shared.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ from fog_learning.protocols.star import personalised
 
 class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     head: tuple[BlockName, ...] = ()
-    """The blocks that each node keeps for itself instead of averaging them. An empty list means the last block that has weights."""
+    """The blocks that each node keeps for itself instead of averaging them. An empty list means the last block that has
+    weights.
+    """
 
     def __post_init__(self) -> None:
         layers = [EXCLUDE_PREFIX + name for name in self.head or ("",)]

@@ -1,6 +1,8 @@
-"""Per-FedAvg (Fallah et al. 2020, Algorithm 1 and section 5): nodes average a model that is good after one step on a node's own rows.
+"""Per-FedAvg (Fallah et al. 2020, Algorithm 1 and section 5), which is federated meta-learning.
 
-The protocol is that of `fog_learning.protocols.star`. A node's model is made of the shared one by that step, so a trainer keeps nothing.
+Nodes average a model that becomes good after one gradient step on a node's local data. That step derives a node's
+personalised model from the shared one, so a trainer stores no model. The protocol is that of
+`fog_learning.protocols.star`.
 """
 
 from __future__ import annotations
@@ -25,20 +27,24 @@ from fog_learning.protocols.star.requirements import requirements as star_demand
 from fog_learning.protocols.star.trainer import TrainerOps
 
 GRADIENTS_PER_STEP: Final = {"first_order": 2, "hessian_free": 4}
-"""Of one step, by form."""
+"""The number of gradients that one training step computes, for each value of `form`."""
 
 
 class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """`train.lr` is the paper's beta."""
 
     adapt_lr: Positive = 0.05
-    """The learning rate of the one step with which a node adapts the model (alpha in the paper). The paper's beta is `train.lr`."""
+    """The learning rate of the one step with which a node adapts the model (alpha in the paper). The paper's beta is
+    `train.lr`.
+    """
     form: Literal["first_order", "hessian_free"] = "first_order"
-    """How the meta-gradient is approximated. `first_order` ignores the Hessian. `hessian_free` estimates the Hessian-vector product from the
-    difference of two gradients."""
+    """How the meta-gradient is approximated. `first_order` ignores the Hessian. `hessian_free` estimates the
+    Hessian-vector product from the difference of two gradients.
+    """
     delta: Positive = 0.1
-    """For `hessian_free`, the two gradients are taken at the weights plus and minus `delta` times the gradient. With ReLUs, a small value makes their
-    difference erratic."""
+    """For `hessian_free`, the two gradients are taken at the weights plus and minus `delta` times the gradient. With
+    ReLUs, a small value makes their difference erratic.
+    """
 
 
 TRAIN_OP: Final = replace(

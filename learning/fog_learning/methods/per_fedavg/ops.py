@@ -1,4 +1,6 @@
-"""The op that trains a model to be good after one more step (Fallah et al. 2020, Algorithm 1; its two approximations are in section 5)."""
+"""The op that trains a model to be good after one more step (Fallah et al. 2020, Algorithm 1; its two approximations
+are in section 5).
+"""
 
 from __future__ import annotations
 
@@ -18,13 +20,14 @@ from fog_learning.training.ops import train
 
 OUTER_STREAM: Final = "outer"
 HESSIAN_STREAM: Final = "curved"
-"""Lanes of the batches D' and D''."""
+"""The names of the random streams from which the batches D' and D'' are drawn."""
 
 
 def train_meta(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """As `train`, with g = ∇f(w - adapt_lr ∇f(w; D); D') as the gradient, and the loss at that place. D, D' and D'' are drawn independently.
+    """Train as `train` does, but with the meta-gradient g = ∇f(w - adapt_lr ∇f(w; D); D').
 
-    form: hessian_free takes g - adapt_lr (∇f(w + delta g; D'') - ∇f(w - delta g; D'')) / (2 delta).
+    The loss is measured at the same adapted weights, and the batches D, D' and D'' are drawn independently. With `form:
+    hessian_free`, the gradient is g - adapt_lr (∇f(w + delta g; D'') - ∇f(w - delta g; D'')) / (2 delta).
     """
     slot, steps, round_number = backend.slot_of(task, params), int(params["steps"]), int(params["round"])
     alpha, delta, module = float(params["adapt_lr"]), float(params["delta"]), backend.models.training_module()
@@ -44,7 +47,7 @@ def train_meta(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     def gradient_at_offset(
         direction: Gradients, factor: float, x: Tensor, y: Tensor, *seed_parts: int | str
     ) -> tuple[Tensor, Gradients]:
-        """Loss and gradients at w + factor way; the module has w again afterwards, bit for bit."""
+        """Return the loss and gradients at w + factor * direction, and restore the weights w bit for bit."""
         parameters = list(backend.models.tensors(module).trainable.values())
         with torch.no_grad():
             original_parameters = [parameter.clone() for parameter in parameters]
@@ -61,9 +64,8 @@ def train_meta(backend: TensorBackend, task: str, inputs: dict[str, Any], params
             base_gradient_fn(x, y)[1], -alpha, *next(outer_batches), OUTER_STREAM, slot, step
         )
         if params["form"] == "hessian_free":
-            x, y = next(
-                hessian_batches
-            )  # both sides have the same dropout, and each its copy, to which a module may write
+            # Both gradients use the same dropout. Each gets a copy of the batch, because a module may write to it.
+            x, y = next(hessian_batches)
             gradients_plus, gradients_minus = (
                 gradient_at_offset(gradients, offset, x.clone(), y, HESSIAN_STREAM, slot, step)[1]
                 for offset in (delta, -delta)
@@ -77,7 +79,7 @@ def train_meta(backend: TensorBackend, task: str, inputs: dict[str, Any], params
 
 
 def _add_scaled(tensors: Sequence[Tensor | None], others: Gradients, factor: float) -> None:
-    """In place. A parameter that a pass has not used has no gradient."""
+    """Add `factor` times `others` to `tensors` in place. A parameter that a pass did not use has no gradient."""
     for tensor, other in zip(tensors, others, strict=True):
         if tensor is not None and other is not None:
             tensor.add_(other, alpha=factor)
