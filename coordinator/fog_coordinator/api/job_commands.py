@@ -118,7 +118,7 @@ def _free_id(core: Core, name: str, user: str) -> str:
 
 
 def _is_failed_attempt(core: Core, job: Job, name: str, user: str) -> bool:
-    """Whether this user's job of this name failed or was cancelled with nothing produced, so that only its log is lost."""
+    """Whether this user's job of this name failed or was cancelled without producing more than a log."""
     produced_nothing = (
         not (job.digest or job.personalised_digests)
         and not core.job_table[job.id].history.newest_round

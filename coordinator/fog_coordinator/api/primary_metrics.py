@@ -48,7 +48,7 @@ def primary_metrics_of(entry: JobEntry) -> tuple[PrimaryMetric, ...]:
 
 
 def missing_metric_problems(entry: JobEntry) -> list[str]:
-    """Return a sentence for each metric that the job names and that no round has, although a round should have it by now."""
+    """Return a warning for each metric that the job names and that a round should have by now, but none has."""
     if not primary_metrics_of(entry) or (learner := entry.file.learner) is UNSET:
         return []
     lines, first_evaluated_round = [], min(entry.file.evaluation.every, entry.job.rounds)

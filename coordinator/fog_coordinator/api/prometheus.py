@@ -99,7 +99,7 @@ def add_serving(samples: Samples, entry: JobEntry, node_table: NodeTable, report
 
 
 def _request_joules(entry: JobEntry) -> dict[tuple[str, str], float]:
-    """Return the mean joules per request, by energy source and "work" or "idle", over nodes that report their energy."""
+    """Return the mean joules per request, by energy source and "work" or "idle", on nodes with known energy."""
     requests = sum(count for node, count in entry.persisted_counters.requests.items() if node in entry.job.node_joules)
     means: dict[tuple[str, str], float] = {}
     for key, joules in entry.persisted_counters.energy_by.items():
@@ -412,7 +412,7 @@ class MetricsExporter:
 
 
 def round_duration_s(record: RoundRecord, previous: RoundRecord | None) -> float | None:
-    """Return a round's duration in job time, or None if the previous round is unknown. Round 1 counts from the start."""
+    """Return a round's duration in job time, or None if the previous round is unknown. Round 1 begins at 0."""
     if previous is None:
         return record.closed_at if record.round <= 1 else None
     return max(0.0, record.closed_at - previous.closed_at)

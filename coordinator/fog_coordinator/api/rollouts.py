@@ -88,7 +88,7 @@ def _was_started_by(job: Job, request_id: str) -> bool:
 
 
 def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Job, request: StartRollout) -> None:
-    """Start a rollout, change the policy of the one in progress, or retry the active version on nodes that lag behind."""
+    """Start a rollout, change the policy of the one in progress, or retry the active version on lagging nodes."""
     serving = _require_serving_state(job)
     version, last_rollout = core.models.resolve(request.model), serving.rollout
     if version.name != serving.model:

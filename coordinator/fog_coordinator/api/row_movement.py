@@ -40,7 +40,7 @@ GUESSED_FIELD_NAMES: Final = {"everything": "everything", "flops": "speed", "byt
 
 
 def row_node_profiles(job: Job, file: JobFile, node_table: NodeTable) -> tuple[RowNodeProfile, ...]:
-    """Return the profiles of the nodes with data, in slot order, or none if the costs of the job's model are unknown."""
+    """Return the profiles of the nodes with data, in slot order, or none if the model's costs are unknown."""
     try:
         spec = planner.model_spec_of(file)
     except ConfigError:

@@ -59,7 +59,8 @@ def _exposure_problems(entry: JobEntry) -> list[str]:
         size = group_size(entry.file, len(row_counts))
         if not row_counts[0] or size < MIN_GROUP_SIZE:  # a node has not reported its row count yet
             continue
-        # The size - 1 others in a typical group lie at even steps through the sorted rows. If the cluster is one group, these are all of them.
+        # The size - 1 others in a typical group lie at even steps through the sorted row counts.
+        # If the cluster is one group, these are all of them.
         sample_indices = [(2 * index + 1) * (len(row_counts) - 1) // (2 * (size - 1)) for index in range(size - 1)]
         for rank, assignment in enumerate(sorted(cluster, key=lambda assignment: assignment.examples)):
             share = assignment.examples / (

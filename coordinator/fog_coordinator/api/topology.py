@@ -1,4 +1,4 @@
-"""Builds the aggregation tree that operators see, for a job, an unsubmitted job file, or the fleet. It changes nothing."""
+"""Builds the aggregation tree that operators see, for a job, an unsubmitted job file, or the fleet."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who may do what: operators' roles and signatures, users at the broker, the keys of jobs, revocation and the audit log.
+"""Access control: operators' roles and signatures, broker users, job keys, revocation and the audit log.
 
-Read `operators.py` first for requests, and `job_keys.py` for sealed jobs.
+Read `operators.py` first for requests, and `job_keys.py` for sealed (end-to-end encrypted) jobs.
 """

@@ -52,7 +52,7 @@ class UserDirectory(Protocol):
 
 
 class ManagementApi:
-    """The adapter for RabbitMQ. `fog_coordinator.shell.rabbitmq` makes the HTTP calls, and answers even if they fail."""
+    """The adapter for RabbitMQ. `fog_coordinator.shell.rabbitmq` makes the HTTP calls, and always answers."""
 
     needs_members, batch_size, timeout_s = True, 50, 120.0
     remedy = "check that most of its nodes are up, and `rabbitmq:` in the coordinator's configuration"

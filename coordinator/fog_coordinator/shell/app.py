@@ -227,7 +227,8 @@ def migrate(
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Copy a stopped coordinator's SQLite journal, results and registry to the PostgreSQL and the store that the configuration names.
+    """Copy a stopped coordinator's SQLite journal, results and registry to the PostgreSQL and the store that the
+    configuration names.
 
     Exit codes: 0 ok, 2 bad configuration, 4 the coordinator is running or the database is not empty.
     """

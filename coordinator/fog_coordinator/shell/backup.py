@@ -137,7 +137,7 @@ def _download_shared_only_files(
 
 
 def _stored_files(state: Path) -> dict[Path, int]:
-    """Return the completely written results and registry files, each with its inode, which changes if it is replaced."""
+    """Return the finished results and registry files, each with its inode, which changes if it is replaced."""
     inodes, folders = {}, [folder for folder in (state / "files", state / "results") if folder.exists()]
     for folder in folders:
         for entry in os.scandir(folder):

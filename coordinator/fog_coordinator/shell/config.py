@@ -58,7 +58,9 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True):
     """Pages for Prometheus: /metrics, /healthz, /readyz."""
 
     host: str = "127.0.0.1"
-    """The address to listen on. The pages have no password, so keep them on loopback or put a proxy with authentication in front of them."""
+    """The address to listen on. The pages have no password, so keep them on loopback or put a proxy with authentication
+    in front of them.
+    """
     port: Annotated[int, Meta(ge=0, le=65_535)] = 0
     """The port to listen on. `0` turns the pages off."""
 
@@ -71,7 +73,8 @@ class RabbitMQConfig(Struct, frozen=True, forbid_unknown_fields=True):
     username: str = "foglearn_admin"
     """A user with the tag `administrator`."""
     port: Annotated[int, Meta(ge=1, le=65_535)] = 15671
-    """The HTTPS port of the API on each of the broker's hosts. The coordinator uses the certificates of `broker` there."""
+    """The HTTPS port of the API on each of the broker's hosts. The coordinator uses the certificates of `broker` there.
+    """
     password_hashes: dict[Id, str] = {}
     """The hash of each device's password, in RabbitMQ's format. `fogctl broker init --device` adds them."""
 
@@ -83,7 +86,9 @@ class StoreConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """Where coordinators share results and the registry's files."""
 
     url: str
-    """`s3://BUCKET[/PREFIX]`, or the absolute path of a shared folder. The bucket or folder must exist. Files lie in it as `FLEET/DIGEST`."""
+    """`s3://BUCKET[/PREFIX]`, or the absolute path of a shared folder. The bucket or folder must exist. Files lie in it
+    as `FLEET/DIGEST`.
+    """
     endpoint: str = ""
     """The URL of the S3 service, such as `https://s3.eu-west-1.amazonaws.com`."""
     region: str = "us-east-1"
@@ -93,7 +98,9 @@ class StoreConfig(Struct, frozen=True, forbid_unknown_fields=True):
     secret_key: str = ""
     """The secret for `access_key`."""
     tls_ca: str = ""
-    """A PEM file with the CA of the endpoint's certificate, if the system does not trust it. A relative path starts at the configuration's folder."""
+    """A PEM file with the CA of the endpoint's certificate, if the system does not trust it. A relative path starts at
+    the configuration's folder.
+    """
     insecure: bool = False
     """Allow an `http://` endpoint beyond loopback, where the network can read the models."""
 
@@ -107,58 +114,79 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     identity: IdentityConfig | None = None
     """The coordinator's certificate and key. With them new jobs are sealed, unless `broker.insecure` is set."""
     ca_key: str = ""
-    """A file with the private key of `identity.ca`. The coordinator needs it to enrol nodes, renew their certificates and sign the revocation
-    list."""
+    """A file with the private key of `identity.ca`. The coordinator needs it to enrol nodes, renew their certificates
+    and sign the revocation list.
+    """
     dynamic_security: bool = False
-    """Set this if the broker is mosquitto with its dynamic security plugin. The coordinator then creates one-time users for enrolment, and blocks
-    revoked nodes at the broker."""
+    """Set this if the broker is mosquitto with its dynamic security plugin. The coordinator then creates one-time users
+    for enrolment, and blocks revoked nodes at the broker.
+    """
     password_port: Annotated[int, Meta(ge=0, le=65_535)] = 0
-    """The port at which nodes enrol: a listener of the broker that uses TLS but asks for no client certificate. `0` means `broker.port`."""
+    """The port at which nodes enrol: a listener of the broker that uses TLS but asks for no client certificate. `0`
+    means `broker.port`.
+    """
     certificate_days: Annotated[float, Meta(gt=0, le=36_500)] = 365.0
-    """The lifetime in days of the certificates of enrolled nodes. A certificate is renewed after half of its lifetime, so a node may be offline
-    for the other half."""
+    """The lifetime in days of the certificates of enrolled nodes. A certificate is renewed after half of its lifetime,
+    so a node may be offline for the other half.
+    """
     fleet: Id = "main"
     """The name of the fleet. It is part of every MQTT topic, so several fleets can share a broker."""
     state_dir: str = ""
-    """The folder for the journal, the results and the registry. If it is empty, the coordinator uses `$STATE_DIRECTORY`, which systemd sets, or
-    else `~/.local/state/foglearn/coordinator`."""
+    """The folder for the journal, the results and the registry. If it is empty, the coordinator uses
+    `$STATE_DIRECTORY`, which systemd sets, or else `~/.local/state/foglearn/coordinator`.
+    """
     journal: str = ""
-    """The SQLAlchemy URL of the journal's database. If it is empty, the journal is `journal.sqlite` in `state_dir`. Coordinators that
-    share a journal in PostgreSQL (`postgresql://USER:PASSWORD@HOST/DATABASE`) take turns: one leads, and the others stand by."""
+    """The SQLAlchemy URL of the journal's database. If it is empty, the journal is `journal.sqlite` in `state_dir`.
+    Coordinators that share a journal in PostgreSQL (`postgresql://USER:PASSWORD@HOST/DATABASE`) take turns: one leads,
+    and the others stand by.
+    """
 
     heartbeat_s: Seconds = 5.0
-    """The `heartbeat_s` of the fleet's agents, or the longest if they differ. A node counts as offline after three missed heartbeats plus 5 s."""
+    """The `heartbeat_s` of the fleet's agents, or the longest if they differ. A node counts as offline after three
+    missed heartbeats plus 5 s.
+    """
     move_after_s: Seconds = 5.0
-    """How many seconds after the loss of a node its tasks without data move to a node that holds a replica of their checkpoint."""
+    """How many seconds after the loss of a node its tasks without data move to a node that holds a replica of their
+    checkpoint.
+    """
     orphan_after_s: Seconds = 60.0
-    """How many seconds after the loss of a node its tasks that never wrote a checkpoint restart from scratch elsewhere. The node's data slot then
-    becomes free for another node."""
+    """How many seconds after the loss of a node its tasks that never wrote a checkpoint restart from scratch elsewhere.
+    The node's data slot then becomes free for another node.
+    """
     return_s: Seconds = 10.0
-    """How many seconds a round waits for a node with data that has gone offline or whose worker has ended, in case it returns with its update. If
-    workers start slowly, the round waits for twice the last start-up time, up to two minutes."""
+    """How many seconds a round waits for a node with data that has gone offline or whose worker has ended, in case it
+    returns with its update. If workers start slowly, the round waits for twice the last start-up time, up to two
+    minutes.
+    """
     finish_s: Seconds = 15.0
     """How many seconds a draining node with data may take to finish its round. Keep it below the agents' `drain_s`."""
     jobs_per_node: Annotated[int, Meta(ge=1, le=256)] = 1
-    """How many jobs may share a node. Further jobs wait in the queue, and serving jobs do not count. Each agent also has its own limit,
-    `max_workers`."""
+    """How many jobs may share a node. Further jobs wait in the queue, and serving jobs do not count. Each agent also
+    has its own limit, `max_workers`.
+    """
     keep_jobs: Annotated[int, Meta(ge=1, le=100_000)] = 200
-    """How many ended jobs are kept with their log, history and result. When a job is submitted, the oldest beyond this number are deleted. Their
-    versions in the registry stay."""
+    """How many ended jobs are kept with their log, history and result. When a job is submitted, the oldest beyond this
+    number are deleted. Their versions in the registry stay.
+    """
     keep: Annotated[int, Meta(ge=1, le=10_000)] = 5
-    """How many recent versions of each model are kept for each operator. An older version is deleted when a new one arrives, unless it is tagged
-    or a job needs it."""
+    """How many recent versions of each model are kept for each operator. An older version is deleted when a new one
+    arrives, unless it is tagged or a job needs it.
+    """
     methods: tuple[str, ...] = ()
-    """Learning methods from installed packages that a job may use (entry points in the group `foglearn.methods`). The built-in methods are always
-    allowed."""
+    """Learning methods from installed packages that a job may use (entry points in the group `foglearn.methods`). The
+    built-in methods are always allowed.
+    """
     nodes: dict[Id, NodeRecord] | None = None
-    """The nodes that belong to the fleet, by name. A record overrides what the node's agent announces, and a node without a record is shown but
-    gets no tasks. `fogctl node set` adds and changes records while the coordinator runs, and its changes override this file.
+    """The nodes that belong to the fleet, by name. A record overrides what the node's agent announces, and a node
+    without a record is shown but gets no tasks. `fogctl node set` adds and changes records while the coordinator runs,
+    and its changes override this file.
 
     With `null` the fleet is open: every node is admitted with the tier and site that it announces.
     """
     operators: dict[Id, OperatorRole] | None = None
-    """The role of each operator, by user name at the broker. `read` may see everything except worker logs, including results and models. `submit`
-    may also submit jobs, push models, manage its own jobs and versions, and read the worker logs of its own jobs. `admin` may do everything.
+    """The role of each operator, by user name at the broker. `read` may see everything except worker logs, including
+    results and models. `submit` may also submit jobs, push models, manage its own jobs and versions, and read the
+    worker logs of its own jobs. `admin` may do everything.
 
     With `null`, every user whom the broker lets send requests to the coordinator may do everything.
     """
@@ -167,9 +195,13 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR"] = "INFO"
     """The lowest level of the messages that the coordinator logs."""
     store: StoreConfig | None = None
-    """A shared folder or an S3 bucket for results and the registry's files. A standby needs it to serve what the leader has stored."""
+    """A shared folder or an S3 bucket for results and the registry's files. A standby needs it to serve what the leader
+    has stored.
+    """
     rabbitmq: RabbitMQConfig | None = None
-    """Set this if the broker is RabbitMQ. The coordinator then creates the users of nodes, devices and operators there, and blocks revoked ones."""
+    """Set this if the broker is RabbitMQ. The coordinator then creates the users of nodes, devices and operators there,
+    and blocks revoked ones.
+    """
 
     @property
     def rules(self) -> Rules:

@@ -256,7 +256,7 @@ class Journal:
 
     @contextlib.contextmanager
     def _transaction(self) -> Iterator[Connection]:
-        """Open a transaction that is fenced by the lease, and that rolls back if its caller has abandoned it meanwhile."""
+        """Open a transaction that is fenced by the lease, and that rolls back if its caller has abandoned it."""
         abandoned = self._abandoned_writes
         with self._engine.begin() as connection:
             if self.lease is not None:

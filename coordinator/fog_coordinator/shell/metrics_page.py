@@ -64,7 +64,8 @@ class MetricsPages:
         )
 
     def metrics(self) -> Page:
-        gc.disable()  # the samples are many short-lived tuples, for which the collector would walk through the whole state
+        # The samples are many short-lived tuples, which would make the collector walk through the whole state.
+        gc.disable()
         try:
             return Page(200, self._exposition.text(), CONTENT_TYPE)
         except _NoAnswer as problem:

@@ -89,7 +89,7 @@ class ResultFolder:
                     yield digest
 
     def link_all_into_store(self) -> None:
-        """Add all weights in this folder to the file store, under the digests of their bytes. This may raise OSError."""
+        """Add all weights in this folder to the file store, under their digests. This may raise OSError."""
         stored_inodes = {self._files.path(name).stat().st_ino for name in self._files.names()}
         for path in self.folder.glob("[!.]*.safetensors"):
             if path.stat().st_ino not in stored_inodes:

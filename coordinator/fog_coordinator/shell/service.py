@@ -232,7 +232,7 @@ class Service:
         self._commit_and_perform(now)
 
     def _check_lease(self) -> None:
-        """Switch to read-only mode if the lease is not valid. Raise LeaseLost if the nodes also follow a higher term."""
+        """Switch to read-only mode if the lease has lapsed. Raise LeaseLost if the nodes follow a higher term."""
         if (lease := self._journal.lease) is not None and (problem := lease.problem()):
             if not self._journal_problem:
                 self._pending_effects.clear()

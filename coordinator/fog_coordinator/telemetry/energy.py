@@ -1,6 +1,6 @@
 """Attributes the energy that a node used between two heartbeats to the jobs with a worker there. It does no I/O.
 
-Every joule has a source (how the figure was obtained), which it keeps, and a use (what it was spent on). Energy for
+Every joule has a source (measured, fitted or modelled), which it keeps, and a use (what it was spent on). Energy for
 computing is divided among the jobs by their workers' CPU seconds, and energy for sending and receiving by their bytes.
 Idle energy and energy of unknown use are divided equally. Within a worker, energy for computing is divided among its
 roles by their computing time, and the rest equally.

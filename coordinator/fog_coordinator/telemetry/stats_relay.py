@@ -39,7 +39,7 @@ class StatsRelay:
         self._rate_limit = RateLimit(8.0, 4.0)
 
     def fetch(self, now: float, user: str, node: Node, request: StatsRequest) -> RelayedStats:
-        """Return the node's answer, the reason why none will come, or an empty reply if the client should poll again."""
+        """Return the node's answer, the reason why none will come, or an empty reply that means "poll again"."""
         key = (user, node.node, request.ticket)
         open_query = self._open_queries.pop(key, None) or OpenStatsQuery(now, now)
         if open_query.answer is not None:
