@@ -26,7 +26,10 @@ def _too_few_nodes_errors(job: JobFile) -> dict[str, str]:
 
 
 def _is_star(job: JobFile) -> bool:
-    """Whether the masked updates go to the root. Above cluster heads, which unmask the sums, any rule and codec works."""
+    """Whether the masked updates go directly to the root.
+
+    Otherwise cluster heads unmask the sums, and any rule and codec works above them.
+    """
     return "topology" not in method_of(job).sections or job.given_topology.layers == []
 
 

@@ -13,7 +13,7 @@ from fog_learning.job.sections import JobFile
 
 
 def _with_forecast(job: JobFile) -> JobFile:
-    """Check the columns that order the rows, and return the job whose model has an output for each value of a forecast."""
+    """Check the columns that order the rows, and give the model an output for each value of a forecast."""
     data, windows = job.data, job.data.windows
     assert windows is not UNSET
     for key, name in (("time", windows.time), ("group", windows.group)):

@@ -1,4 +1,4 @@
-"""How a job names one of Flower's built-in strategies (ADR 80). `fog_learning.strategies.flower` has their arithmetic."""
+"""How a job names one of Flower's built-in strategies (ADR 80). `fog_learning.strategies.flower` implements them."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def format_job_keys(strategy: FlowerStrategy) -> str:
 
 
 def is_built_in(reference: str) -> bool:
-    """Whether `strategy.import` names one of these strategies. They are part of foglearn, so every node may run them."""
+    """Whether `strategy.import` names one of these strategies, which are part of foglearn and may run on any node."""
     module, _, name = reference.partition(":")
     return module == STRATEGY_MODULE and name in STRATEGY_PARAMETERS
 

@@ -12,5 +12,5 @@ _PUNCTUATION: Final = re.compile(f"[ {re.escape(string.punctuation.replace('_', 
 
 
 def normalise_metric_name(name: str) -> str:
-    """Return a metric's name with `_` in place of spaces and signs: `val/acc` is `val_acc`, and `top-1 (%)` is `top_1`."""
+    """Replace spaces and punctuation with `_`, so that `val/acc` becomes `val_acc`, and `top-1 (%)` `top_1`."""
     return "_".join(filter(None, _PUNCTUATION.split(name)))

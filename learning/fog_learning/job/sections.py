@@ -119,7 +119,7 @@ class Arrivals(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SharedData(Struct, frozen=True, forbid_unknown_fields=True):
-    """Each node gives a part of its rows, which all others may train on, too (Zhao et al. 2018; fog learning, III-B 3)."""
+    """Each node shares a part of its rows for all others to train on (Zhao et al. 2018; fog learning, III-B 3)."""
 
     part: Annotated[float, Meta(gt=0, le=1)] = 0.05
     """The fraction of each node's training examples that is shared, with the classes in the same proportions as on that

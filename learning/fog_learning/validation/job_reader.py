@@ -85,7 +85,7 @@ def missing_shape_reason(job: JobFile) -> str | None:
 
 
 def job_from(spec: Mapping[str, Any], source: str = "") -> JobFile:
-    """Validate a job that comes as built-in types, from a message or a store. A ConfigError names `source` and the key."""
+    """Validate a job given as built-in types, as in a message or a store. Errors name `source` and the key."""
     return _validate_document(config.Document(dict(spec), source))
 
 
