@@ -1,4 +1,4 @@
-"""Models as ONNX files: written from results of jobs, or checked if others wrote them. Needs the extra `export`; `source.py` is the way in.
+"""Exports the results of jobs as ONNX files, and checks ONNX files that others wrote. Needs the extra `export`.
 
-Read `ops.py` first.
+Read `ops.py` first, which is what a node runs. `source.py` is the entry point for exporting or checking a file.
 """

@@ -27,11 +27,11 @@ from fog_common.wire.text import printable
 
 EXIT_ENVIRONMENT_ERROR: Final = 3
 WALL_S_PER_CPU_S: Final = 10
-"""Seconds on the clock for each second of CPU."""
+"""The wall-clock seconds allowed for each second of the CPU limit."""
 
 
 def main() -> int:
-    """Work in a child process, so that a crash or a limit still ends with a sentence."""
+    """Run the export in a child process, so that a crash or an exceeded limit still ends with an error message."""
     parser = argparse.ArgumentParser(prog="python -m fog_learning.serving.export", description=__doc__)
     parser.add_argument("source", type=Path, metavar="SOURCE")
     parser.add_argument("folder", type=Path, metavar="FOLDER")
@@ -79,7 +79,10 @@ def main() -> int:
 
 
 def _claimed_mb(claimed: Path | None, folder: Path) -> int:
-    """Size of the claimed export, which holds a Learner's frozen base although SOURCE does not; 0 if it is unknown."""
+    """Return the size in MiB of the export that a node claims to have made, or 0 if it is unknown.
+
+    It may be larger than SOURCE, because it includes a Learner's frozen base.
+    """
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         if claimed is not None:
             return (

@@ -1,4 +1,7 @@
-"""The backend of a job that exports a version of the registry. Its values are bytes; its ops are in fog_learning.serving.export.ops. Imports no torch."""
+"""The backend of a job that exports a version from the registry. Does not import torch.
+
+Its values are bytes, and its ops are in `fog_learning.serving.export.ops`.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +38,11 @@ from fog_learning.training.process.parent import LearnerProcess
 
 
 class ExportBackend(BackendDefaults):
-    """paths, allow_models: the agent's `datasets:` and `allow_models:`. ConfigError for a job that no coordinator has completed.
+    """Gives the export ops the version's model card, this node's data, and the Learner's process.
 
-    weights: files of pretrained weights by name. project: the folder with the code of the version's Learner, which this node trusts.
+    `paths` and `allow_models` are the agent's `datasets:` and `allow_models:`. `weights` names the files of pretrained
+    weights. `project` is the folder with the code of the version's Learner, which this node trusts. Raises ConfigError
+    if the job lacks the registry details that the coordinator fills in.
     """
 
     def __init__(
@@ -72,12 +77,15 @@ class ExportBackend(BackendDefaults):
 
     @cached_property
     def dataset(self) -> Dataset:
-        """DataError if this node does not have it."""
+        """The data set, within the job's row limits. Raises DataError if this node does not have it."""
         return self._full_dataset.limit_rows(self.job.data.train_limit, self.job.data.test_limit, self.job.seed)
 
     @cached_property
     def held_out(self) -> Dataset | None:
-        """The set with those training rows that a job with the model's side heads has left out; None without any. DataError as of `dataset`."""
+        """The data set with only those training rows that were held out for early exit, or None if there are none.
+
+        Raises DataError as `dataset` does.
+        """
         held_out_rows = split_exit_holdout(self._full_dataset, parse_exit_keys(self.card.model).exit_holdout)[1]
         return self._full_dataset.select_training_rows(held_out_rows) if len(held_out_rows) else None
 
@@ -97,7 +105,7 @@ class ExportBackend(BackendDefaults):
         )
 
     def learner_process(self) -> LearnerProcess:
-        """Prepare the process of the version's Learner, which starts with its first call. Raises Refused if its code may not run here."""
+        """Prepare the Learner's process, which starts on its first call. Raises Refused if its code may not run here."""
         section = card_learner(self.card)
         assert section is not None
         locations: dict[str, Any] = {"project": self._project, "paths": self._paths, "weights": self.weight_files}
@@ -110,9 +118,8 @@ class ExportBackend(BackendDefaults):
         )
 
     def preflight(self) -> list[str]:
-        needs_torch = needs_torch_to_export(
-            self.card.model
-        )  # a Learner may have an environment of its own, and its process names what that lacks
+        # A Learner may have its own environment, and its process reports the packages missing there.
+        needs_torch = needs_torch_to_export(self.card.model)
         if missing := [
             name
             for name in ("onnx", "onnxruntime", *(("torch", "onnxscript") if needs_torch else ()))
@@ -130,11 +137,14 @@ class ExportBackend(BackendDefaults):
         return []
 
     def speed(self) -> NodeSpeed:
-        """Without figures of ops, because the standard op needs torch."""
+        """Return no measurements, because the benchmark op needs torch."""
         return NodeSpeed()
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
-        """The one task has all rows of its node. The inputs bring the words, which the card in the job file lacks."""
+        """Take the columns' vocabularies from `inputs`, because the card in the job file lacks them.
+
+        Slots are ignored, since the job's only task uses all rows of its node.
+        """
         if inputs is not None and self.card.inputs is not None:
             self.card = replace(self.card, inputs=replace(self.card.inputs, columns=inputs.columns))
 

@@ -1,4 +1,7 @@
-"""The blocks of a model as models of their own. Each takes, by name, inputs of the whole model or outputs of earlier blocks."""
+"""Cuts an ONNX model into one model per block, for split inference.
+
+Each block takes, by name, inputs of the full model or outputs of earlier blocks.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from fog_learning.serving.export.probe import PROBE_ROWS, ProbeSession, random_i
 
 
 def block_models(model: BlockModel) -> Iterator[tuple[str, ModelProto]]:
-    """(name, model) of each block, in order."""
+    """Yield the name and the ONNX model of each block, in order."""
     full_model = model.proto
     available = {info.name: info for info in full_model.graph.input}
     for name, cut_point in model.cut_points.items():
@@ -35,9 +38,10 @@ def block_models(model: BlockModel) -> Iterator[tuple[str, ModelProto]]:
 
 
 def keep_exact_cut_points(model: BlockModel) -> BlockModel:
-    """The model of one input with only those borders at which a cut changes no bit, and which no other tensor crosses.
+    """Keep only the cut points that no other tensor crosses, and where a cut leaves the output bit-identical.
 
-    A block that loses its border becomes a part of the next one. The reasons are skip connections, and layers that onnxruntime fuses.
+    The model must have one input. Skip connections and layers that onnxruntime fuses rule out a cut point. A block that
+    loses its cut point becomes part of the next one.
     """
     session = ProbeSession(model.proto.SerializeToString())
     example = random_inputs(session, PROBE_ROWS, 0)
@@ -62,7 +66,7 @@ def keep_exact_cut_points(model: BlockModel) -> BlockModel:
 
 
 def _upstream_tensors(graph: GraphProto, value: str, available: Collection[str]) -> set[str]:
-    """Names of a value and of all values from which it is computed, back to those that are given."""
+    """Return the names of a tensor and of all tensors it is computed from, stopping at the `available` ones."""
     used = {value}
     for node in reversed(graph.node):
         if any(name in used and name not in available for name in node.output):

@@ -1,4 +1,4 @@
-"""Which output of a model has the scores of the classes that its metadata names. It is never guessed."""
+"""Finds the output that holds the scores of the classes named in a model's metadata. Ambiguity is an error."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from fog_common.wire.text import printable
 def find_class_output(
     classes: Any, outputs: Sequence[TensorSpec], first_has_scores: bool = False
 ) -> tuple[TensorSpec, Any]:
-    """Return the output and its names, which are unchecked.
+    """Return the output with the class scores, and the class names, which are not validated yet.
 
     Args:
-        classes: The value of the metadata: the names, or `{OUTPUT: names}`.
-        outputs: Of the model. Names without an output belong to the first, if no other could have them.
-        settled: The graph shows that the first output has the scores.
+        classes: The value in the metadata, either the names or `{OUTPUT: names}`.
+        outputs: The model's outputs. Bare names belong to the first, if no other could have them.
+        first_has_scores: Whether the graph shows that the first output has the scores.
 
     Raises:
         ValueError: The output is unknown or ambiguous.

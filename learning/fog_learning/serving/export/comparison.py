@@ -1,4 +1,4 @@
-"""The comparison of a Learner's export with the answers of its module."""
+"""Checks that a Learner's ONNX export gives the same outputs as its original module."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ _THRESHOLD_OPS: Final = ("Greater", "GreaterOrEqual", "Less", "LessOrEqual")
 def check_against_module(
     proto: ModelProto, session: ProbeSession, test_cases: Mapping[str, Mapping[str, Array]]
 ) -> None:
-    """Raise ConfigError unless the model gives the expected outputs in each trial.
+    """Raise ConfigError unless the model gives the expected outputs in each test case.
 
-    The tolerance is relative for outputs above 1, since a Learner's outputs may be in any unit. An output may differ where it follows
-    from a choice among equal scores, and in its length if a score lies on a threshold.
+    The tolerance is relative for outputs above 1, since a Learner's outputs may be in any unit. An output may differ
+    where it results from a tie between scores, and its length may differ if a score lies on a threshold.
     """
     ties = _TieDetector(proto)
     for title, test_case in test_cases.items():
@@ -77,7 +77,7 @@ def _describe_difference(actual: Array, expected: Array) -> str | None:
 
 
 class _TieDetector:
-    """Finds the rows in which an operator that ranks scores has met equal ones."""
+    """Finds tied scores and scores on a threshold, where rounding may legitimately change an output."""
 
     def __init__(self, proto: ModelProto) -> None:
         self._proto = proto
@@ -89,7 +89,7 @@ class _TieDetector:
         self._threshold_nodes = [node for node in proto.graph.node if node.op_type in _THRESHOLD_OPS]
 
     def tied_rows(self, output: str, feed: Mapping[str, Array]) -> Array:
-        """For each row of the inputs, whether the output follows from a tie."""
+        """Return for each input row whether this output depends on a tie."""
         tied = np.zeros(len(next(iter(feed.values()))), bool)
         for node in self._ranking_nodes:
             if output in self._downstream_tensors(_choice_tensor(node)):
@@ -99,7 +99,7 @@ class _TieDetector:
         return tied
 
     def is_on_threshold(self, output: str, feed: Mapping[str, Array]) -> bool:
-        """Whether the output follows from a comparison of two floats that are equal."""
+        """Whether this output depends on a comparison of two nearly equal floats."""
         pairs = (
             self._session.run(list(node.input), feed)
             for node in self._threshold_nodes
@@ -111,7 +111,7 @@ class _TieDetector:
         )
 
     def _downstream_tensors(self, tensor: str) -> set[str]:
-        """The tensors that depend on this one."""
+        """Return this tensor and all that depend on it."""
         names = {tensor}
         for node in self._proto.graph.node:
             if any(name in names for nested_node in all_nodes([node]) for name in nested_node.input):
@@ -137,7 +137,7 @@ def _choice_tensor(node: NodeProto) -> str:
 
 
 def _has_tie(node: NodeProto, scores: Array, chosen: Array) -> Array:
-    """For each pair of neighbours among the chosen scores and the next one, whether they are equal."""
+    """Return whether each adjacent pair among the chosen scores and the runner-up is tied."""
     attributes = {attribute.name: helper.get_attribute_value(attribute) for attribute in node.attribute}
     axis = attributes.get("axis", 0 if node.op_type.startswith("Arg") else -1)
     ranked = np.sort(scores.astype(np.float64), axis)

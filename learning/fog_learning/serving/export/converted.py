@@ -1,4 +1,4 @@
-"""What the converter of each library returns, and how it reports a missing package. Runs in the Learner's process."""
+"""The common result type of the torch and scikit-learn converters. Used in the Learner's process."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from typing import Any, Final
 from fog_learning.training.learner import Arrays
 
 MISSING_PACKAGE_PREFIX: Final = "the Learner's environment lacks"
-"""Begins an error that is no fault of the Learner's code."""
+"""The start of an error about a missing package, which is not a fault in the Learner's code."""
 
 
 @dataclass
 class ConvertedModel:
-    """A model as ONNX, with what it has to answer."""
+    """An ONNX model, with test cases that it must reproduce."""
 
     proto: Any
     test_cases: dict[str, Arrays] = field(default_factory=dict)
-    """The inputs and the expected outputs of each trial, by its title."""
+    """The inputs and the expected outputs of each test case, by its title."""
     flops: float = 0.0
     notes: list[str] = field(default_factory=list)
-    """What of the model is not served. They hold nothing from the rows."""
+    """Notes for the user on parts of the model that are not served. They contain no data from the rows."""
     features: list[str] = field(default_factory=list)

@@ -1,4 +1,4 @@
-"""The borders of an export, as runs of its blocks show them."""
+"""Finds where an export can be split between nodes, by running its blocks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,11 @@ from fog_learning.serving.export.scale import SCALE_INPUTS
 
 
 class CutPointCollector:
-    """Takes the blocks of a model in order, and notes their borders while each takes exactly what the one before gives."""
+    """Collects cut points from a model's blocks, which are added in order.
+
+    The model has cut points only if it is sequential, meaning that each block takes exactly the output of the one
+    before.
+    """
 
     def __init__(self, signature: Signature) -> None:
         self._signature = signature
@@ -35,7 +39,10 @@ class CutPointCollector:
             self._is_sequential = False
 
     def cut_points(self, flops: Mapping[str, float]) -> dict[str, CutPoint]:
-        """{} unless the chain is plain. flops: by block, in order; those of a block that has lost its border count for the next one."""
+        """Return the cut point after each block, or an empty dict if the model is not sequential.
+
+        `flops` is by block, in order. The FLOPs of a block without a cut point count towards the next block.
+        """
         if not self._is_sequential or tuple(self._block_outputs.values())[-1:] != self._signature.outputs:
             return {}
         flops_by_cut_point, pending_flops = {}, 0.0
@@ -49,7 +56,7 @@ class CutPointCollector:
 
 
 def batched_output_spec(session: ProbeSession) -> TensorSpec | None:
-    """The first output of a model; None unless it has one row of a fixed shape for each row of the input."""
+    """Return the model's first output, or None unless it has one fixed-shape row for each input row."""
     try:
         single_shape, batch_shape = (session.run(random_inputs(session, rows, 0))[0].shape for rows in (1, PROBE_ROWS))
     except ConfigError:

@@ -1,4 +1,8 @@
-"""What an ONNX file declares in its metadata: that it takes an image or a sound, and which output has the classes. All errors are ConfigError."""
+"""Reads and writes the declarations in an ONNX file's metadata. All errors are ConfigError.
+
+A declaration says that the model takes an image or a sound and how to preprocess it, or which output has the class
+scores.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ from fog_learning.serving.inference.declared import declared_input, to_json_valu
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 
 METADATA_PREFIX: Final = "foglearn."
-"""Of the keys of a declaration. Release 0.2.0 reads the key `image`, and would ignore a scale in it."""
+"""The prefix of a declaration's key. Release 0.2.0 reads the plain key `image`, and would ignore a scale in it."""
 MEDIA_KINDS: Final = ("image", "sound")
 _DATATYPES: Final[dict[int, Datatype]] = {
     helper.np_dtype_to_tensor_dtype(np.dtype(dtype)): name for name, dtype in DTYPES.items()
@@ -39,14 +43,17 @@ def apply_declarations(
     sound: Any = None,
     example: Array | None = None,
 ) -> DeclaredImage | SoundInput | None:
-    """Complete the export of a Learner: write its declarations, add the lengths of outputs that vary, and return the declared input.
+    """Write a Learner's declarations into its export, and add length outputs for outputs of varying length.
 
     Args:
-        proto: The model, which is changed.
-        classes: The names of the classes, by the one output that has their scores.
-        image: What the Learner declares, unchecked; None for nothing.
-        sound: The same.
-        example: Rows of the input, with which the declared scale is compared.
+        proto: The model, which is changed in place.
+        classes: The class names, keyed by the one output that has their scores.
+        image: The Learner's image declaration, not yet validated, or None.
+        sound: The Learner's sound declaration, not yet validated, or None.
+        example: Input rows against which the declared scale is checked.
+
+    Returns:
+        The declared input, or None if there is none.
     """
     try:
         declared = write_media_declaration(proto, image, sound)
@@ -61,7 +68,7 @@ def apply_declarations(
 
 
 def write_media_declaration(proto: ModelProto, image: Any, sound: Any) -> DeclaredImage | SoundInput | None:
-    """Check a declaration, and put it in place of the file's own."""
+    """Validate a declaration, and write it in place of any that the file has."""
     entries = {
         METADATA_PREFIX + kind: json.dumps(to_json_value(keys))
         for kind, keys in zip(MEDIA_KINDS, (image, sound), strict=True)
@@ -77,7 +84,10 @@ def write_media_declaration(proto: ModelProto, image: Any, sound: Any) -> Declar
 
 
 def write_classes(proto: ModelProto, classes: Sequence[str] | Mapping[str, Sequence[str]]) -> None:
-    """classes: the names, or those by their output. The only output needs no name, and release 0.2.0 reads them only without it."""
+    """Write the class names, given as a list or keyed by their output.
+
+    If the model has only one output its name is left out, because release 0.2.0 reads only a plain list.
+    """
     if isinstance(classes, Mapping) and list(classes) == [info.name for info in proto.graph.output]:
         (classes,) = classes.values()
     value = (
@@ -102,7 +112,7 @@ def apply_declared_shape(proto: ModelProto) -> DeclaredImage | SoundInput | None
 def read_media_declaration(
     metadata: Mapping[str, str], inputs: tuple[TensorSpec, ...]
 ) -> tuple[DeclaredImage | SoundInput, TensorSpec] | None:
-    """Return what `declared_input` does for a file's metadata; None if that declares nothing."""
+    """Return the result of `declared_input` for a file's metadata, or None if it declares nothing."""
     for kind in MEDIA_KINDS:
         if isinstance(keys := _parse_json(metadata.get(kind, "")), dict) and keys.keys() & {
             "scale",
@@ -132,7 +142,7 @@ def read_media_declaration(
 
 
 def tensor_spec(info: ValueInfoProto) -> TensorSpec:
-    """An input or output as the file declares it."""
+    """Return an input or output as the file declares it."""
     tensor = info.type.tensor_type
     datatype = _DATATYPES.get(tensor.elem_type, _DATATYPES[TensorProto.STRING])
     return TensorSpec(

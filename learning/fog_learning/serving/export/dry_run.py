@@ -1,6 +1,7 @@
-"""Export a Learner with its initial weights, and keep only the warnings: `python -m fog_learning.serving.export.dry_run FOLDER`.
+"""Exports a Learner with its initial weights, to warn early if its result could not be served.
 
-The other end is process/export_dry_run.py.
+`fog_learning.training.process.export_dry_run` runs it as `python -m fog_learning.serving.export.dry_run FOLDER`. Only
+the warnings are kept.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ from fog_learning.training.process.export_dry_run import NOT_TRIED_PREFIX, SETUP
 from fog_learning.training.process.parent import LearnerProcess
 
 BATCH_SIZES: Final = (1, 3)
-"""The large batch of a real export would take much of the time and memory."""
+"""The batch sizes to compare. The large batch of a real export would take too much time and memory."""
 
 
 def dry_run(process: LearnerProcess, private: bool) -> list[Problem]:
-    """Return the warnings about an export. private: the module gets made-up values in place of its example."""
+    """Try the export and return its warnings. With `private`, the module gets synthetic values instead of its example."""
     if missing := [name for name in ("onnx", "onnxruntime") if find_spec(name) is None]:
         return [
             public(

@@ -1,4 +1,4 @@
-"""A Learner's scikit-learn estimator or pipeline as ONNX, by skl2onnx. Runs in the Learner's process."""
+"""Converts a Learner's scikit-learn estimator or pipeline to ONNX with skl2onnx. Runs in the Learner's process."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from fog_learning.serving.export.converted import ConvertedModel
 from fog_learning.training.learner import Arrays
 
 MAX_ROWS: Final = 256
-"""Of the example, on which the export is compared."""
+"""The most rows of the example on which the export is compared with the estimator."""
 ROUNDING_TOLERANCE: Final = 0.01
-"""Of the range of an output."""
+"""How much rounding the inputs to float32 may change an output, as a fraction of its range."""
 _TENSOR_TYPES: Final = {"f": FloatTensorType, "i": Int64TensorType, "O": StringTensorType}
 
 
 def convert_estimator(estimator: Any, example: Any, opset: int, synthetic: bool) -> ConvertedModel:
-    """Export an estimator, which then computes in float32. Arguments and errors as of `writing.write`."""
+    """Convert an estimator to a model that computes in float32. See `writing.write` for the arguments and errors."""
     steps = [step for _, step in estimator.steps] if isinstance(estimator, Pipeline) else [estimator]
     columns = list(example.columns) if hasattr(example, "columns") else None
     by_column = columns is not None and any(isinstance(step, ColumnTransformer) for step in steps)
@@ -75,7 +75,7 @@ def _make_problem(summary: str, error: Exception, remedy: str) -> Problem:
 
 
 def _example_array(example: Any, float_kinds: str) -> np.ndarray[Any, Any]:
-    """The example as float32 if its dtype is of these kinds, and otherwise as int64 or words."""
+    """Return the example as float32 if its dtype is among `float_kinds`, and otherwise as int64 or strings."""
     rows: np.ndarray[Any, Any] = np.asarray(example.toarray() if hasattr(example, "toarray") else example)
     if rows.ndim not in (1, 2) or not len(rows):
         raise ConfigError(
@@ -92,7 +92,7 @@ def _example_array(example: Any, float_kinds: str) -> np.ndarray[Any, Any]:
 
 
 def _randomise_rows(rows: np.ndarray[Any, Any], synthetic: bool) -> np.ndarray[Any, Any]:
-    """Random numbers in place of private ones, and of an example such as np.zeros, which would hide most faults of an export."""
+    """Replace private values, and a constant example such as np.zeros, which would hide most faults of an export."""
     if rows.dtype.kind == "f" and (synthetic or np.unique(rows).size == 1):
         rows = np.random.default_rng(0).random(rows.shape, np.float32)
     elif synthetic and rows.dtype.kind == "i":
@@ -101,7 +101,7 @@ def _randomise_rows(rows: np.ndarray[Any, Any], synthetic: bool) -> np.ndarray[A
 
 
 def _expected_outputs(estimator: Any, final_step: Any, rows: Any) -> Arrays:
-    """The outputs that are served, in the order in which skl2onnx gives them."""
+    """Return the estimator's values for the served outputs, in the order in which skl2onnx gives them."""
     if not hasattr(estimator, "predict"):
         return {"output": np.asarray(estimator.transform(rows))}
     predicted = np.asarray(estimator.predict(rows))
@@ -118,7 +118,11 @@ def _expected_outputs(estimator: Any, final_step: Any, rows: Any) -> Arrays:
 
 
 def _check_float32(estimator: Any, final_step: Any, example: Any) -> None:
-    """The export is compared on rows in float32. That would hide a column whose differences are lost in the rounding."""
+    """Raise ConfigError if rounding the example to float32 changes the estimator's answers.
+
+    The main comparison uses float32 rows on both sides, so it would miss a column whose differences are lost in
+    rounding.
+    """
     if not isinstance(example, np.ndarray) and not hasattr(example, "columns"):
         return
     rows = example[:MAX_ROWS]
@@ -148,7 +152,10 @@ def _check_encoders(graph: Any) -> None:
 
 
 def _rank_raw_scores(graph: Any) -> None:
-    """Take the label from the scores, as `predict` does. skl2onnx takes it from sigmoids, several of which may be rounded to 1."""
+    """Make the graph take the label from the raw scores, as `predict` does.
+
+    skl2onnx takes it from sigmoids, several of which may round to 1.
+    """
     product = [node for node in graph.node if node.op_type == "MatMul"][-1]
     scores = next(node for node in graph.node if node.op_type == "Add" and product.output[0] in node.input)
     [node for node in graph.node if node.op_type == "ArgMax"][-1].input[0] = scores.output[0]

@@ -1,4 +1,4 @@
-"""Raw rows for an exported model, and its metrics on them."""
+"""Evaluates an exported model on raw rows of a node's data set."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ _RUN_FAILED_MESSAGE: Final = "the model fails on rows of this node; give the dat
 
 
 class RawRows(Struct, frozen=True):
-    """Examples as they are stored."""
+    """Unscaled examples with their labels."""
 
     inputs: dict[str, Array]
-    """Name of an input -> (rows, *shape)."""
+    """An array of shape (rows, *shape) for each input, by name."""
     labels: Array
-    """(rows,) numbers of classes, or targets in floating point."""
+    """The class index of each row, or floating-point regression targets."""
     scale: Scale | None = None
-    """For `Signature.own_scale`."""
+    """The node's scale, for a model that takes it as extra inputs (`Signature.own_scale`)."""
 
     def batches(self, session: ProbeSession) -> Iterator[dict[str, Array]]:
-        """All inputs of the session's model, in its types."""
+        """Yield batches of all the model's inputs, in the types that it takes."""
         scale_inputs = (
             {} if self.scale is None else {key: np.array(getattr(self.scale, key), np.float64) for key in SCALE_INPUTS}
         )
@@ -42,7 +42,7 @@ class RawRows(Struct, frozen=True):
 
 
 def compute_outputs(session: ProbeSession, rows: RawRows) -> Array:
-    """(rows, outputs). ConfigError without the runtime's reason, which may quote a value of a row."""
+    """Return the (rows, outputs) array. A ConfigError omits the runtime's message, which may quote a row."""
     try:
         return np.concatenate([session.run(batch)[0] for batch in rows.batches(session)])
     except ConfigError:
@@ -50,7 +50,10 @@ def compute_outputs(session: ProbeSession, rows: RawRows) -> Array:
 
 
 def exit_scores(files: ExportFiles, rows: RawRows) -> tuple[dict[str, Array], Array]:
-    """(block -> scores of its side head, scores of the whole model), each (rows, classes). ConfigError as of `compute_outputs`."""
+    """Return the scores of each side head by block, and those of the full model, each (rows, classes).
+
+    Raises ConfigError as `compute_outputs` does.
+    """
     blocks = {name: ProbeSession(files.contents[file.digest]) for name, file in files.export.blocks.items()}
     heads = {name: ProbeSession(files.contents[head.file.digest]) for name, head in files.export.exits.items()}
     scores: dict[str, list[Array]] = {name: [] for name in heads}
@@ -68,7 +71,7 @@ def exit_scores(files: ExportFiles, rows: RawRows) -> tuple[dict[str, Array], Ar
 
 
 def evaluate_metrics(session: ProbeSession, rows: RawRows) -> dict[str, float]:
-    """accuracy, or rmse and r2, on at least one row. ConfigError for outputs that are not finite."""
+    """Return accuracy, or rmse and r2, on at least one row. Raises ConfigError if an output is not finite."""
     outputs = compute_outputs(session, rows)
     if not np.isfinite(outputs).all():
         raise ConfigError("the model's outputs are not finite on this node's held-out examples")
@@ -83,7 +86,7 @@ def evaluate_metrics(session: ProbeSession, rows: RawRows) -> dict[str, float]:
 
 
 def metric_degradation(before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
-    """Metric -> by how much it has become worse."""
+    """Return by how much each metric has become worse."""
     return {
         name: round(after[name] - value if name == "rmse" else value - after[name], 12)
         for name, value in before.items()

@@ -1,4 +1,4 @@
-"""An ONNX file whose weights lie in files beside it, as one file. All errors are ConfigError."""
+"""Merges an ONNX file and its external weight files into one file. All errors are ConfigError."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from fog_learning.serving.export.graph import walk_messages
 
 
 def inline_external_data(file: Path) -> tuple[bytes, list[str]] | None:
-    """(the model with its external data inside, the names of those files); None if it has none, or is no model."""
+    """Return the model with its external data inlined, and the names of the files that held it.
+
+    Returns None if the file has no external data or is not a model.
+    """
     try:
         model = ModelProto.FromString(file.read_bytes())
     except Exception:  # the upload or the coordinator's check says what is wrong
@@ -45,7 +48,10 @@ def inline_external_data(file: Path) -> tuple[bytes, list[str]] | None:
 
 
 def _locate_tensor_data(file: Path, tensor: TensorProto) -> tuple[Path, int, int]:
-    """(file, offset, length). The model chooses what is uploaded, so only visible files inside its folder are read."""
+    """Return the file, offset and length of a tensor's data.
+
+    The model decides what gets uploaded, so only files inside its folder that are not hidden may be read.
+    """
     entries, folder = {entry.key: str(entry.value) for entry in tensor.external_data}, file.parent.resolve()
     location = entries.get("location", "")
     prefix = f"{file} keeps its weights in {printable(location, 200)!r}"

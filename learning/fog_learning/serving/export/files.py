@@ -1,4 +1,4 @@
-"""The files of one export, each checked before it counts."""
+"""Builds and validates the ONNX files of one export: the full model, its blocks and its early-exit heads."""
 
 from __future__ import annotations
 
@@ -28,22 +28,25 @@ from fog_learning.serving.inference.checks import has_varying_cost
 
 BATCH_ROWS: Final = 32
 MEMORY_GRANULARITY_BYTES: Final = 64 << 20
-"""Measured memory counts in such steps, so that the estimate for a usual model is the same each time."""
+"""Measured memory is rounded down to this step, so that a typical model always gets the same estimate."""
 
 
 class ExportFiles(Struct, frozen=True):
-    """An export with its bytes."""
+    """An export with the contents of its files."""
 
     export: Export
     contents: dict[str, bytes]
-    """Digest -> bytes of the whole model, of each block and of each side head."""
+    """The bytes of the full model, of each block and of each side head, by digest."""
 
     @property
     def full_model_bytes(self) -> bytes:
         return self.contents[self.export.whole.digest]
 
     def write(self, folder: Path) -> None:
-        """Write each file as folder/DIGEST; a file of such a name is complete. OSError, also if they would use the disk's reserve."""
+        """Write each file as folder/DIGEST. A file with such a name is always complete.
+
+        Raises OSError if writing fails, or if the files would use the disk's reserved space.
+        """
         store = FolderFileStore(folder)
         if reason := disk_space_error(store, sum(map(len, self.contents.values()))):
             raise OSError(errno.ENOSPC, reason)
@@ -52,7 +55,7 @@ class ExportFiles(Struct, frozen=True):
 
 
 def check_onnx_file(content: bytes) -> ExportFiles:
-    """Any ONNX file as an export without blocks. ConfigError if it may not be served."""
+    """Validate any ONNX file, and return it as an export without blocks. Raises ConfigError if it may not be served."""
     constant_bytes, row_bytes = screen_model(content)
     rss_before = psutil.Process().memory_info().rss
     session = ProbeSession(content)
@@ -80,7 +83,7 @@ def check_onnx_file(content: bytes) -> ExportFiles:
 
 
 def _check_worst_case(content: bytes, signature: Signature) -> None:
-    """Run a model that selects by masks as if they selected everything, within the limits of the trial."""
+    """Check that a model that selects by masks also runs, within this process's limits, if they select everything."""
     if (worst_case := with_all_true_masks(content)) is not None:
         if not has_varying_cost(signature):  # only then does a node limit the memory of a run
             raise ConfigError(
@@ -97,7 +100,7 @@ def _check_worst_case(content: bytes, signature: Signature) -> None:
 
 
 def build_export_files(model: BlockModel, precision: Precision = "float32") -> ExportFiles:
-    """The files of a model, its blocks and its side heads. ConfigError as of `check_onnx_file`."""
+    """Return the files of a model, its blocks and its side heads. Raises ConfigError as `check_onnx_file` does."""
     full_model = check_onnx_file(model.proto.SerializeToString(deterministic=True))
     blocks, contents = {}, dict(full_model.contents)
     chain = CutPointCollector(full_model.export.signature)

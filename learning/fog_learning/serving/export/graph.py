@@ -1,4 +1,4 @@
-"""An ONNX graph while it is written, and the finished model with the borders of its blocks."""
+"""Helpers for building and walking ONNX graphs, and the type of a model that can be cut into blocks."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from fog_learning.models.layers import Shape
 
 OPSET: Final = 18
 IR_VERSION: Final = 8
-"""Both are fixed, so that a newer package `onnx` writes the same bytes, which onnxruntime 1.20 loads."""
+"""OPSET and IR_VERSION are pinned, so that a newer `onnx` writes the same bytes, which onnxruntime 1.20 loads."""
 INPUT: Final = "input"
 OUTPUT: Final = "output"
 
 
 class BlockModel(Struct, frozen=True):
-    """A whole model that can be cut."""
+    """A full ONNX model, with the points at which it can be cut into blocks."""
 
     proto: ModelProto
     cut_points: dict[str, ValueInfoProto]
-    """Block -> its output, in order; the last one is the model's output."""
+    """The output of each block, in order. The last one is the model's output."""
     flops: float = 0.0
-    """Of one row; 0: unknown."""
+    """The FLOPs of one row, or 0 if unknown."""
     block_flops: dict[str, float] = {}
-    """Of one row, by block and in order, also of blocks that have lost their border; {}: unknown."""
+    """The FLOPs of one row in each block, in order, including blocks without a cut point. Empty if unknown."""
     heads: dict[str, BlockModel] = {}
-    """Block -> its side head, which takes the block's output in float32. `proto` does not hold them."""
+    """The early-exit heads by block, which `proto` does not contain. Each takes its block's output in float32."""
 
 
 class GraphWriter:
@@ -45,12 +45,12 @@ class GraphWriter:
         self.block_flops: dict[str, float] = {}
 
     def constant(self, name: str, values: Any, dtype: Any = np.float32) -> str:
-        """Add a tensor; its name."""
+        """Add a constant tensor, and return its name."""
         self.graph.initializer.append(numpy_helper.from_array(np.asarray(values, dtype), name))
         return name
 
     def node(self, op: str, inputs: Sequence[str], name: str, **attributes: Any) -> str:
-        """Add a node; the name of its output."""
+        """Add a node, and return the name of its output."""
         self.graph.node.append(helper.make_node(op, inputs, [name], name, **attributes))
         return name
 
@@ -73,12 +73,12 @@ def parse_model(content: bytes) -> ModelProto:
 
 
 def batched_value_info(name: str, element_type: int, shape: Shape) -> ValueInfoProto:
-    """A tensor of any number of rows of this shape."""
+    """Describe a tensor with any number of rows of this shape."""
     return helper.make_tensor_value_info(name, element_type, ["batch", *shape])
 
 
 def subgraphs(node: NodeProto) -> Iterator[GraphProto]:
-    """Branches of a condition, the body of a loop."""
+    """Yield a node's subgraphs, such as the branches of a condition or the body of a loop."""
     for attribute in node.attribute:
         if attribute.HasField("g"):
             yield attribute.g
@@ -86,7 +86,7 @@ def subgraphs(node: NodeProto) -> Iterator[GraphProto]:
 
 
 def all_nodes(nodes: Iterable[NodeProto]) -> Iterator[NodeProto]:
-    """These nodes and those of their subgraphs."""
+    """Yield these nodes and, recursively, those of their subgraphs."""
     for node in nodes:
         yield node
         for graph in subgraphs(node):
@@ -94,7 +94,7 @@ def all_nodes(nodes: Iterable[NodeProto]) -> Iterator[NodeProto]:
 
 
 def walk_messages(message: Any) -> Iterator[Any]:
-    """A protobuf message and all messages in it, so that no place for a tensor or a node can be forgotten."""
+    """Yield a protobuf message and all messages nested in it, so that no tensor or node can be missed."""
     yield message
     if not isinstance(message, TensorProto):
         for field, value in message.ListFields():
@@ -112,6 +112,6 @@ def strip_source_info(proto: ModelProto) -> ModelProto:
 
 
 def required_inputs(graph: GraphProto) -> list[ValueInfoProto]:
-    """Inputs that a caller has to give; old files list their weights as inputs, too."""
+    """Return the inputs that a caller must give. Old files also list their weights as inputs."""
     weights = {tensor.name for tensor in graph.initializer}
     return [info for info in graph.input if info.name not in weights]

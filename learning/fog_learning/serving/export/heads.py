@@ -1,4 +1,4 @@
-"""The side heads of a model as ONNX models of their own, each of which takes the border of its block."""
+"""Writes a model's side heads (early-exit classifiers) as separate ONNX models. Each takes its block's output."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from fog_learning.serving.export.zoo import write_blocks
 def build_side_heads(
     spec: ModelSpec, cut_points: Mapping[str, ValueInfoProto], weights: Mapping[str, Array]
 ) -> dict[str, BlockModel]:
-    """Block -> its side head in float32."""
+    """Return the side heads in float32, keyed by the block that each follows."""
     models = {}
     for head in spec.exits:
         writer, cut_point = GraphWriter(), cut_points[head.after]
@@ -31,7 +31,7 @@ def build_side_heads(
 
 
 def head_model(model: BlockModel, block: str) -> ModelProto:
-    """The side head behind a block. It turns a quantised border back into float32 as the next block does."""
+    """Return the side head after a block. If the block's output is quantised, the head dequantises it first."""
     cut_point, proto = model.cut_points[block], deepcopy(model.heads[block].proto)
     head_input = proto.graph.input[0]
     if cut_point.name != head_input.name:

@@ -1,4 +1,8 @@
-"""The result of a Learner as one ONNX file. The Learner's process writes its module; this one compares the file with it, and imports no torch."""
+"""Exports the result of a Learner as one ONNX file. Does not import torch.
+
+The Learner's own process converts the module and records test cases. This process checks the file against them, and
+adds its metadata.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,7 @@ from fog_learning.training.process.parent import LearnerProcess
 FLOWER_REMEDY: Final = 'name the model in learner.arguments: {module: "pkg.task:Net", example_input: [1, 3, 32, 32]}'
 
 WriteModel = Callable[..., tuple[Mapping[str, Array], Any]]
-"""`writing.write`, with its Learner and weights."""
+"""`writing.write` with the Learner and the weights already bound."""
 
 
 class ExportReport(Struct, frozen=True):
@@ -45,14 +49,14 @@ class ExportReport(Struct, frozen=True):
 
     library: str
     test_case_titles: list[str] = field(name="trials")
-    """Their titles."""
+    """The titles of the test cases."""
     string_arrays: dict[str, Any] = field(name="texts")
-    """The arrays of words among the trials, as lists."""
+    """The test cases' string arrays, as lists."""
     flops: float
-    """Of one row."""
+    """The FLOPs of one row."""
     notes: list[str]
     classes: dict[str, list[str]]
-    """By output, which is '' if the Learner names none."""
+    """The class names by output. The key is an empty string if the Learner names no output."""
     features: list[str]
     image: Any = None
     sound: Any = None
@@ -62,7 +66,8 @@ def export_learner(backend: ExportBackend, source: bytes) -> ExportFiles:
     """Export the module of a Learner with the weights of its result, in float32 or float16.
 
     Raises:
-        ConfigError: It has no module or another frozen base, its code fails, or the file differs from the module or cannot be served.
+        ConfigError: The Learner has no module or a different frozen base, its code fails, or the file disagrees with
+            the module or cannot be served.
     """
     command = f"fogctl model export {backend.version} --project FOLDER"
     with closing(backend.learner_process()) as process:
@@ -106,9 +111,10 @@ def write_in_process(
 def write_and_check_export(
     write: WriteModel, precision: Precision = "float32", sizes: Sequence[int] = COMPARISON_BATCH_SIZES
 ) -> ExportFiles:
-    """Let a Learner write its module, and check and complete the file. Its notes name what is not served.
+    """Have the Learner write its module as ONNX, then check the file and add its metadata.
 
-    sizes: of the batches on which it is compared. Errors as of `export_learner`.
+    `sizes` are the batch sizes on which file and module are compared. The export's notes say what is not served. Raises
+    the same errors as `export_learner`.
     """
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "model.onnx")
@@ -142,7 +148,7 @@ def write_and_check_export(
 
 @contextmanager
 def _mark_errors_public(remedy: str = "") -> Iterator[None]:
-    """Declare an error public, because it comes from the graph and from made-up inputs."""
+    """Mark a ConfigError as safe to leave the node, because it comes from the graph and synthetic inputs only."""
     try:
         yield
     except ConfigError as error:
@@ -158,7 +164,10 @@ def _open_session(proto: ModelProto) -> ProbeSession:
 
 
 def _fix_class_axis(proto: ModelProto, report: ExportReport, arrays: Mapping[str, Array]) -> None:
-    """Give an output its width, which torch leaves free after `view(rows, length, -1)`, if that is the number of classes at every length."""
+    """Fix an output's width if it equals the number of classes at every sequence length.
+
+    Torch leaves that axis free after `view(rows, length, -1)`.
+    """
     counts = {len(names) for names in report.classes.values()}
     for info in proto.graph.output if "shorter sequences" in report.test_case_titles else ():
         dims, widths = (

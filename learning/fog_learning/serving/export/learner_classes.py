@@ -1,4 +1,7 @@
-"""Which output of a Learner's export has the classes that it names. Nothing is guessed, and nothing is dropped without a note."""
+"""Matches the class names that a Learner declares to an output of its export.
+
+An ambiguous match is an error, and names that cannot be used produce a note for the user.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +22,12 @@ def assign_classes_to_output(
     """Find the output with a score for each class.
 
     Args:
-        classes: The names by output, which is '' if the Learner has named none.
-        outputs: Those of the model.
+        classes: The names by output. The key is an empty string if the Learner names no output.
+        outputs: The model's outputs.
 
     Returns:
-        The names by that one output, or {}; and notes that say why they are not used.
+        The names keyed by that output, and a list of notes. If the names are not used, the dict is empty and the notes
+            say why.
 
     Raises:
         ConfigError: Several outputs fit, or the named one does not.
@@ -62,7 +66,7 @@ def assign_classes_to_output(
 
 
 def _is_label_output(spec: TensorSpec, is_named: bool) -> bool:
-    """Whether it is the `labels` of a detector, whose `scores` could have as many columns as there are classes by chance."""
+    """Whether this is a detector's `labels`. Its `scores` could have one column per class by chance."""
     return "INT" in spec.datatype and (is_named or (spec.name.endswith("labels") and len(spec.shape) > 1))
 
 

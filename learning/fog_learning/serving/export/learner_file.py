@@ -1,4 +1,4 @@
-"""What the ONNX file of a Learner takes and gives. The node that writes it and the coordinator that checks it come to the same result."""
+"""Derives the signature of a Learner's ONNX file. The exporting node and the coordinator both use this, so they agree."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from fog_learning.serving.export.pushed import check_pushed_file, gives_probabil
 
 
 def check_learner_file(content: bytes) -> ExportFiles:
-    """Check the file of a Learner, and find out what its outputs mean. Raises ConfigError.
+    """Validate a Learner's file, and find out what its outputs mean. Raises ConfigError.
 
-    A torch module has the class that its Learner declares, whatever argmax it returns. Any other file is read like a pushed one.
+    For a torch module the declared classes decide, even if it also returns an argmax. Any other file is treated like
+    one that a user pushed.
     """
     proto = parse_model(content)
     if proto.producer_name != "pytorch":

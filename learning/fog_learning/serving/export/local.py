@@ -1,4 +1,4 @@
-"""The export of a Learner's result on the caller's machine, and in its process."""
+"""Exports a Learner's result in the caller's own process, without a fleet."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def export_result(path: Path, section: LearnerSection, precision: Precision) -> 
     """Export a result with the Learner that this section names in its project.
 
     Raises:
-        ConfigError: As of `learner_files`.
-        Refused: The project does not hold the Learner.
+        ConfigError: The export fails, for the same reasons as in `export_learner`.
+        Refused: The project does not contain the Learner.
     """
     content = path.read_bytes()
     card, weights = read_card(str(path), content)[0], dict(Arrays.decode(bytearray(content)))

@@ -1,4 +1,4 @@
-"""The estimate of a session's memory. `python -m bench.serving.memory` compares it with live workers."""
+"""Estimates the memory of an inference session. `python -m bench.serving.memory` compares it with live workers."""
 
 from __future__ import annotations
 
@@ -15,13 +15,15 @@ from fog_learning.serving.export.graph import all_nodes
 from fog_learning.serving.inference.checks import ITEM_BYTES
 
 LOAD_COPIES: Final = 2.15
-"""While a session opens it holds so many of the file (read, parsed), and so many of the constants (plain, packed)."""
+"""The copies that a loading session holds of the file (read and parsed) and of the constants (plain and packed)."""
 ARENA_FACTOR: Final = 1.7
-"""The runtime takes so much more than the live tensors: its operators have workspaces, and it reuses a buffer only for the same size."""
+"""The runtime's memory relative to the live tensors. Operators have workspaces, and buffers are reused only at equal
+size.
+"""
 INPUT_COPIES: Final = 5
-"""Of a row outside the runtime: in frames, in the request, for its digest, and in the batch."""
+"""The copies of a row outside the runtime: in frames, in the request, for its digest, and in the batch."""
 TOKENIZER_COPIES: Final = 30
-"""A tokenizer's tables, over the size of its JSON."""
+"""The memory of a tokenizer's tables, as a multiple of the size of its JSON."""
 FUSED_OPS: Final = ("Relu", "Clip", "Add", "BatchNormalization")
 """Operators that write into the output of a convolution before them."""
 
@@ -29,7 +31,7 @@ FUSED_OPS: Final = ("Relu", "Clip", "Add", "BatchNormalization")
 def estimate_session_memory(
     file_bytes: int, constant_bytes: int, row_bytes: int, signature: Signature, tokenizer: str = ""
 ) -> SessionMemory:
-    """constant_bytes, row_bytes: as `screen` gives them."""
+    """Estimate the memory for loading, at rest and per row. `screen_model` gives `constant_bytes` and `row_bytes`."""
     weight_bytes = max(constant_bytes, file_bytes)
     input_bytes = sum(prod(spec.concrete_shape(1, 1)) * ITEM_BYTES[spec.datatype] for spec in signature.inputs)
     resident_bytes = weight_bytes + TOKENIZER_COPIES * len(tokenizer)
@@ -41,7 +43,7 @@ def estimate_session_memory(
 
 
 def peak_live_bytes(graph: GraphProto, sizes: Mapping[str, int]) -> int:
-    """The most bytes of these tensors at one time, if each lives from the operator that writes it to the last that reads it."""
+    """Return the peak total size of these tensors, if each lives from the operator that writes it to its last reader."""
     steps = [(step, node) for step, outer in enumerate(graph.node) for node in all_nodes([outer])]
     written_at = {name: step for step, node in steps for name in node.output}
     last_used_at = {name: step for step, node in steps for name in (*node.input, *node.output)}

@@ -1,6 +1,7 @@
-"""A user's own nn.Module as ONNX nodes, by torch's exporter. Imports torch.
+"""Converts a custom nn.Module or a pretrained network to ONNX nodes with torch's exporter. Imports torch.
 
-The module is exported once, with the inputs of its blocks as further outputs; these are the borders at which the graph may be cut.
+A module is exported once, with the inputs of its blocks as extra outputs. Those are the points at which the graph may
+be cut.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ from fog_learning.serving.export.tracing import export_to_onnx
 from fog_learning.serving.results.loaded import build_checked_module, build_joint_module, with_frozen_base
 
 PRETRAINED_TOLERANCE: Final = 1e-3
-"""Rounding adds up over the many layers of such a model."""
+"""The tolerance is wider because rounding errors add up over the many layers of a pretrained model."""
 
 
 class _BlockInputRecorder(nn.Module):  # type: ignore[misc]
-    """Rows -> ((B, outputs), the input of each of these blocks that takes one tensor)."""
+    """Wraps a module to return its (B, outputs) result, followed by the input of each named block."""
 
     def __init__(self, module: nn.Module, outputs: int, blocks: tuple[str, ...]) -> None:
         super().__init__()
@@ -57,7 +58,7 @@ class _BlockInputRecorder(nn.Module):  # type: ignore[misc]
 
 
 class _SourceListAdapter(nn.Module):  # type: ignore[misc]
-    """The rows of each source -> (B, outputs)."""
+    """Wraps a multi-source module to take a list with each source's rows, and to return (B, outputs)."""
 
     def __init__(self, module: nn.Module, outputs: int) -> None:
         super().__init__()
@@ -77,11 +78,14 @@ def write_module(
     spec: ModelSpec,
     content: Buffer,
 ) -> tuple[str, int]:
-    """A ModuleWriter, after the result's card and the node's `allow_models:` and `weights:`.
+    """Add a custom module to the graph, and return the name of its output and its FLOPs per row.
 
-    Its borders are candidates: `blocks.exactly_cut` tries them.
+    This is a ModuleWriter once the result's card and the node's `allow_models:` and `weights:` are bound. Its cut
+    points are only candidates, which `blocks.keep_exact_cut_points` tests.
 
-    Refused: the module may not run here. ConfigError: it cannot be built or exported, or its export gives other outputs.
+    Raises:
+        Refused: The module may not run here.
+        ConfigError: It cannot be built or exported, or its export gives different outputs.
     """
     weights = with_frozen_base(ERROR_SUBJECT, card, spec, decode(bytearray(content)), allow_models, files)
     module = build_checked_module(ERROR_SUBJECT, spec, weights, torch.float32, allow_models)
@@ -116,7 +120,7 @@ def write_module(
 def write_pretrained(
     section: Pretrained, files: Mapping[str, str], writer: GraphWriter, value: str, spec: ModelSpec, content: Buffer
 ) -> tuple[str, int]:
-    """A ModuleWriter for a pretrained model, which is one block. Errors as of `write_module`."""
+    """Add a pretrained model to the graph as one block. Returns and raises as `write_module` does."""
     weights, rng = decode(bytearray(content)), torch.Generator().manual_seed(0)
     network = build_checked_module(ERROR_SUBJECT, with_weight_files(spec, files), weights, torch.float32, ()).eval()
     network.load_state_dict(weights)
@@ -148,14 +152,14 @@ def write_multi_source_module(
     sources: Mapping[str, Inputs],
     content: Buffer,
 ) -> tuple[str, int]:
-    """A JointWriter, whose model is one block. Arguments and errors as of `write_module`."""
+    """Add a custom module with several sources to the graph as one block. Otherwise like `write_module`."""
     weights = decode(bytearray(content))
     network = build_joint_module(ERROR_SUBJECT, card, sources, weights, torch.float32, allow_models)
     network.load_state_dict(weights)
     module = _SourceListAdapter(network, spec.classes).eval()
 
     def make_examples(size: int) -> list[Tensor]:
-        """Within 0 and 1, since the module may take whole numbers."""
+        """Return random rows between 0 and 1, since the module may use its inputs as integers."""
         rng = torch.Generator().manual_seed(size)
         return [torch.rand(size, *each.shape, generator=rng) for each in sources.values()]
 
@@ -175,7 +179,7 @@ def write_multi_source_module(
 
 
 def _insert_graph(writer: GraphWriter, proto: ModelProto, values: list[str]) -> list[ValueInfoProto]:
-    """Add an exported module behind these values, and return its outputs."""
+    """Add an exported module that takes these values as its inputs, and return its outputs."""
     graph = compose.add_prefix_graph(proto.graph, "module/")
     for value, graph_input in zip(values, graph.input, strict=True):
         writer.node("Identity", [value], graph_input.name)
@@ -185,7 +189,7 @@ def _insert_graph(writer: GraphWriter, proto: ModelProto, values: list[str]) -> 
 
 
 def _block_flops(module: nn.Module, names: tuple[str, ...], spec: ModelSpec) -> dict[str, float]:
-    """FLOPs of one row from the start of each block to that of the next."""
+    """Return the FLOPs of one row from the start of each block to the start of the next."""
     counter, flops_at_block_start = FlopCounterMode(display=False), [0]
     hooks = [
         module.get_submodule(name).register_forward_pre_hook(

@@ -1,4 +1,7 @@
-"""The ops of a job that exports a model. Their values are bytes. Only a user's own module imports torch."""
+"""The ops of a job that exports a model. Their values are bytes, and torch is imported only if the model needs it.
+
+`convert_model` writes and evaluates the files, and `hand_in_files` then turns them into the job's result.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +38,10 @@ from fog_learning.serving.export.sample_inputs import calibration_and_test_rows,
 
 
 def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
-    """The version in the job's precision. numbers: `node`. Gives `converted`, and the metrics lost on so many `examples`, if rows here can tell.
+    """Convert the version to the job's precision, and return its files as `converted`.
 
-    With side heads it gives EXIT_ROWS, too.
+    `params["node"]` is this node's name. If the node's rows allow an evaluation, the metrics say how much was lost and
+    on how many `examples`. For a model with side heads they also include EXIT_ROWS.
     """
     card, precision, job = backend.card, backend.precision, backend.job
     source = load_file(inputs["files"], backend.source)
@@ -60,9 +64,10 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
         raise ConfigError(f"int8 needs rows to calibrate and evaluate it, but {reason}; use float16")
     elif precision == "float16":
         model = with_float16(model)
+    # A float32 model with side heads keeps them all, because the coordinator compares its files with its own.
     keep_all_cut_points = (
         bool(card.sources) or len(model.cut_points) < 2 or (precision == "float32" and bool(model.heads))
-    )  # the coordinator compares the latter with its own files
+    )
     files = build_export_files(model if keep_all_cut_points else keep_exact_cut_points(model), precision)
     reported_metrics = {}
     if session is not None and held_out is not None:
@@ -79,7 +84,11 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
 
 
 def hand_in_files(backend: ExportBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
-    """The refs of the job's result. numbers: those of `convert_model`; they have passed the machine, so the node's policy has had its say."""
+    """Return the export's description and files as the refs of the job's result.
+
+    `params` are the metrics of `convert_model`. They have passed through the state machine, so the node's privacy
+    policy has been applied to them.
+    """
     files = msgspec.msgpack.decode(inputs["converted"], type=ExportFiles)
     reported_metrics = {name: float(value) for name, value in params.items() if name not in (EXAMPLES, EXIT_ROWS)}
     table = files.export.exit_table if params.get(EXIT_ROWS) else None
@@ -107,7 +116,7 @@ def _build_float32_model(backend: ExportBackend, source: bytes) -> BlockModel:
 
 
 def _measure_exit_table(backend: ExportBackend, files: ExportFiles, node: str) -> ExitTable | None:
-    """None if it would tell too much of each of a few rows."""
+    """Measure the early exits on held-out rows. Return None if there are so few that it would reveal too much."""
     held_out, data = backend.held_out, backend.job.data
     if held_out is None or min(len(held_out.train_y), backend.plan.exit_rows) < max(
         MIN_TABLE_ROWS, data.min_rows if data.local else 0
@@ -121,7 +130,7 @@ def _measure_exit_table(backend: ExportBackend, files: ExportFiles, node: str) -
 
 
 def _reason_not_to_evaluate(backend: ExportBackend) -> str | None:
-    """Why this node's rows may not be used; None if they may."""
+    """Return why this node's rows may not be used for evaluation, or None if they may."""
     data = backend.job.data
     if backend.card.sources and data.local:
         return "each source of the model has its data on a different node"

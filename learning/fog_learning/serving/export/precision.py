@@ -1,4 +1,4 @@
-"""A float32 model with smaller weights. The whole model takes and gives the same tensors as before."""
+"""Converts a float32 model to float16 or int8. The full model's inputs and outputs stay the same."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ from fog_learning.serving.export.graph import BlockModel
 
 
 def with_float16(model: BlockModel) -> BlockModel:
-    """Weights are stored in float16, and become float32 when a session opens. Vectors, and tensors beyond float16's range, stay as they are."""
+    """Return the model with its weights stored in float16. They are cast back to float32 when a session opens.
+
+    Vectors, and tensors beyond the range of float16, stay as they are.
+    """
     proto = deepcopy(model.proto)
     for tensor in proto.graph.initializer:
         if tensor.data_type == TensorProto.FLOAT and len(tensor.dims) > 1:
@@ -32,16 +35,19 @@ def with_float16(model: BlockModel) -> BlockModel:
 
 
 def _float16_heads(model: BlockModel) -> dict[str, BlockModel]:
-    """In float16 also beside int8: their probabilities meet thresholds, and their files are small."""
+    """Return the side heads in float16, even for int8. They are small, and their outputs are compared with thresholds."""
     return {name: with_float16(head) for name, head in model.heads.items()}
 
 
 def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> BlockModel:
-    """Static quantisation by onnxruntime, in its QDQ format: weights by output channel, activations by their range in these batches of inputs.
+    """Return the model statically quantised by onnxruntime, in its QDQ format. Raises ConfigError if that fails.
 
-    The ends of each range are rounded outward to powers of two, because the exact ones are values of single rows.
-    Weights use 7 bits, since x86 processors without VNNI saturate with 8 and would answer otherwise than the node that has measured. Linear
-    layers give float32, so that scores are not rounded to 256 steps. A quantised border between blocks is UINT8. ConfigError if it fails.
+    Weights are quantised per output channel, and activations by their range on `batches`. The ends of each range are
+    rounded outward to powers of two, because the exact ends would reveal values of individual rows.
+
+    Weights use 7 bits. With 8, x86 processors without VNNI saturate and would answer differently from the node that
+    evaluated the export. Linear layers output float32, so that scores are not rounded to 256 steps. A quantised cut
+    point is UINT8.
     """
     from onnxruntime.quantization import QDQQuantizer, QuantType, create_calibrator
     from onnxruntime.quantization.calibrate import TensorData
@@ -90,7 +96,7 @@ def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> Bloc
 
 
 def _round_out_to_power_of_two(end: Array) -> Array:
-    """The next power of two away from 0, which the quantiser includes in every range."""
+    """Round away from 0 to a power of two. The quantiser includes 0 in every range, so this only widens it."""
     with np.errstate(divide="ignore"):
         return np.asarray(np.sign(end) * np.exp2(np.ceil(np.log2(np.abs(end)))), end.dtype)
 

@@ -1,4 +1,8 @@
-"""The trial run of a screened ONNX file, from which its Signature follows. All errors are ConfigError."""
+"""Infers a model's Signature by running it on random inputs. All errors are ConfigError.
+
+The file must have passed the static checks in `screening.py`. A free axis is one of variable length, written -1 in a
+shape.
+"""
 
 from __future__ import annotations
 
@@ -31,18 +35,20 @@ _RUNTIME_TYPE_NAMES: Final = {"FP16": "float16", "FP32": "float", "FP64": "doubl
 _DATATYPES: Final[dict[str, Datatype]] = {
     f"tensor({_RUNTIME_TYPE_NAMES.get(name, name.lower())})": name for name in get_args(Datatype)
 }
-"""By onnxruntime's names."""
+"""The datatypes, keyed by onnxruntime's type names."""
 PROBE_ROWS: Final = 5
 PROBE_LENGTHS: Final = {1: 32, 32: 64, 224: 256}
-"""Lengths at which free axes are tried, in order -> a second one, which shows the axes of outputs that follow them."""
+"""The keys are the lengths tried for free axes, in order. Each value is a second length, which shows the output axes
+that vary too.
+"""
 TOLERANCE: Final = 1e-4
-"""Largest difference from torch's outputs."""
+"""The largest allowed difference from torch's outputs."""
 COMPARISON_BATCH_SIZES: Final = (1, 3, 32)
 """Sizes of the batches on which an export is compared with torch."""
 
 
 class ProbeSession:
-    """A model in onnxruntime, on one thread."""
+    """A single-threaded onnxruntime session for test runs. `inputs` leaves out the per-node scale inputs."""
 
     def __init__(self, content: bytes) -> None:
         try:
@@ -62,7 +68,7 @@ class ProbeSession:
             self.inputs = self.inputs[:-2]
 
     def run(self, values: Mapping[str, Any]) -> list[Array]:
-        """All outputs. values: at least the inputs, by name, of any type of numbers."""
+        """Return all outputs. `values` must have every input by name, in any numeric type, and may have more."""
         try:
             return list(
                 self._session.run(None, {name: np.asarray(values[name], dtype) for name, dtype in self.dtypes.items()})
@@ -72,14 +78,14 @@ class ProbeSession:
 
 
 def largest_difference(actual: Array, expected: Array) -> float:
-    """Compare two outputs; infinite if they differ in shape, or in where they are finite."""
+    """Return the largest absolute difference, or infinity if the shapes or the non-finite positions differ."""
     if actual.shape != expected.shape or not np.array_equal(np.isfinite(actual), finite := np.isfinite(expected)):
         return np.inf
     return float(np.abs(np.subtract(actual[finite], expected[finite], dtype=np.float64)).max(initial=0))
 
 
 def infer_signature(session: ProbeSession) -> Signature:
-    """What a model takes and gives, as runs on random values show it."""
+    """Return the model's signature, from runs on random values and from its metadata."""
     inputs = session.inputs
     if not (inputs and session.outputs):
         raise ConfigError("the model needs at least one input and one output")
@@ -117,7 +123,7 @@ def infer_signature(session: ProbeSession) -> Signature:
 
 
 def _with_columns(session: ProbeSession, signature: Signature) -> Signature:
-    """With the raw columns that the export of a result has noted in the file. Another program's note of that name is ignored."""
+    """Add the table columns that foglearn's export wrote into the metadata. Another program's `columns` is ignored."""
     columns = _read_metadata(session, "columns", Annotated[tuple[ServedColumn, ...], Meta(max_length=MAX_FLEET_ITEMS)])
     if not columns:
         return signature
@@ -135,7 +141,7 @@ def _with_columns(session: ProbeSession, signature: Signature) -> Signature:
 
 
 def _first_run(session: ProbeSession) -> tuple[int, list[Array]]:
-    """(the first of LENGTHS at which the model runs, its outputs for one row)."""
+    """Return the first of PROBE_LENGTHS at which the model runs, and its outputs for one row."""
     if all(-1 not in spec.shape[1:] for spec in session.inputs):
         return 1, _run_with_sizes(session, 1, 1)
     errors = []
@@ -179,7 +185,7 @@ def _tensor_spec(kind: str, argument: Any) -> TensorSpec:
 
 
 def _observed_spec(spec: TensorSpec, results: list[Array], supports_batches: bool) -> TensorSpec:
-    """An output as it really is: onnxruntime does not hold a file to the shapes that it declares."""
+    """Return an output's observed shape, since onnxruntime does not enforce the shapes that a file declares."""
     result = results[0]
     declared = spec.shape if len(spec.shape) == result.ndim else (-1,) * result.ndim
     shape = tuple(
@@ -190,7 +196,7 @@ def _observed_spec(spec: TensorSpec, results: list[Array], supports_batches: boo
 
 
 def random_inputs(session: ProbeSession, rows: int, seed: int, length: int = 1) -> dict[str, Array]:
-    """Positive numbers, which grow with the seed; whole ones are 0 or 1, as they may be indices."""
+    """Return random inputs. Floats are positive and grow with the seed. Integers are 0 or 1, as they may be indices."""
     rng = np.random.default_rng(seed)
     values: dict[str, Array] = dict(zip(SCALE_INPUTS, (np.zeros(1), np.ones(1)), strict=True))
     for spec in session.inputs:
@@ -203,7 +209,7 @@ def random_inputs(session: ProbeSession, rows: int, seed: int, length: int = 1) 
 
 
 def has_independent_rows(session: ProbeSession, length: int = 1) -> bool:
-    """Whether each row gets its own answer: nearly the same as alone, and exactly the same among other rows."""
+    """Whether a row's output is nearly the same when run alone, and exactly the same in a batch of other rows."""
     batch = random_inputs(session, PROBE_ROWS, 0, length)
     try:
         batch_results = session.run(batch)
@@ -243,7 +249,11 @@ def _with_windows(session: ProbeSession, signature: Signature) -> Signature:
 
 
 def _with_media(session: ProbeSession, signature: Signature) -> Signature:
-    """Add the preprocessing that the file's metadata describes. A declaration must fit the one input; what a job has noted is used if it does."""
+    """Add the preprocessing that the file's metadata describes.
+
+    A user's declaration must fit the model's only input. Preprocessing recorded by a training job is ignored if it does
+    not fit.
+    """
     if (declaration := read_media_declaration(session.metadata, signature.inputs)) is not None:
         declared, declared_spec = declaration
         if declared_spec != signature.inputs[0]:
@@ -274,7 +284,10 @@ def _with_media(session: ProbeSession, signature: Signature) -> Signature:
 def _read_classes(
     session: ProbeSession, outputs: tuple[TensorSpec, ...]
 ) -> tuple[tuple[TensorSpec, ...], tuple[str, ...]]:
-    """(the outputs with that of the classes first, their names); no names unless the metadata's fit, and leave no doubt about the output."""
+    """Return the outputs with the class scores first, and the class names.
+
+    The names are empty unless those in the metadata fit exactly one output.
+    """
     try:
         scores, declared_names = find_class_output(msgspec.json.decode(session.metadata.get("classes", "[]")), outputs)
         names: tuple[str, ...] = msgspec.convert(declared_names, Names)

@@ -1,4 +1,8 @@
-"""An ONNX file that somebody pushed, as an export: what its outputs mean, and the changes that serving needs. All errors are ConfigError."""
+"""Turns an ONNX file that a user pushed to the registry into an export. All errors are ConfigError.
+
+It infers from the graph what the outputs mean (label, scores, probabilities), and makes the few changes that serving
+needs.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ _LABEL_ATTRIBUTES: Final = ("classlabels_strings", "classlabels_ints", "classlab
 
 
 def remove_zip_maps(model: ModelProto) -> bool:
-    """Turn the outputs that are maps of scores into matrices; whether there was one."""
+    """Turn ZipMap outputs (maps of scores) into matrices, and return whether there were any."""
     graph = model.graph
     zipped = [
         (info, node)
@@ -60,7 +64,7 @@ def remove_zip_maps(model: ModelProto) -> bool:
 
 
 def producer_chain(graph: GraphProto, name: str, through: Collection[str] = PASS_THROUGH_OPS) -> Iterator[NodeProto]:
-    """The node that gives a tensor, and those before it for as long as they are among `through`."""
+    """Yield the node that produces a tensor, then walk upstream for as long as the operators are in `through`."""
     for node in reversed(graph.node):
         if name in node.output:
             yield node
@@ -76,7 +80,7 @@ def ensure_standard_opset(model: ModelProto) -> None:
 
 
 def _find_label(graph: GraphProto, output: str) -> ModelLabel | None:
-    """None unless the output is the label of a classifier's operator, the place of a largest value, or a constant looked up by that place."""
+    """Return the output as a label if it is a classifier operator's label, an argmax, or a lookup by an argmax."""
     if not (nodes := list(producer_chain(graph, output))):
         return None
     last, tensor = nodes[-1], nodes[-2].input[0] if len(nodes) > 1 else output
@@ -107,7 +111,10 @@ def _class_labels(node: NodeProto) -> tuple[Any, ...]:
 
 
 def validate_names(value: Any, text: str, shape: Sequence[int], axis: int, tensor: str) -> tuple[str, ...]:
-    """The names along an axis of a tensor, from a list or a dict by number that was read from this text. ValueError says why they cannot be used."""
+    """Return the names along an axis of a tensor, or raise ValueError with the reason why they cannot be used.
+
+    `value` is a list of names or a dict of them by index, parsed from `text`. `tensor` names the tensor in errors.
+    """
     if isinstance(value, dict):
         names_by_index = {str(key): name for key, name in value.items()}
         value = [names_by_index.get(str(index)) for index in range(len(value))]
@@ -125,7 +132,7 @@ def validate_names(value: Any, text: str, shape: Sequence[int], axis: int, tenso
 
 
 def _parse_literal(text: str) -> Any:
-    """The value of a text in JSON or as Python prints it; None for any other."""
+    """Parse JSON or a Python literal. Return None for any other text."""
     for parse in (json.loads, ast.literal_eval):
         try:
             with warnings.catch_warnings(action="ignore"):  # of unknown escapes
@@ -136,12 +143,16 @@ def _parse_literal(text: str) -> Any:
 
 
 _SEQUENCE_OPS: Final = {"LSTM", "GRU", "RNN", "Scan", "CumSum"}
-"""If rows affect each other in a model with one of these, they are taken for the steps of one sequence."""
+"""If rows affect each other in a model with one of these operators, they are treated as steps of one sequence."""
 _ONE_BY_ONE_NOTE: Final = "the rows of one request affect each other's answers, so `fogctl infer` and Python send them one by one; over HTTP, do the same"
 
 
 def check_pushed_file(content: bytes) -> ExportFiles:
-    """The file stays as it is, unless it gives maps, squeezes away the axis of a single row, or declares the size of free axes."""
+    """Validate a pushed file, and return it as an export.
+
+    The file is rewritten only if it outputs maps, drops the batch axis for a single row, or declares sizes for free
+    axes.
+    """
     files = check_onnx_file(content := _with_declared_sizes(_without_zip_maps(content)))
     session = ProbeSession(content)
     if not files.export.signature.batches and (squeezed := _squeezed_outputs(session, files.export.signature)):
@@ -172,7 +183,7 @@ def _with_declared_sizes(content: bytes) -> bytes:
 
 
 def _squeezed_outputs(session: ProbeSession, signature: Signature) -> dict[str, tuple[int, ...]]:
-    """Output -> the shape of its rows, for those that have an axis of rows only if there are several."""
+    """Return the row shape of each output that loses its batch axis when there is only one row."""
     with suppress(ConfigError):
         single_results, pair_results = (
             session.run(random_inputs(session, rows, 0, signature.trial_length)) for rows in (1, 2)
@@ -188,7 +199,7 @@ def _squeezed_outputs(session: ProbeSession, signature: Signature) -> dict[str, 
 
 
 def _restore_batch_axis(content: bytes, squeezed: dict[str, tuple[int, ...]]) -> bytes:
-    """The model with the axis of rows in these outputs."""
+    """Return the model changed so that these outputs always have a batch axis."""
     model = ModelProto.FromString(content)
     graph = model.graph
     for info in (info for info in graph.output if info.name in squeezed):
@@ -240,7 +251,7 @@ def _describe_outputs(export: Export, model: ModelProto, session: ProbeSession) 
 
 
 def _with_classes(signature: Signature, text: str | None) -> tuple[Signature, list[str]]:
-    """(with the classes that the metadata's text names, or else the model's own labels; notes for the user)."""
+    """Return the signature with the classes in the metadata `text`, or else the model's labels, and notes for the user."""
     label, model_labels = signature.label, signature.label.values if signature.label else ()
     if label and label.output == signature.outputs[0].name:
         notes = (
@@ -268,7 +279,7 @@ def _with_classes(signature: Signature, text: str | None) -> tuple[Signature, li
 
 
 def _with_label(signature: Signature, graph: GraphProto) -> Signature:
-    """With the model's one label, and with its scores as the first output if there is one for each value of the label."""
+    """Add the model's label output if it has exactly one, and move the matching scores to the front."""
     scalar_outputs = (
         spec
         for spec in signature.outputs
@@ -302,7 +313,7 @@ def _with_label(signature: Signature, graph: GraphProto) -> Signature:
 
 
 def _score_origins(graph: GraphProto, name: str) -> set[str]:
-    """The tensors from which this one follows without a change of the best class, and the other outputs of their operators."""
+    """Return the upstream tensors that have the same best class as this one, and their operators' other outputs."""
     nodes = list(producer_chain(graph, name, _ARGMAX_PRESERVING_OPS))
     origins = {
         name,
@@ -314,7 +325,7 @@ def _score_origins(graph: GraphProto, name: str) -> set[str]:
 
 
 def gives_probabilities(model: ModelProto, session: ProbeSession, signature: Signature) -> bool:
-    """Whether the scores come from a softmax or a sigmoid, or are a distribution for every row of a trial."""
+    """Whether the scores come from a softmax or a sigmoid, or form a distribution for every random test row."""
     name = signature.outputs[0].name
     if not signature.outputs[0].datatype.startswith("FP"):
         return False
@@ -335,7 +346,9 @@ def gives_probabilities(model: ModelProto, session: ProbeSession, signature: Sig
 
 
 def _needs_single_rows(model: ModelProto, session: ProbeSession, signature: Signature) -> bool:
-    """Whether the model takes one row only, or has an answer for each row that depends on the other rows of the request."""
+    """Whether the model takes one row only, or has an answer for each row that depends on the other rows of the
+    request.
+    """
     first_axes = {spec.shape[:1] for spec in signature.inputs}
     if first_axes != {(-1,)}:
         return (1,) in first_axes and first_axes <= {(1,), (-1,)}

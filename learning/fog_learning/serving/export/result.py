@@ -1,4 +1,4 @@
-"""The result of a job as one ONNX model in float32, which takes raw rows. Imports no torch."""
+"""Converts the result of a job to one float32 ONNX model that takes raw rows. Does not import torch."""
 
 from __future__ import annotations
 
@@ -41,9 +41,10 @@ from fog_learning.serving.export.zoo import joint_flops, write_blocks, write_joi
 
 
 def write_anomaly_scores(writer: GraphWriter, scaled: str, reconstructed: str, shape: Shape, threshold: float) -> None:
-    """End the graph with the outputs SCORE and ANOMALY. scaled: the model's inputs, (B, *shape). reconstructed: its outputs.
+    """End an autoencoder's graph with the outputs SCORE_OUTPUT and ANOMALY_OUTPUT.
 
-    The graph keeps no borders, because its end needs the inputs, which would have to cross every cut.
+    `scaled` names the model's (B, *shape) inputs and `reconstructed` its outputs. The graph loses its cut points,
+    because the score needs the inputs, which would have to cross every cut.
     """
     columns = (shape[0], prod(shape[1:]))
     pair = [
@@ -70,12 +71,16 @@ def write_anomaly_scores(writer: GraphWriter, scaled: str, reconstructed: str, s
 
 
 ERROR_SUBJECT: Final = "the file"
-"""Errors call the result so."""
+"""How error messages refer to the result."""
 ModuleWriter = Callable[[GraphWriter, str, ModelSpec, Buffer], tuple[str, int]]
-"""(writer, name of the scaled rows, spec, result) -> (name of the output, FLOPs of a row): adds the blocks of a user's own module."""
+"""Adds the blocks of a custom module to a graph.
+
+It takes the writer, the name of the scaled rows, the spec and the result's bytes. It returns the name of the output and
+the FLOPs of one row.
+"""
 
 JointWriter = Callable[[GraphWriter, list[str], ModelSpec, Mapping[str, Inputs], Buffer], tuple[str, int]]
-"""The same over several sources: (writer, their scaled rows, spec, their inputs, result) -> (name of the output, FLOPs of a row)."""
+"""Like ModuleWriter for several sources. It takes a list of names, and each source's inputs after the spec."""
 
 
 def build_result_model(
@@ -84,9 +89,17 @@ def build_result_model(
     write_module: ModuleWriter | None = None,
     write_multi_source: JointWriter | None = None,
 ) -> BlockModel:
-    """The model of a result. card: replaces that of the file.
+    """Build the ONNX model of a result.
 
-    ConfigError: not a result, blocks are missing, card and weights do not fit. Refused: a user's own module without its writer, or a Learner.
+    Args:
+        content: The bytes of the result.
+        card: A model card to use instead of the file's.
+        write_module: Converts a custom or pretrained module, which needs torch.
+        write_multi_source: Converts a custom module with several sources.
+
+    Raises:
+        ConfigError: The file is not a result, blocks are missing, or the card does not match the weights.
+        Refused: The result is a Learner's, or has a custom module for which no writer was given.
     """
     card, inputs = read_card(ERROR_SUBJECT, content, card)
     if (learner := card_learner(card)) is not None:
@@ -152,7 +165,7 @@ def build_result_model(
 
 
 def _input_scales(card: ModelCard, inputs: Inputs) -> list[Inputs]:
-    """The job's one scale, or that of each node."""
+    """Return the job's single scale, or the scale of each node."""
     if card.scale != "per_node":
         return [node_inputs(ERROR_SUBJECT, card, inputs, "")]
     if not card.scales:

@@ -1,4 +1,4 @@
-"""The rows of a node's data set as an exported model takes them."""
+"""Samples rows from a node's data set, in the form that an exported model takes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ from fog_learning.serving.export.plan import ExportPlan
 def calibration_and_test_rows(
     dataset: Dataset, job: JobFile, plan: ExportPlan, card: ModelCard, signature: Signature, node: str
 ) -> tuple[RawRows, RawRows]:
-    """(training rows for a calibration, held-out rows). ConfigError if shape, columns or classes are not the model's, or the node has no scale."""
+    """Return training rows for int8 calibration, and held-out rows for evaluation.
+
+    Raises ConfigError if the shape, columns or classes differ from the model's, or if the node has no scale.
+    """
     views = replace(job.data, views=plan.views).resolved_views
     if card.sources:
         views = {name: views.get(name, View(channels=list(source.channels))) for name, source in card.sources.items()}
@@ -54,7 +57,10 @@ def calibration_and_test_rows(
 def exit_table_rows(
     held_out: Dataset, job: JobFile, plan: ExportPlan, card: ModelCard, signature: Signature, node: str
 ) -> RawRows:
-    """The rows for a table of side heads: each in one of the views, since a margin needs rows that are independent. ConfigError as of `calibration_and_test_rows`."""
+    """Return the rows on which early exits are measured. Raises ConfigError as `calibration_and_test_rows` does.
+
+    Each example appears in only one of the views, because the confidence bound needs independent rows.
+    """
     rows = calibration_and_test_rows(
         held_out, job, replace(plan, calibration_rows=plan.exit_rows), card, signature, node
     )[0]
@@ -66,7 +72,10 @@ def exit_table_rows(
 
 
 def _to_model_inputs(x: Array, dataset: Dataset, signature: Signature) -> dict[str, Array]:
-    """x: as the data set holds rows, with a word as its place among the words of its column, and NaN for a missing one."""
+    """Convert data set rows to the model's inputs.
+
+    In `x`, a categorical value is its index in the column's vocabulary, and NaN if it is missing.
+    """
     if not signature.columns:
         return {signature.inputs[0].name: x}
     column_indices, vocabularies = (

@@ -1,6 +1,7 @@
-"""The two ends of an exported graph: raw rows become a model's inputs, and its outputs become targets in their own unit.
+"""Writes the pre- and postprocessing at the two ends of an exported graph.
 
-Both compute in float64, as training and `fog_learning.load` do: a shift that is rounded to float32 moves every row.
+The start encodes and scales raw rows, and the end converts regression outputs back to their original unit. Both compute
+in float64, as training and `fog_learning.load` do, because a shift rounded to float32 would move every row.
 """
 
 from __future__ import annotations
@@ -20,21 +21,26 @@ from fog_learning.data.requests.served_columns import served_columns
 from fog_learning.serving.export.graph import OUTPUT, GraphWriter, batched_value_info
 
 STRING_INPUT: Final = "words"
-"""The input of strings."""
+"""The name of the input that takes the categorical (string) columns."""
 ML_DOMAIN, ML_OPSET = "ai.onnx.ml", 2
 
 
 def write_columns(writer: GraphWriter, name: str, columns: Sequence[InputColumn]) -> str:
-    """Add the inputs that `Signature.columns` describes; the name of the encoded rows, in float64. name: of the input of numbers."""
+    """Add the inputs that `Signature.columns` describes, and return the name of the encoded float64 rows.
+
+    `name` is the name of the numeric input.
+    """
     writer.proto.metadata_props.add(key="columns", value=msgspec.json.encode(served_columns(columns)).decode())
     numeric_columns = [index for index, column in enumerate(columns) if column.kind != "word"]
     time_columns, word_columns = (
         [index for index, column in enumerate(columns) if column.kind == kind] for kind in ("time", "word")
     )
+    # `parts` are the encoded tensors, and `origins` gives the raw column behind each of their columns.
+    # An origin of -1 marks the raw seconds of a time, which are dropped.
     parts, origins = (
         [],
         [],
-    )  # tensors, and for each of their columns the raw one that it encodes; -1: the seconds of a time, which are dropped
+    )
     if numeric_columns:
         parts.append(filled := _write_filled_input(writer, name, [columns[index] for index in numeric_columns]))
         origins += [-1 if columns[index].kind == "time" else index for index in numeric_columns]
@@ -61,7 +67,7 @@ def _write_filled_input(writer: GraphWriter, name: str, columns: Sequence[InputC
 
 
 def _write_time_phases(writer: GraphWriter, numeric_input: str, positions: Sequence[int]) -> str:
-    """The cosine is a shifted sine, because older releases of onnxruntime have no Cos in float64."""
+    """Encode times as sines and cosines. A cosine is a shifted sine, as older onnxruntime has no Cos in float64."""
     periods = np.tile(np.repeat(TIME_PERIODS_S, 2), len(positions))
     value = writer.node(
         "Gather",
@@ -98,11 +104,14 @@ def _write_one_hot(writer: GraphWriter, position: int, vocabulary: Sequence[str]
 
 
 SCALE_INPUTS: Final = ("shift", "divide")
-"""The further inputs of a graph with `Signature.own_scale`."""
+"""The extra inputs through which a graph takes a node's own scale (`Signature.own_scale`)."""
 
 
 def write_scaled_input(writer: GraphWriter, name: str, scales: Sequence[Inputs], per_node_scale: bool = False) -> str:
-    """Add an input of raw rows; the name of the scaled rows, in float32. scales: one, or with `per_node_scale` that of each node."""
+    """Add an input of raw rows, and return the name of the scaled float32 rows.
+
+    `scales` has one entry, or one for each node with `per_node_scale`.
+    """
     inputs = scales[0]
     if inputs.columns:
         value = write_columns(writer, name, inputs.columns)
@@ -126,7 +135,10 @@ def write_scaled_input(writer: GraphWriter, name: str, scales: Sequence[Inputs],
 
 
 def write_output(writer: GraphWriter, value: str, inputs: Inputs, outputs: int) -> None:
-    """End the graph and its last block: (B, outputs) scores in float32, or scaled targets in float64. ConfigError if their scale does not fit."""
+    """End the graph and its last block with (B, outputs) float32 scores, or float64 targets in their original unit.
+
+    Raises ConfigError if the targets' scale does not match the number of outputs.
+    """
     element_type = TensorProto.FLOAT
     if inputs.target_shift or inputs.target_divide:
         if {len(inputs.target_shift), len(inputs.target_divide)} != {outputs}:
@@ -148,9 +160,9 @@ def write_output(writer: GraphWriter, value: str, inputs: Inputs, outputs: int) 
 
 
 def embed_scale(content: bytes, scale: Scale) -> bytes:
-    """The file of an export with `Signature.own_scale`, with one node's numbers in place of its further inputs.
+    """Return an export's file with one node's scale built in, in place of its extra scale inputs.
 
-    ConfigError for another file, or numbers that do not fit its rows.
+    Raises ConfigError if the file has no such inputs, or if the scale does not fit its rows.
     """
     model = ModelProto.FromString(content)
     if tuple(info.name for info in model.graph.input[1:]) != SCALE_INPUTS:

@@ -1,4 +1,7 @@
-"""Notice a declared scale that a Learner's example input evidently contradicts. The errors quote no value of the example."""
+"""Detects a declared input scale that a Learner's example input clearly contradicts.
+
+The errors quote no value of the example.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +15,11 @@ from fog_learning.core.arrays import Array
 from fog_learning.serving.inference.media import unscaled_pixels
 
 MAX_NOISE_MAGNITUDE: Final = 10.0
-"""torch.randn stays below it, so a made-up example within it says nothing."""
+"""torch.randn stays below this, so smaller values may be synthetic and prove nothing."""
 AUGMENTATION_MARGIN: Final = 64
 """Grey levels by which augmentation may leave the range."""
 MIN_CORRELATION: Final = 0.5
-"""Of neighbouring pixels in a photo. In noise it is 0."""
+"""The least correlation of neighbouring pixels at which an example counts as a photo. In noise it is 0."""
 
 
 def check_scale(declared: DeclaredImage | SoundInput, example: Array) -> None:
@@ -28,13 +31,15 @@ def check_scale(declared: DeclaredImage | SoundInput, example: Array) -> None:
 
 
 def batch_notes(declared: DeclaredImage | SoundInput, batch: Array) -> list[str]:
-    """Return a note if a training batch contradicts the declaration. That is no error, because the user's loop may scale it."""
+    """Return a note if a training batch contradicts the declaration. That is no error, because the user's loop may
+    scale it.
+    """
     text = _find_contradiction(declared, batch, "a batch of train_loader")
     return [] if text is None else [f"{text}, unless your loop scales the batches itself"]
 
 
 def _find_contradiction(declared: DeclaredImage | SoundInput, rows: Array, source: str) -> str | None:
-    """Zeros and noise contradict nothing, unless the noise is far too large."""
+    """Describe how the rows contradict the declaration, or return None. Zeros and moderate noise never do."""
     values = np.nan_to_num(rows[:8].astype(np.float64))
     low, high = declared.value_range
     kind, evidence = "image" if isinstance(declared, DeclaredImage) else "sound", None
@@ -67,7 +72,7 @@ def _photo_evidence(image: DeclaredImage, values: Array) -> str | None:
 
 
 def _look_like_photos(pixels: Array) -> bool:
-    """pixels: (rows, channels, height, width)."""
+    """Whether neighbouring pixels in (rows, channels, height, width) are correlated as in a photo."""
     centred = pixels - pixels.mean((2, 3), keepdims=True)
     energy = float(np.square(centred).sum())
     enough_pixels = pixels[0, 0].size >= 64

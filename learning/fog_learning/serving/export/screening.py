@@ -1,7 +1,8 @@
-"""The check of an ONNX file before anything of it runs: it reads no other file, has standard operators only, and no request's values decide its cost.
+"""Static safety checks of an ONNX file, made before any of it runs. All errors are ConfigError.
 
-Because of the last rule, a trial with any values shows what rows of that shape cost. Its one exception is the selection by a mask, whose
-costliest case has a trial of its own (`varying_outputs`). All errors are ConfigError.
+A model must read no other file and use only standard operators, and its cost must not depend on a request's values.
+Because of the last rule, a test run with any values shows what rows of that shape cost. The one exception is selection
+by a mask, whose worst case gets a test run of its own (see `varying_outputs`).
 """
 
 from __future__ import annotations
@@ -38,14 +39,14 @@ _STRING_PASS_THROUGH_OPS: Final = {
     "Slice",
     "Split",
 }
-"""Their outputs hold each string at most once."""
+"""Operators whose outputs hold each input string at most once."""
 _STRING_GATHER_OPS: Final = {"Gather", "ArrayFeatureExtractor"}
-"""The same, if they pick one index."""
+"""Operators that hold each string at most once if they pick a single index."""
 _STRING_LOOKUP_OPS: Final = {"LabelEncoder", "OneHotEncoder", "CategoryMapper", "Equal", "Shape", "Size"}
 
 
 def check_strings(content: bytes) -> None:
-    """content: has passed `screen_model`. ConfigError."""
+    """Raise ConfigError unless a request's strings are only passed on and looked up. Run `screen_model` first."""
     graph = ModelProto.FromString(content).graph
     strings = {info.name for info in required_inputs(graph) if info.type.tensor_type.elem_type == TensorProto.STRING}
     scalar_constants = {tensor.name for tensor in graph.initializer if prod(tensor.dims) == 1}
@@ -70,9 +71,9 @@ def check_strings(content: bytes) -> None:
 
 
 MAX_TENSOR_ELEMENTS: Final = 1 << 28
-"""Of one tensor: 1 GiB in float32."""
+"""The limit for one tensor, which is 1 GiB in float32."""
 MAX_GRAPH_NODES: Final = 100_000
-"""With all calls of functions expanded."""
+"""The limit on operators, counted with all function calls expanded."""
 MAX_CALL_DEPTH: Final = 32
 MAX_ITERATIONS: Final = 10_000
 
@@ -108,14 +109,17 @@ _SIZE_DECIDING_INPUTS: Final = {
     )
     for op in ops.split()
 }
-"""Operator -> its inputs whose values decide the size of its output or the work for it."""
+"""For each operator, the positions of the inputs whose values decide its output's size or its cost."""
 _MONOTONIC_OPS: Final = {"Concat", "Add", "Min", "Max"}
 _PASS_THROUGH_OPS: Final = {"Identity", "Cast", "Gather", "Slice", "Reshape", "Squeeze", "Unsqueeze"}
-"""A larger count gives no smaller result, as any input of the former operators or as the first of the latter."""
+"""A larger count never gives a smaller result as the first input of these, or as any input of _MONOTONIC_OPS."""
 
 
 def screen_model(content: bytes) -> tuple[int, int]:
-    """Check a file; (bytes of its constants, most bytes of one row that are alive at once), as far as shapes can be inferred."""
+    """Check a file, and return the bytes of its constants and the peak bytes of live tensors for one row.
+
+    The sizes cover only tensors whose shapes can be inferred.
+    """
     model = parse_model(content)
     if not (model.HasField("graph") and model.opset_import):
         raise ConfigError("the file is neither an ONNX model nor the result of a job, or it is not complete")
@@ -187,14 +191,21 @@ def _expand_function_calls(
 
 
 class _MaskTracker:
-    """Follows what masks select. The count of a selection may decide sizes for as long as the largest selection gives the largest ones."""
+    """Tracks the tensors that a mask has selected (selections), and values derived from their sizes (counts).
+
+    A count may decide other sizes as long as the largest selection gives the largest sizes, because the worst-case test
+    run then bounds the cost.
+    """
 
     def __init__(self) -> None:
         self._selected: set[str] = set()
         self._counts: set[str] = set()
 
     def loses_bound(self, node: NodeProto, is_mask: bool) -> bool:
-        """Take the next node, and tell whether its outputs follow from a count in any other way. masks: it selects by a request's values."""
+        """Track the next node, and return whether its outputs use a selection or count in any other way.
+
+        `is_mask` says that the node itself selects by a request's values.
+        """
         input_names = {name for each in all_nodes([node]) for name in each.input}
         reads_selection, reads_count = (
             not self._selected.isdisjoint(input_names),
@@ -212,7 +223,7 @@ class _MaskTracker:
         return reads_selection or reads_count
 
     def read_in_subgraphs(self, node: NodeProto) -> set[str]:
-        """The selections and counts that a branch or a loop takes, in which they are not followed."""
+        """Return the selections and counts that a branch or a loop reads. They are not tracked inside it."""
         input_names = {name for each in all_nodes([node]) for name in each.input} if any(subgraphs(node)) else set()
         return input_names & (self._selected | self._counts)
 
@@ -224,10 +235,11 @@ def _check_data_flow(
     final_outputs: Collection[str] = (),
     mask_tracker: _MaskTracker | None = None,
 ) -> set[str]:
-    """Refuse sizes, branches and loops that follow from a request's values.
+    """Refuse sizes, branches and loops that depend on a request's values.
 
-    varying: names of tensors that do; those of the graph are added. final: outputs of the model that no operator reads.
-    selections: None in a branch or a loop, where nothing may select by a mask.
+    This is a taint analysis. `request_dependent` names the tensors that depend on those values, and is extended in
+    place and returned. `final_outputs` are the model's outputs that no operator reads. `mask_tracker` is None inside a
+    branch or a loop, where nothing may select by a mask.
     """
     constants = {**constants, **{tensor.name: tensor for tensor in graph.initializer}}
     for node in graph.node:
@@ -245,9 +257,8 @@ def _check_data_flow(
         if node.op_type == "NonMaxSuppression" and depends_on_request:
             _check_non_max_suppression(node, constants, final_outputs)
         for body in subgraphs(node):
-            request_dependent.update(
-                info.name for info in body.input[2 if is_loop else 0 :]
-            )  # not the counter and the condition
+            # A loop's first two inputs, the counter and the condition, do not depend on the request.
+            request_dependent.update(info.name for info in body.input[2 if is_loop else 0 :])
             _check_data_flow(body, request_dependent, constants)
             depends_on_request |= any(info.name in request_dependent for info in body.output)
             if is_loop:
@@ -281,14 +292,15 @@ def _check_non_max_suppression(
 
 
 def _measure_sizes(model: ModelProto, request_dependent: set[str]) -> tuple[int, int]:
-    """As `screen_model`; the model loses its weights."""
+    """Return the two sizes that `screen_model` reports. This clears the model's large weights in place."""
     constant_bytes = 0
     for tensor in model.graph.initializer:
         constant_bytes += prod(tensor.dims) * helper.tensor_dtype_to_np_dtype(tensor.data_type).itemsize
+        # Drop large weights, because shape inference copies the model.
         if prod(tensor.dims) > 1024 and tensor.data_type not in (
             TensorProto.INT64,
             TensorProto.INT32,
-        ):  # inference copies the model
+        ):
             tensor.ClearField("raw_data")
     del model.graph.value_info[:]
     for info in required_inputs(model.graph):

@@ -1,4 +1,7 @@
-"""The float32 export of a version's source file: the result of a job, or an ONNX file that somebody pushed."""
+"""Makes the float32 export of a version's source file, and verifies exports that nodes have made.
+
+The source is either the result of a job or an ONNX file that a user pushed.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ from fog_learning.serving.export.result import ERROR_SUBJECT, build_result_model
 from fog_learning.serving.export.screening import screen_model
 
 MAX_NOTES: Final = 10
-"""That are taken from a node's export."""
+"""The most notes that are taken from a node's export."""
 
 
 def is_result(content: bytes) -> bool:
@@ -39,10 +42,14 @@ def is_result(content: bytes) -> bool:
 
 
 def export_source(content: bytes, card: ModelCard | None = None) -> ExportFiles:
-    """Export a result, or check an ONNX file. card: replaces that of the result.
+    """Export a result, or check an ONNX file. `card` replaces the result's own model card.
 
-    The model runs in this process, without limits: `python -m fog_learning.serving.export` is for files of others.
-    ConfigError: the file cannot be served. Refused: it has a user's own module, which a node has to export.
+    The model runs in this process without resource limits, so use `python -m fog_learning.serving.export` for untrusted
+    files.
+
+    Raises:
+        ConfigError: The file cannot be served.
+        Refused: It has a custom module, which a node has to export.
     """
     if card is not None or is_result(content):
         return build_export_files(build_result_model(content, card))
@@ -55,12 +62,16 @@ def export_source(content: bytes, card: ModelCard | None = None) -> ExportFiles:
 
 
 def verify_node_export(node_export: Export, store: FileStore, source: bytes, card: ModelCard | None = None) -> Export:
-    """An export that a node has made of a result, with the signature, the borders and the memory that a trial shows here.
+    """Verify a node's export of a result, and return it with the signature, cut points and memory measured here.
 
-    Its weights, `lost`, the counts of its table and the FLOPs of a user's own module remain the node's word. A model with side heads is
-    written here in float32, and only the table is taken.
-    ConfigError: a file may not be served, or takes or gives other tensors than the result's model;
-    the blocks are not those of the whole; it loses too much. BadFile: the store lacks one.
+    The node is trusted for the weights, the metric degradation (`lost`), the counts in the exit table and the FLOPs of
+    a custom module. A float32 model with side heads is exported again here, and only its exit table is taken from the
+    node.
+
+    Raises:
+        ConfigError: A file may not be served or has other inputs or outputs than the result's model, the blocks do not
+            match the full model, or the metrics degrade too much.
+        BadFile: The store lacks a file.
     """
     card, _ = read_card(ERROR_SUBJECT, source, card)
     if card.learner is not UNSET:
@@ -76,12 +87,10 @@ def verify_node_export(node_export: Export, store: FileStore, source: bytes, car
     content = load_file(store, node_export.whole)
     measured = check_onnx_file(content).export
     actual, expected = ModelProto.FromString(content), model.proto
-    actual_metadata = [
-        each for each in actual.metadata_props if each.key != "tokenizer" or not measured.signature.text
-    ]  # only the node has the base
-    expected_metadata = [
-        each for each in expected.metadata_props if each.key != "image" or measured.signature.image
-    ]  # an older node writes none
+    # Only the node has the pretrained base, from which the tokenizer comes.
+    actual_metadata = [each for each in actual.metadata_props if each.key != "tokenizer" or not measured.signature.text]
+    # An older node writes no `image` metadata.
+    expected_metadata = [each for each in expected.metadata_props if each.key != "image" or measured.signature.image]
     if (actual.graph.input, actual.graph.output, actual_metadata) != (
         expected.graph.input,
         expected.graph.output,
@@ -122,7 +131,7 @@ def _check_learner_export(node_export: Export, store: FileStore) -> Export:
 
 
 def _check_side_heads(node_export: Export, model: BlockModel, store: FileStore) -> dict[str, ExitHead]:
-    """The side heads of an export whose borders are checked, in the order of its blocks."""
+    """Validate the side heads of an export whose cut points are verified, and return them in block order."""
     head_blocks = [name for name in list(node_export.borders)[:-1] if name in model.heads and name in node_export.exits]
     if len(head_blocks) < len(node_export.exits):
         raise ConfigError("the export has a side head where the version's model has none")
@@ -142,7 +151,7 @@ def _check_side_heads(node_export: Export, model: BlockModel, store: FileStore) 
 
 
 def _with_exit_table(export: Export, node_export: Export) -> Export:
-    """The export with the table that a node has measured on its files."""
+    """Return the export with the exit table that a node has measured on the same files."""
     if set(files_of(export)) != set(files_of(node_export)):
         raise ConfigError(
             "the node's float32 files are not those of the coordinator; give both the same version of foglearn"
@@ -156,7 +165,10 @@ def _with_exit_table(export: Export, node_export: Export) -> Export:
 def _blocks_match_full_model(
     full_model: ProbeSession, node_export: Export, store: FileStore, chain: CutPointCollector
 ) -> bool:
-    """Whether all blocks lead to the output of the whole model. Rounding may differ, as the node has chosen the borders on another processor."""
+    """Whether running all blocks in order gives the full model's output.
+
+    Rounding may differ, because the node chose the cut points on another processor.
+    """
     values, output = random_inputs(full_model, PROBE_ROWS, 0), full_model.outputs[0].name
     expected = full_model.run(values)[0]
     unread_outputs: set[str] = set()

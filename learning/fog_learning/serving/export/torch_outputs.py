@@ -1,4 +1,4 @@
-"""Flat names for whatever a torch module returns. Runs in the Learner's process."""
+"""Flattens whatever a torch module returns into named tensors. Runs in the Learner's process."""
 
 from __future__ import annotations
 
@@ -16,11 +16,12 @@ OutputPath = tuple[str | int, ...]
 
 
 def named_tensors(result: Any, per_row_lists: Collection[OutputPath] = ()) -> dict[str, Tensor]:
-    """Return the tensors of a result by the names that answers use; `logits` comes first.
+    """Return the tensors of a result by the names that answers use, with `logits` first.
 
     Args:
         result: What the module has returned.
-        row_lists: The lists with an entry for each row, of a result for one row. The tensors of that entry get an axis of rows.
+        per_row_lists: The paths of the lists that have one entry per row. The result must then be for one row, and the
+            tensors in that entry get a batch axis.
 
     Raises:
         ConfigError: There is no tensor, or two get the same name.
@@ -43,7 +44,7 @@ def named_tensors(result: Any, per_row_lists: Collection[OutputPath] = ()) -> di
 
 
 def non_tensor_notes(result: Any, per_row_lists: Collection[OutputPath]) -> list[str]:
-    """Return a note that names the parts of a result that are no tensors, if there are any. Arguments as of `named_tensors`."""
+    """Return a note that names any parts of a result that are not tensors. See `named_tensors` for the arguments."""
     non_tensors = [
         f"{name!r} ({type(value).__name__})"
         for name, value in _leaves(result, (), (), per_row_lists)
@@ -60,7 +61,7 @@ def non_tensor_notes(result: Any, per_row_lists: Collection[OutputPath]) -> list
 
 
 def find_per_row_lists(results: Mapping[int, Any]) -> set[OutputPath]:
-    """Find the lists that have an entry for each row, in a module's results by their numbers of rows."""
+    """Return the paths of the lists that have one entry per row, given a module's results by batch size."""
     candidates = [
         {path for path, length in _list_lengths(result, ()) if length == rows} for rows, result in results.items()
     ]
@@ -68,15 +69,14 @@ def find_per_row_lists(results: Mapping[int, Any]) -> set[OutputPath]:
 
 
 def _children(value: Any) -> list[tuple[str | int, Any]] | None:
-    """None unless the value is a container."""
+    """Return a container's (key, value) pairs, or None for any other value."""
     if isinstance(value, Mapping):
         return [(str(key), each) for key, each in value.items()]
     if dataclasses.is_dataclass(value):
         return [(field.name, getattr(value, field.name)) for field in dataclasses.fields(value)]
     if isinstance(value, tuple | list):
-        fields = getattr(value, "_fields", None) or getattr(
-            value, "__match_args__", None
-        )  # the latter: results of torch.max or topk
+        # The results of torch.max and topk name their fields in __match_args__.
+        fields = getattr(value, "_fields", None) or getattr(value, "__match_args__", None)
         return list(zip(fields or range(len(value)), value, strict=True))
     return None
 

@@ -1,4 +1,7 @@
-"""A Learner's torch module as ONNX. Runs in the Learner's process, so of foglearn it imports nothing that needs more than numpy."""
+"""Converts a Learner's torch module to ONNX, and records test cases for checking the file.
+
+This runs in the Learner's process, so it imports only parts of foglearn that need no more than numpy.
+"""
 
 from __future__ import annotations
 
@@ -24,16 +27,16 @@ from fog_learning.training.learner import Arrays, Learner
 from fog_learning.training.torch_learner.example_input import ForwardSignature, batch_inputs
 
 TRACED_ROWS: Final = 2
-"""Torch would take a batch of one row for a constant."""
+"""The batch size for tracing. With one row, torch would treat the size as a constant."""
 RANDOM_ROWS: Final = 8
-"""Of the trial that stands in for an example whose values are all equal."""
+"""The rows of the random test case that is added when an example's values are all equal."""
 _DATA_DEPENDENT_MESSAGE: Final = "its control flow depends on data{}; use tensor operations such as torch.where in place of `if`, .item() and .tolist()"
 _PACKED_SEQUENCE_MESSAGE: Final = "ONNX has no packed sequences{}; in evaluation mode, run the layer on the padded batch and gather the step at each length"
 _HIDDEN_STATE_REMEDY: Final = "a served model keeps no hidden state, so let module() return a wrapper that starts from zeros (`fogctl docs export-a-learner`)"
 
 Inputs = Mapping[str, Tensor]
 ModuleCaller = Callable[[nn.Module, dict[str, Tensor]], Any]
-"""Gives a module its inputs in the way in which it takes them."""
+"""Calls a module with named inputs, in the form that its `forward` expects."""
 
 
 class _FlatModule(nn.Module):  # type: ignore[misc]
@@ -57,7 +60,7 @@ class _FlatModule(nn.Module):  # type: ignore[misc]
 def trace(
     learner: str, module: nn.Module, example: Any, opset: int, sizes: Sequence[int], synthetic: bool
 ) -> ConvertedModel:
-    """Export the module of the Learner with this name. Other arguments and errors as of `writing.write`."""
+    """Convert the module of the Learner named `learner`. See `writing.write` for the other arguments and the errors."""
     if isinstance(module, torch.jit.ScriptModule):
         raise ConfigError(
             public(
@@ -92,7 +95,8 @@ def trace(
         try:
             converted.proto = _export_flat_module(flat_module, inputs, rows, title, opset, list(outputs))
         except ConfigError as error:
-            # A loop over the rows fixes their number. One row at a time then gives the same answers, unless the rows affect each other.
+            # A loop over the rows fixes their number. One row at a time then gives the same answers, unless the rows
+            # affect each other.
             if (
                 rows == 1
                 or "depends on data" in str(error)
@@ -109,7 +113,7 @@ def trace(
 
 
 def sample_real_inputs(learner: Learner, module: nn.Module) -> Arrays:
-    """Return the first input of the `example`, and of a training `batch` if that has the same form and can be had here."""
+    """Return the first input of the `example`, and that of a training `batch` if one of the same form is available."""
     example = _first_input(module, learner.example_input())
     with suppress(Exception):  # a user's loader may raise any exception, and this node need not have the data
         batch = _first_input(module, batch_inputs(module, next(iter(getattr(learner, "train_loader", ())))))
@@ -134,7 +138,7 @@ def export_to_onnx(
     inputs: list[str],
     outputs: list[str] | None = None,
 ) -> Any:
-    """Run torch's exporter, and return the ModelProto. Raises ConfigError with the reason, in which the module is called `title`."""
+    """Run torch's exporter and return the ModelProto. Raises ConfigError, whose message calls the module `title`."""
     try:
         with quiet_export(), _without_transformers_checks():
             return torch.onnx.export(
@@ -179,7 +183,7 @@ def _export_problem(error: BaseException, title: str) -> Problem:
 
 
 def _user_code_location(error: BaseException) -> str:
-    """The last line of the user's code on the way to an error."""
+    """Return the last line of the user's code in the traceback, formatted for a message, or an empty string."""
     frames = traceback.extract_tb(error.__traceback__)
     libraries = (Path(torch.__file__).parents[1], Path(os.__file__).parent, Path(__file__).parents[2])
     user_frames = [
@@ -198,7 +202,7 @@ def _user_code_location(error: BaseException) -> str:
 
 @contextmanager
 def _without_transformers_checks() -> Iterator[None]:
-    """Leave out the assertions on tensors in models of transformers, such as its detectors. ONNX has no operator for them."""
+    """Turn off the tensor assertions in models from `transformers`, for which ONNX has no operator."""
     name = "TRANSFORMERS_DISABLE_TORCH_CHECK"
     previous = os.environ.get(name)
     os.environ[name] = "1"
@@ -223,7 +227,10 @@ def _without_fast_path() -> Iterator[None]:
 
 
 def _named_inputs(learner: str, module: nn.Module, example: Any) -> tuple[dict[str, Tensor], ModuleCaller]:
-    """The example by the names that requests use: `input`, the keys of a dict, or for a tuple the parameters of `forward`."""
+    """Return the example's tensors by the names that requests use, and a function that passes them to the module.
+
+    A single tensor is called `input`. A dict keeps its keys, and a tuple takes the parameter names of `forward`.
+    """
     arguments, call = _bind_arguments(ForwardSignature(module), example)
     for key, value in arguments.items():
         if not isinstance(value, Tensor | np.ndarray):
@@ -241,7 +248,7 @@ def _named_inputs(learner: str, module: nn.Module, example: Any) -> tuple[dict[s
 
 
 def _select_only_input(module: nn.Module, example: Any, synthetic: bool = False) -> Any:
-    """Of a dict such as {image, mask} for `forward(x)`, return the only tensor that the module takes, unless it takes the whole dict."""
+    """Reduce a dict such as {image, mask} to the one tensor that `forward(x)` accepts, unless it accepts the dict."""
     required = ForwardSignature(module).required
     if not isinstance(example, Mapping) or len(required) != 1 or required[0] in example:
         return example
@@ -295,7 +302,7 @@ def _format_shapes(inputs: Inputs) -> str:
 
 
 def _results_by_batch_size(flat_module: _FlatModule, inputs: Inputs, title: str) -> dict[int, Any]:
-    """The module's results by number of rows: for 2 and 3, or for 1 if it takes no more."""
+    """Return the module's results for batches of 2 and 3 rows, or for 1 row if it takes no more."""
     try:
         return {rows: flat_module.raw_output(*_repeat_rows(inputs, rows)) for rows in (TRACED_ROWS, TRACED_ROWS + 1)}
     except Exception as error:  # a user's module may raise any exception
@@ -326,7 +333,10 @@ def _random_like(template: Tensor) -> Tensor:
 
 
 def _randomised_inputs(flat_module: _FlatModule, inputs: Inputs, rows: int) -> Inputs | None:
-    """Random rows for an example such as torch.zeros, which would hide most faults of an export; None if the example needs or allows none."""
+    """Return random rows to stand in for a constant example such as torch.zeros, which would hide most faults.
+
+    Returns None if the example is not constant, or if the module rejects random values.
+    """
     constant_inputs = [key for key, each in inputs.items() if each.is_floating_point() and each.unique().numel() == 1]
     if not constant_inputs:
         return None
@@ -369,7 +379,7 @@ def _has_independent_rows(flat_module: _FlatModule, inputs: Inputs) -> bool:
 def _export_flat_module(
     flat_module: _FlatModule, inputs: Inputs, rows: int, title: str, opset: int, outputs: list[str]
 ) -> Any:
-    """The model for any number of rows, or with `rows` 1 for exactly one."""
+    """Export the module for any batch size, or for exactly one row if `rows` is 1."""
     dim, sequence_inputs = torch.export.Dim, _sequence_inputs(inputs)
     if not hasattr(dim, "DYNAMIC"):
         raise ConfigError(
@@ -393,7 +403,7 @@ def _export_flat_module(
 
 
 def _fix_squeezed_axes(graph: Any) -> None:
-    """Let `squeeze()` remove only the axes that it has removed in the trace, and not that of a single row."""
+    """Make `squeeze()` remove only the axes that it removed in the trace, so that a batch of one keeps its axis."""
     from onnx import numpy_helper
 
     shapes = {info.name: info.type.tensor_type.shape.dim for info in (*graph.input, *graph.value_info, *graph.output)}
@@ -422,7 +432,7 @@ def _drop_unused_inputs(proto: Any, keep: Collection[str]) -> None:
 
 
 def _sequence_inputs(inputs: Inputs) -> set[str]:
-    """Names of the inputs that may have any length: (rows, length) of whole numbers, such as token ids, and their masks."""
+    """Return the names of the inputs of variable length: (rows, length) integers such as token ids, and their masks."""
     shapes = {
         each.shape
         for each in inputs.values()
@@ -434,7 +444,7 @@ def _sequence_inputs(inputs: Inputs) -> set[str]:
 def _build_test_cases(
     flat_module: _FlatModule, inputs: Inputs, random_inputs: Inputs | None, proto: Any, sizes: Sequence[int]
 ) -> dict[str, Arrays]:
-    """sizes: of the batches; () for a model that takes one row."""
+    """Return inputs and the module's outputs by title. `sizes` are the batch sizes, empty for a one-row model."""
     batches = {f"a batch of {size}": _repeat_rows(inputs, size) for size in sizes}
     if sizes and random_inputs is not None:
         batches["a batch of random values"] = _repeat_rows(random_inputs, RANDOM_ROWS)
@@ -451,9 +461,8 @@ def _build_test_cases(
         if each.name in sequence_inputs and each.type.tensor_type.shape.dim[1].dim_param
     ]:
         shorter = {key: each[:, :-1] if key in free_length_inputs else each for key, each in inputs.items()}
-        batches["shorter sequences"] = _repeat_rows(
-            shorter, TRACED_ROWS + 1 if sizes else 1
-        )  # not the traced number, which a graph may have kept
+        # Avoid the traced batch size, which the graph may have kept as a constant.
+        batches["shorter sequences"] = _repeat_rows(shorter, TRACED_ROWS + 1 if sizes else 1)
     test_cases = {}
     for title, batch in batches.items():
         try:
@@ -471,7 +480,7 @@ def _build_test_cases(
 
 
 def _repeat_rows(inputs: Inputs, size: int) -> tuple[Tensor, ...]:
-    """So many rows of the example, repeated if it has fewer."""
+    """Return `size` rows of each input, repeating the example if it has fewer."""
     return tuple(each[torch.arange(size) % len(each)] for each in inputs.values())
 
 

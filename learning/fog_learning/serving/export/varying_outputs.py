@@ -1,4 +1,7 @@
-"""Models that select by a mask, such as the boxes above a threshold, so that the values of a request decide the length of their outputs."""
+"""Supports models whose output length depends on a request's values.
+
+These models select by a mask, as a detector does when it keeps the boxes above a threshold.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,14 @@ from fog_common.wire.serving.deployment import LENGTH_SUFFIX
 from fog_learning.serving.export.graph import required_inputs
 
 MASK_INPUT_INDEX: Final = {"NonZero": 0, "Compress": 1}
-"""Operator -> its input that is a mask. It selects no more than the mask's size."""
+"""The position of the mask among each selecting operator's inputs. The mask's size bounds the selection."""
 
 
 def with_all_true_masks(content: bytes) -> bytes | None:
-    """Return the model with masks that are true everywhere, which is its costliest case; None if it has no mask. content: is screened."""
+    """Return the model with all-true masks, which is its costliest case, or None if it has no mask.
+
+    The file must have passed `screen_model`.
+    """
     if not any(operator.encode() in content for operator in MASK_INPUT_INDEX):
         return None
     model = ModelProto.FromString(content)
@@ -48,7 +54,10 @@ def with_all_true_masks(content: bytes) -> bytes | None:
 
 
 def add_length_outputs(proto: ModelProto) -> None:
-    """Add NAME.length for each output of shape [1, any, …] of a model that takes one row of fixed size. A node can then pad several rows."""
+    """Add an output NAME.length for each output of shape [1, any, …], if the model takes one row of fixed size.
+
+    A node can then pad the outputs of several rows to one length.
+    """
     graph = proto.graph
     inputs, outputs = (
         [[dim.dim_value for dim in info.type.tensor_type.shape.dim] for info in each]

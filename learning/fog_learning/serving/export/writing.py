@@ -1,4 +1,7 @@
-"""The part of a Learner's export that runs in the Learner's own process. Of foglearn it imports nothing that needs more than numpy."""
+"""The part of a Learner's export that runs in the Learner's own process.
+
+It imports only parts of foglearn that need no more than numpy.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from fog_learning.training.process.child import as_arrays
 
 NO_MODULE_MESSAGE: Final = "the Learner has no method module(weights) that returns a model"
 REAL_ROWS_PREFIX: Final = "real rows of the "
-"""Before `example` or `batch`, the name of an array by which the scale of a declared image or sound is checked."""
+"""With `example` or `batch` appended, this names an array against which a declared input scale is checked."""
 
 
 def write(
@@ -35,16 +38,16 @@ def write(
     """Write the Learner's module with these weights as ONNX.
 
     Args:
-        learner: It gives the module, the example input and the declarations.
+        learner: Provides the module, the example input and the declarations.
         weights: The arrays of its result.
         file: Where the model is written.
-        opset: ONNX's version of operators.
-        sizes: Numbers of rows of the batches with which the file will be compared.
-        initial: Take the Learner's initial weights instead.
-        made_up: Use only the shapes and types of the example, whose values may be private rows.
+        opset: The version of ONNX's operator set.
+        sizes: The batch sizes on which the file will be compared with the module.
+        initial: Use the Learner's initial weights instead of `weights`.
+        synthetic: Use only the shapes and types of the example, whose values may be private.
 
     Returns:
-        The inputs and expected outputs of each trial, as `TRIAL/NAME`; and the fields of `learner.Facts`.
+        The inputs and expected outputs of each test case, keyed `TITLE/NAME`, and the fields of `learner.ExportReport`.
 
     Raises:
         ConfigError: The Learner gives no module or no example, or they cannot be exported.
@@ -134,7 +137,7 @@ def _example_input(learner: Learner) -> Any:
 
 
 def _parse_classes(value: Any, notes: list[str]) -> dict[str, list[str]]:
-    """The names of the classes by output; that is '' if the Learner names none."""
+    """Return the class names by output. The key is an empty string if the Learner names no output."""
     if value is None:
         return {}
     if (names := _parse_names(value)) is not None:
@@ -152,7 +155,7 @@ def _parse_classes(value: Any, notes: list[str]) -> dict[str, list[str]]:
 
 
 def _parse_names(value: Any) -> list[str] | None:
-    """Read a list of names, their number, a dict of names by number or one of numbers by name; None for anything else."""
+    """Return names from a list, a count, a dict of names by index or one of indices by name, and otherwise None."""
     if isinstance(value, Integral):
         return [str(index) for index in range(int(value))]
     if isinstance(value, Mapping):
@@ -169,7 +172,7 @@ def _parse_names(value: Any) -> list[str] | None:
 
 
 def _to_json_types(value: Any) -> Any:
-    """The value in the types of JSON."""
+    """Convert a value to the types that JSON has."""
     if isinstance(value, Mapping):
         return {str(key): _to_json_types(each) for key, each in value.items()}
     if isinstance(value, list | tuple):

@@ -1,4 +1,4 @@
-"""Models of the zoo as ONNX nodes, straight from spec and arrays. Imports no torch."""
+"""Writes the built-in models as ONNX nodes, directly from their spec and weights. Does not import torch."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from fog_learning.serving.export.graph import GraphWriter
 def write_blocks(
     writer: GraphWriter, value: str, spec: ModelSpec, weights: Mapping[str, Array], prefix: str = ""
 ) -> str:
-    """Add all blocks behind `value`, (B, *spec.input_shape); the name of their output. prefix: of the names of blocks and weights."""
+    """Add all blocks after the (B, *spec.input_shape) tensor `value`, and return the name of their output.
+
+    `prefix` is put before the names of blocks and weights.
+    """
     shape = spec.input_shape
     writer.block_flops |= {prefix + facts.name: facts.flops for facts in spec.facts()}
     for block in spec.blocks:
@@ -30,7 +33,7 @@ def write_blocks(
 
 
 def write_joint_model(writer: GraphWriter, values: list[str], spec: JointSpec, weights: Mapping[str, Array]) -> str:
-    """Add a model over several sources, whose scaled rows are `values`, by slot; the name of its output."""
+    """Add a model with several sources, and return its output's name. `values` names each source's scaled rows."""
     shared = spec.shared
     features = [
         write_blocks(writer, values[slot], branch, weights, f"branches.{slot}.")
@@ -55,7 +58,7 @@ def write_joint_model(writer: GraphWriter, values: list[str], spec: JointSpec, w
 
 
 def joint_flops(spec: JointSpec) -> int:
-    """Of one row of all sources."""
+    """Return the FLOPs of one row through all branches, the junction that joins them, and the shared blocks."""
     junction = 2 * sum(map(prod, spec.feature_shapes)) * prod(spec.shared.input_shape) if spec.junction else 0
     return sum(branch.flops for branch in spec.branches) + junction + spec.shared.flops
 

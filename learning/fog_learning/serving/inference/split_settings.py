@@ -41,20 +41,30 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The keys of the `method` section that the coordinator reads, too."""
 
     cut: ShortStr | ShortStrs = NONE
-    """Where the model is split between nodes. With `none`, the node that receives a request runs the whole model. With `auto`, that node chooses the
-    cuts from measured costs. You can also name up to three blocks, after each of which the next node takes over. `input` is the cut before the first
-    block."""
+    """Where the model is split between nodes. With `none`, the node that receives a request runs the whole model. With
+    `auto`, that node chooses the cuts from measured costs. You can also name up to three blocks, after each of which
+    the next node takes over. `input` is the cut before the first block.
+    """
     activations: CutCodec = "float32"
-    """The codec for activations that cross a cut: `float32`, `float16`, `int8`, or one such as `{quantize: 4}` or `{topk: 0.1}`. With any but
-    `float32`, the answer depends slightly on the cut. Inputs are always sent without loss."""
+    """The codec for activations that cross a cut: `float32`, `float16`, `int8`, or one such as `{quantize: 4}` or
+    `{topk: 0.1}`. With any but `float32`, the answer depends slightly on the cut. Inputs are always sent without loss.
+    """
     helpers: Annotated[int, Meta(ge=1, le=8)] = 3
-    """The number of nodes that are kept ready to compute segments of the model for each entry node, the node that receives the requests."""
+    """The number of nodes that are kept ready to compute segments of the model for each entry node, the node that
+    receives the requests.
+    """
     fallback: bool = True
-    """If `true`, an entry node with enough memory keeps the whole model loaded, and answers by itself while its helpers are unavailable."""
+    """If `true`, an entry node with enough memory keeps the whole model loaded, and answers by itself while its helpers
+    are unavailable.
+    """
     probe_s: Annotated[float, Meta(ge=1, le=86_400)] = 5.0
-    """With `cut: auto`, the shortest time between measurements of a link, in seconds. Links are measured only while requests arrive."""
+    """With `cut: auto`, the shortest time between measurements of a link, in seconds. Links are measured only while
+    requests arrive.
+    """
     low_battery: Ratio = 0.2
-    """When a node's battery charge falls below this fraction, saving its energy takes priority over `placement.objective`."""
+    """When a node's battery charge falls below this fraction, saving its energy takes priority over
+    `placement.objective`.
+    """
     exits: ShortStr | ShortStrs = NONE
     """Which side heads may answer early: `none`, `all`, or those after the named blocks."""
     exit_loss: Annotated[float, Meta(ge=0, le=100)] = 0.5

@@ -1,1 +1,1 @@
-"""Opening the result of a job, which `foglearn.load` does. Read `result_file.py` first."""
+"""Loads the result of a job, as `foglearn.load` does. Read `result_file.py` first."""

@@ -1,4 +1,4 @@
-"""Let the loaded module of a Learner take the files that the Learner declares, as the served model does. Imports torch."""
+"""Lets a Learner's loaded module take image or sound files, as the served model does. Imports torch."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ _DEFAULT_SHAPES: Final = {"image": (-1, -1, -1, -1), "sound": (-1, -1)}
 
 
 def enable_file_inputs(module: torch.nn.Module, learner: Learner) -> None:
-    """Let the module be called with a list of paths or contents of files, if the Learner declares an `image` or a `sound`."""
+    """Let the module be called with a list of paths or contents of files, if the Learner declares an `image` or a
+    `sound`.
+    """
     for kind in _DEFAULT_SHAPES:
         if (keys := getattr(learner, kind, None)) is not None:
             module._foglearn_files = _FileReader(kind, keys, _input_spec(learner, kind))
@@ -37,14 +39,18 @@ def enable_file_inputs(module: torch.nn.Module, learner: Learner) -> None:
 
 
 def _read_files(module, inputs: tuple[torch.Tensor]) -> tuple[torch.Tensor]:  # type: ignore[no-untyped-def]
-    """The forward pre-hook. torch.jit.script compiles hooks, and takes only a function of this form."""
+    """Decode file arguments before `forward`. torch.jit.script compiles this hook, and needs exactly this form."""
     if not torch.jit.is_scripting():
         inputs = module._foglearn_files.read(module, inputs)
     return inputs
 
 
 def _input_spec(learner: Learner, kind: str) -> TensorSpec:
-    """As the example shows it. That may need data which is not on this machine; the declaration must then give the size."""
+    """Return the input's type and shape, taken from the Learner's example input.
+
+    The example may need data that is not on this machine. The axes are then left free, and the declaration must give
+    the size.
+    """
     with suppress(Exception):
         example = learner.example_input()
         (only_input,) = (
@@ -60,7 +66,10 @@ def _input_spec(learner: Learner, kind: str) -> TensorSpec:
 
 
 class _FileReader:
-    """It checks the declaration only when it gets files, so that a wrong one does not keep a result from loading."""
+    """Decodes files into a tensor, following the Learner's declaration.
+
+    The declaration is validated only when files are passed, so that a wrong one does not stop a result from loading.
+    """
 
     def __init__(self, kind: str, keys: Any, spec: TensorSpec) -> None:
         self._kind, self._keys, self._spec = kind, keys, spec

@@ -1,4 +1,7 @@
-"""The result of a job with a Learner, opened in the caller's process. Imports no torch, and runs no code that the caller has not named."""
+"""Loads the result of a job that trained a Learner, in the caller's process.
+
+This module does not import torch, and runs no code that the caller has not allowed.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,10 @@ def load_learner(
     datasets: Mapping[str, str | Path],
     weights: Mapping[str, str | Path],
 ) -> Any:
-    """Return the arrays of a Learner's result, or its module if the caller trusts its code. Arguments and errors as of `fog_learning.load`."""
+    """Return the result as the Learner's module if the caller trusts its code, and otherwise as arrays.
+
+    See `fog_learning.load` for the arguments and errors.
+    """
     arrays = dict(Arrays.decode(bytearray(path.read_bytes())))
     section = card_learner(card) if project is not None or allow_models else None
     if section is None or section.flower:  # a Flower client has no module
@@ -90,7 +96,10 @@ def open_learner(
     datasets: Mapping[str, str | Path] | None = None,
     weights: Mapping[str, str | Path] | None = None,
 ) -> Iterator[Learner]:
-    """Build the Learner of a result. Within the block, the working folder is the project. Errors as of `fog_learning.load`."""
+    """Build the Learner of a result, with the project as the working directory inside the `with` block.
+
+    See `fog_learning.load` for the errors.
+    """
     path_maps = (
         {name: str(Path(location).expanduser().absolute()) for name, location in (each or {}).items()}
         for each in (datasets, weights)
@@ -129,7 +138,10 @@ def _flower_factory(section: LearnerSection, project: Path | None) -> Callable[.
 
 @contextmanager
 def _project_on_path(project: Path, reference: str, allow_models: Collection[str]) -> Iterator[None]:
-    """Put the project first on sys.path. A result may name any module, so it must be one of the project, or allowed."""
+    """Put the project first on sys.path.
+
+    A result file can name any module, so the module must belong to the project or be explicitly allowed.
+    """
     if not project.is_dir():
         raise ConfigError(f"project: {project} is not a folder; give the one that holds the code of {reference}")
     importlib.invalidate_caches()
@@ -149,7 +161,7 @@ def _project_on_path(project: Path, reference: str, allow_models: Collection[str
 
 
 def _check_origin(top_package: str, project: Path) -> None:
-    """ConfigError if an import of that name would give another module than the project's."""
+    """Raise ConfigError if importing this name would give a module from outside the project."""
     try:
         spec = importlib.util.find_spec(top_package)
     except ValueError:  # it is imported, and has no spec
@@ -165,7 +177,10 @@ def _check_origin(top_package: str, project: Path) -> None:
 
 
 def _import_factory(reference: str, project: Path | None) -> Callable[..., Any]:
-    """Only a Learner, or a function of the project or the module's package: what that imports from elsewhere, such as os.system, is not trusted."""
+    """Import a Learner class, or a function defined in the project or in the named module's package.
+
+    Anything that the module only imports from elsewhere, such as os.system, is not trusted.
+    """
     module, _, name = reference.partition(":")
     try:
         factory = getattr(importlib.import_module(module), name, None)
@@ -186,7 +201,7 @@ def _import_factory(reference: str, project: Path | None) -> Callable[..., Any]:
 
 @contextmanager
 def _preserve_random_state() -> Iterator[None]:
-    """Building a Learner seeds the global generators, which belong to the caller."""
+    """Restore the caller's global random generators afterwards, because building a Learner seeds them."""
     python_state, numpy_state, torch = random.getstate(), np.random.get_state(), sys.modules.get("torch")
     with ExitStack() as stack:
         stack.callback(random.setstate, python_state)

@@ -1,4 +1,4 @@
-"""The model of a job's result as a torch module that takes rows as they are stored. Imports torch."""
+"""Loads a job's result as a torch module that takes raw, unscaled rows. Imports torch."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ from fog_learning.training.backends.frozen import FrozenBase
 
 
 class Scaling(nn.Module):
-    """Rows as stored (B, *shape) -> a model's inputs, in the model's dtype."""
+    """Scales raw rows of shape (B, *shape) into the model's inputs, in the model's dtype."""
 
     shift: Tensor
     divide: Tensor
@@ -71,25 +71,31 @@ class Scaling(nn.Module):
             self.register_buffer(name, torch.tensor(values, dtype=torch.float64).reshape(broadcast_shape))
 
     def forward(self, rows: Tensor) -> Tensor:
-        """ValueError for rows of another shape."""
+        """Scale the rows. Raises ValueError if they have another shape."""
         if tuple(rows.shape[1:]) != self.shape:
             raise ValueError(f"the model takes rows of shape {self.shape}, these have {tuple(rows.shape[1:])}")
         return rows.to(torch.float64).sub(self.shift).div_(self.divide).to(self.dtype)
 
 
 class SourceScaling(nn.Module):
-    """Rows of several sources -> their inputs by slot. sources: by name, in the order of the slots."""
+    """Scales the rows of a model with several sources (input branches, such as one per camera).
+
+    `sources` gives each source's inputs by name, in slot order.
+    """
 
     def __init__(self, card: ModelCard, shape: Shape, sources: Mapping[str, Inputs], dtype: torch.dtype) -> None:
         super().__init__()
         self.shape, self.names = shape, tuple(sources)
         self.alike = not any(source.data for source in card.sources.values())
-        """All sources see the same data set."""
+        """Whether all sources read the same data set."""
         self.channels = {name: list(source.channels) for name, source in card.sources.items()}
         self.each = nn.ModuleList(Scaling(inputs, dtype) for inputs in sources.values())
 
     def forward(self, rows: Tensor | Mapping[str, Tensor]) -> dict[int, Tensor]:
-        """rows: what every source sees, each its channels of it; or by source. ValueError as of LoadedModel."""
+        """Return the scaled inputs by slot. Raises ValueError as `LoadedModel.forward` does.
+
+        `rows` is either a mapping by source name, or one tensor from which each source takes its channels.
+        """
         if isinstance(rows, Tensor):
             if not self.alike:
                 raise ValueError(
@@ -111,15 +117,17 @@ class SourceScaling(nn.Module):
 
 
 class LoadedModel(nn.Module):
-    """A model of a job, in evaluation mode: rows as stored (B, *shape) -> (B, outputs) scores, or targets of a regression in their own unit.
+    """The trained model of a job, in evaluation mode.
 
-    An autoencoder gives the (B,) anomaly scores; see `is_anomaly`.
+    It takes raw rows of shape (B, *shape), and returns (B, outputs) scores, or regression targets in their original
+    unit. An autoencoder returns (B,) anomaly scores; see `is_anomaly`.
 
-    The model of a job over several sources takes what every source sees, or rows by source: {"camera-1": (B, *shape of camera-1)}. Features of
-    a source that is not given count as 0.
+    A model with several sources takes one tensor that all of them read, or rows by source, as in {"camera-1": (B,
+    *shape of camera-1)}. The features of a source that is left out count as 0.
 
-    A model of a table also takes raw columns by name, in a dict or a DataFrame. If it has `columns`, a tensor holds rows that are encoded already.
-    One that was trained on image files also takes a list of their paths or contents, and a text model a list of texts.
+    A model trained on a table also takes raw columns by name, in a dict or a DataFrame. If it has `columns`, a tensor
+    must hold rows that are already encoded. A model trained on image files also takes a list of their paths or
+    contents, and a text model takes a list of texts.
     """
 
     target_shift: Tensor
@@ -135,9 +143,9 @@ class LoadedModel(nn.Module):
         self.features = inputs.features
         """Names of the columns, in the order in which the model takes them; () for arrays and images."""
         self.columns = inputs.columns or ()
-        """How each of `features` becomes numbers, of which `shape` counts all; () if they are plain numbers."""
+        """How each of `features` is encoded as numbers, all of which `shape` counts. Empty for plain numbers."""
         self.sources = dict(sources)
-        """Name -> inputs of each source; {}: the model takes no rows by source."""
+        """The inputs of each source by name. Empty if the model has no sources."""
         self.classes = class_names(card, inputs)
         """Names of the classes, in the order of the outputs; () for a regression."""
         self.image, self.text = inputs.image or None, inputs.text or None
@@ -149,7 +157,12 @@ class LoadedModel(nn.Module):
             self.register_buffer(name, torch.tensor(values, dtype=torch.float64))
 
     def forward(self, rows: Tensor | Mapping[str, Any] | list[Any]) -> Tensor:
-        """ValueError for rows of another shape, an unknown source, no source, unequal numbers of rows, and a column or value that does not fit."""
+        """Run the model.
+
+        Raises:
+            ValueError: The rows have another shape, a source is unknown, no source is given, the sources differ in
+                their numbers of rows, or a column or value does not fit.
+        """
         if (self.image or self.text) and not self.sources and not isinstance(rows, Tensor):
             rows = rows[self.text.column] if self.text and self.text.column in getattr(rows, "keys", list)() else rows  # type: ignore[call-overload]
             rows = self._encode_examples([rows] if isinstance(rows, str | bytes | Path) else list(rows)).to(
@@ -190,7 +203,11 @@ class LoadedModel(nn.Module):
         return rows
 
     def is_anomaly(self, scores: Tensor) -> Tensor:
-        """bool (B,): whether each of an autoencoder's scores is above its threshold, or is NaN. ValueError for other models."""
+        """Return a (B,) bool tensor that is true where an autoencoder's score is above its threshold or is NaN.
+
+        Raises:
+            ValueError: The model is not an autoencoder, or the scores have more than one axis.
+        """
         if self.threshold is None:
             raise ValueError("the model does not find anomalies; that takes a job with `loss: reconstruction`")
         if scores.dim() > 1:
@@ -200,16 +217,18 @@ class LoadedModel(nn.Module):
         return ~(scores <= self.threshold)
 
     def save(self, path: str | Path) -> None:
-        """Write the weights as they are now, with the description that they came with; `load` reads the file.
+        """Write the current weights and the model card to a file that `load` can read.
 
-        OSError as of a write. FormatError if a result of an unknown format version is in the way.
+        Raises:
+            OSError: The file cannot be written.
+            FormatError: The path holds a result of an unknown format version.
         """
         check_replaceable(Path(path))
         Path(path).write_bytes(as_arrays(self.model.state_dict()).encode(result_metadata(self.card)))
 
 
 MAX_UNCHECKED_BYTES: Final = 2 << 30
-"""Most that is read before its header is looked at, and the limit of a pipe."""
+"""The most bytes that are read before the header is checked. It is also the limit for a pipe."""
 
 
 def load(
@@ -219,14 +238,23 @@ def load(
     supplied: SuppliedDetails = SuppliedDetails(),
     files: Mapping[str, str] | None = None,
 ) -> LoadedModel:
-    """The model of JOB.safetensors. node: whose own model it is (JOB.nodes/NODE.safetensors), if the job's nodes have such; otherwise whose scale
-    it has, if each node had its own (data.scale: per_node); '': of several sources each has that of its node.
+    """Load the model in JOB.safetensors.
 
-    allow_models: "pkg.mod" or "pkg.mod:Factory" that the file may name as its model, or "FILE.py" with the source of its shipped module,
-        which stays allowed in this process. Such code runs here with arguments out of the file.
-    supplied: what a result of format version 1 lacks. files: as of `with_frozen_base`.
-    ConfigError: no such file, not a result, a node without a scale, a module of the user's own that cannot be imported here.
-    Refused: a module that is not allowed.
+    Args:
+        path: The result file.
+        node: The node whose personalised model (JOB.nodes/NODE.safetensors) to load, if the job has those. Otherwise
+            the node whose scale to use, with `data.scale: per_node`. If it is empty, each of several sources uses the
+            scale of its own node.
+        allow_models: The code that the file may use as its model, as "pkg.mod" or "pkg.mod:Factory", or as "FILE.py"
+            with the source of its shipped module, which then stays allowed in this process. That code runs here, with
+            arguments from the file.
+        supplied: The details that a result of format version 1 lacks.
+        files: Weight files by name, for `with_frozen_base`.
+
+    Raises:
+        ConfigError: The file is missing or is not a result, the node has no scale, or a custom module cannot be
+            imported here.
+        Refused: The module is not allowed.
     """
     path, personalised_path = str(path), personalised_model_path(Path(path), node) if Path(path).name else Path(path)
     try:
@@ -274,7 +302,7 @@ def load(
 
 
 def _require_personalised_file(file: Path, node: str) -> Path:
-    """ConfigError unless the file of that node's own model is there."""
+    """Return the file of the node's personalised model, or raise ConfigError if there is none."""
     if not (node and file.is_file()):
         available = ", ".join(sorted(each.stem for each in file.parent.glob("*.safetensors"))[:20])
         problem = (
@@ -302,21 +330,23 @@ def with_frozen_base(
     allow_models: Collection[str],
     files: Mapping[str, str],
 ) -> Weights:
-    """Complete the shared blocks of a job with `method.layers`, if all that they lack is the module's frozen base.
+    """Add the module's frozen base to the shared blocks of a job with `method.layers`, if that is all they lack.
 
     Args:
-        path: Names the result in errors.
-        card: Its card.
-        spec: Its model.
-        weights: Its tensors.
-        allow_models: As of `load`.
-        files: Files of weights by name, among which `model.weights` is looked up before $FOGLEARN_DATA.
+        path: The name of the result in errors.
+        card: The result's model card.
+        spec: The result's model.
+        weights: The result's tensors.
+        allow_models: The code that may run, as in `load`.
+        files: Weight files by name. `model.weights` is looked up here before $FOGLEARN_DATA.
 
     Returns:
-        The whole weights; the given ones if they lack nothing, or something that each node trained for itself.
+        The full weights. The given ones come back unchanged if they lack nothing, or lack something that each node
+            trained locally.
 
     Raises:
-        ConfigError: The module cannot be built, the file of `model.weights` is missing, or the base is another than in the job.
+        ConfigError: The module cannot be built, the file of `model.weights` is missing, or the base differs from the
+            job's.
         Refused: The module is not allowed.
     """
     if not (spec.factory and card.inputs is not None and card.inputs.frozen and card.seed is not UNSET):
@@ -355,7 +385,7 @@ def with_frozen_base(
 def build_checked_module(
     path: str, spec: ModelSpec, weights: Weights, dtype: torch.dtype, allow_models: Collection[str]
 ) -> nn.Module:
-    """A module into which the weights of a result fit. Arguments and errors as of `load`."""
+    """Build the module, and check that the result's weights fit it. See `load` for the arguments and errors."""
     if not spec.factory:  # before memory is taken for it
         check_shapes(path, spec, spec.parameter_shapes(), weights)
     module = _build_if_allowed(path, spec, dtype, allow_models)
@@ -372,7 +402,7 @@ def build_joint_module(
     dtype: torch.dtype,
     allow_models: Collection[str],
 ) -> nn.Module:
-    """The same for a model over several sources. sources: as `source_inputs` gives them."""
+    """Build and check the module of a model with several sources, which `source_inputs` provides."""
     spec = joint_spec(
         path,
         card,
@@ -409,7 +439,7 @@ def _build_if_allowed(
 
 
 def _require_consent(path: str, module: ShippedModule, allow_models: Collection[str]) -> None:
-    """Refused unless the module was admitted in this process, or one of the allowed files is its source."""
+    """Raise Refused unless this process already trusts the module, or one of the allowed files is its source."""
     refusal = Refused(
         f"{path} has a custom model, module {module.title}, and opening it runs that code here; get it by `fogctl model pull {module.reference}`, "
         "and if you trust both, allow it: --allow-model FILE.py, in Python allow_models=['FILE.py']"

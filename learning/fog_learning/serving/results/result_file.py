@@ -1,4 +1,7 @@
-"""The card of a result on the disk, in any format version, completed with what the user says where the file lacks it. Torch-free."""
+"""Reads the model card of a result file, in any format version. Does not import torch.
+
+The card describes the model and its inputs. Files of format version 1 lack parts of it, which the user supplies.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +58,7 @@ class _JobSpec(Struct):
 
 
 class _ResultJson(Struct):
-    """JOB.json. In a coordinator's folder `results` it alone describes the weights."""
+    """The JOB.json beside a result. In a coordinator's `results` folder, it is the only description of the weights."""
 
     job: str
     digest: str
@@ -64,19 +67,20 @@ class _ResultJson(Struct):
 
 
 def read_result_card(path: Path, content: tensors.Buffer, supplied: SuppliedDetails = SuppliedDetails()) -> ModelCard:
-    """Read the card of a result, with its inputs.
+    """Read the model card of a result.
 
     Args:
-        path: The file. Bare weights are described by the JOB.json beside them, if that names their digest and their model.
-        content: Its bytes.
-        supplied: What a result of version 1 lacks.
+        path: The file. Weights without a card are described by the JOB.json beside them, if that names their digest and
+            their model.
+        content: The file's bytes.
+        supplied: The details that a result of format version 1 lacks.
 
     Returns:
-        A card that has `inputs`.
+        A card whose `inputs` are set.
 
     Raises:
         FormatError: The result has an unknown format version.
-        ConfigError: It is no result, it lacks something that was not supplied, or it has what was supplied.
+        ConfigError: The file is not a result, lacks a detail that was not supplied, or already has one that was.
     """
     card = stored_card(str(path), content) or _card_from_sidecar(path, content)
     if (
@@ -102,7 +106,10 @@ def read_result_card(path: Path, content: tensors.Buffer, supplied: SuppliedDeta
 
 
 def read_learner_card(path: Path, supplied: SuppliedDetails = SuppliedDetails()) -> ModelCard | None:
-    """Read the card of a Learner's result; return None for other results, and for a file that cannot be read. Errors as of `read_result_card`."""
+    """Return the card of a Learner's result, or None for other results and unreadable files.
+
+    Raises the same errors as `read_result_card`.
+    """
     try:
         content = map_result_file(path)
     except OSError:
@@ -112,7 +119,7 @@ def read_learner_card(path: Path, supplied: SuppliedDetails = SuppliedDetails())
 
 
 def assumptions(card: ModelCard) -> list[str]:
-    """List what the answers of a result of version 1 depend on, although it was never stored."""
+    """Return warnings about what had to be assumed because a result of format version 1 did not store it."""
     if not card.version1 or card.scale != "shared" or card.version1.name == "digits":
         return []
     return [
@@ -135,7 +142,7 @@ def check_replaceable(path: Path) -> None:
 
 
 def map_result_file(path: Path) -> memoryview:
-    """Map a file into memory, so that looking at its header reads no weights. Raises OSError if it cannot be opened, or is too large."""
+    """Memory-map a file, so that reading its header loads no weights. Raises OSError if unreadable or too large."""
     check_size(path, MAX_BLOB_BYTES)
     with path.open("rb") as file:
         return map_file(file)
@@ -200,7 +207,10 @@ def _complete_card(path: str, card: ModelCard, shapes: Mapping[str, Shape], supp
 
 
 def _resolve_trained_on(text: str, stored_name: str) -> tuple[str, Inputs, int]:
-    """(name of the data set, its inputs, its classes). text: NAME, NAME=PATH, or PATH if the name is stored."""
+    """Return the name, the inputs and the class count of the data set that `--trained-on` names.
+
+    `text` is NAME or NAME=PATH, or just PATH if the result stores the name.
+    """
     name, equals, location = text.partition("=")
     if not (equals and is_id(name)):
         name, location = (text, "") if model_card_v1.default_inputs(text) else (stored_name, text)
