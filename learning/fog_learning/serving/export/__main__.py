@@ -1,7 +1,9 @@
 """Export the result of a job in float32, or check an ONNX file, within limits of memory and time.
 
-Exit code 0: the files are in FOLDER, named by digest, and the Export is printed as JSON. Otherwise one sentence is printed.
-2: the file cannot be served. 3: this machine lacks a package or cannot read or write. 4: a node has to export this module.
+Exit code 0: the files are in FOLDER, named by digest, and the Export is printed as JSON. Otherwise one sentence
+is printed.
+2: the file cannot be served. 3: this machine lacks a package or cannot read or write.
+4: a node has to export this module.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Derives the signature of a Learner's ONNX file. The exporting node and the coordinator both use this, so they agree."""
+"""Derives the signature of a Learner's ONNX file. The exporting node and the coordinator both use this."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs an execution provider in a child process, so that its crashes, hangs and slow loads spare the worker (ADR 58)."""
+"""Runs an execution provider in a child process, isolating the worker from its crashes, hangs and loads (ADR 58)."""
 
 from __future__ import annotations
 
