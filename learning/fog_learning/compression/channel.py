@@ -596,7 +596,7 @@ class CompressedClientChannel(Struct):
         self.follower.record_delivery(model)
         if not self.follower.log.model_bytes and isinstance(
             model.full_model, Blob
-        ):  # it bounds the changes that are kept
+        ):  # the size of the model limits how many changes are kept
             self.follower.log.model_bytes = model.full_model.size
         if self.called_at is not None and called_at is not None:
             self.called_at = called_at

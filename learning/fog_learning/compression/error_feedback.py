@@ -139,7 +139,7 @@ class Residual(Struct):
             self.sent_updates[position].in_residual = not self.sent_updates[position].in_residual
         self.is_unambiguous = (
             self.is_unambiguous if self.start_round else round_number == 1
-        )  # the first update of a lost disk was the same
+        )  # in round 1, an update made before a disk was lost is identical to this one
         self.values, self.toggled_indices, self.start_round = refs.get("rest"), [], self.start_round or round_number
         update_id = UpdateId(int(metrics["mark"]), self.start_round, metrics["left"])
         sent = SentUpdate(

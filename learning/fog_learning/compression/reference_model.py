@@ -132,7 +132,7 @@ class ReplicaChangeLog(Struct):
             return
         change = (
             reference.log.changes.get(reference.current.digest) if reference.previous_digest == self.digest else None
-        )  # or another reference is the main one
+        )  # None also if another reference has become the main one
         self.digest = reference.current.digest
         if (
             change is None

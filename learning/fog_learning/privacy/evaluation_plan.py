@@ -1,4 +1,4 @@
-"""The share of a job's ε that its evaluations get, and the noise that follows from it. Pure."""
+"""Works out the share of a job's privacy budget ε that its evaluations get, and the noise that follows from it."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ from fog_common.privacy.ledger import Purpose
 from fog_learning.job.sections import JobFile
 
 EVALUATION_BUDGET_SHARE: Final = 0.1
-"""Of the job's budget in Rényi DP. The noise of its training grows by at most about 5 %."""
+"""The evaluations' share of the job's budget in Rényi DP. It raises the noise of training by at most about 5 %."""
 
 
 def planned_evaluations(job: JobFile) -> dict[Purpose, Charge]:
-    """Return the noise and the number of one node's evaluations; {} for a job that does not evaluate privately.
+    """Return the noise and the number of one node's evaluations, or {} if the job does not evaluate privately.
 
-    The result gets half of the share and the earlier rounds divide the rest, so the result's error bar does not grow with the number of rounds.
+    The final evaluation gets half of the share and the earlier ones divide the rest, so the error bar of the final
+    result does not grow with the number of rounds.
     """
     dp = job.privacy.per_row_dp
     if dp is None or not job.evaluates_privately:

@@ -1,4 +1,4 @@
-"""Runs the ops of a private job on one node: gives them its secrets, and lets no training or evaluation begin that its ledger has not recorded."""
+"""Runs the ops of a private job on one node, and enforces the node's differential privacy budgets."""
 
 from __future__ import annotations
 
@@ -30,42 +30,62 @@ from fog_learning.privacy.secrets import NodeSecrets
 from fog_learning.strategies.dp_fedavg import PrivateMean
 
 PUBLIC_METRICS: Final = ("examples", "steps")
-"""The numbers of a private training that may leave the node."""
+"""The metrics of a private training that may leave the node."""
 CACHED_RESULTS: Final = 2
-"""Newest trainings, and evaluations, whose results are kept, so that repeating them costs nothing."""
+"""How many of the newest trainings, and of the newest evaluations, are saved so that repeating them costs no budget."""
 DEFAULT_LEDGER_NAME: Final = "learner"
-"""The ledger of a Learner that asks for no data set by name."""
+"""The name of the privacy ledger for a Learner that asks for no data set by name."""
 
 
 class PrivateBackend(Backend, Protocol):
-    """Its op `train` takes the input `mechanism`. Its op `evaluate_local` gives `examples` and `correct`, which one row changes by at most 1."""
+    """A backend that can train and evaluate with differential privacy.
+
+    Its op `train` takes the input `mechanism`. Its op `evaluate_local` reports `examples` and `correct`, each of which
+    one row changes by at most 1.
+    """
 
     def poisson_schedule(self, slot: int) -> tuple[float, int]:
         """Return the probability with which a row is in a batch, and the steps of one training."""
         ...
 
     def data_sets(self, slot: int) -> Collection[str]:
-        """Return the names of those on which the slot trains, as far as they are known."""
+        """Return the names of the data sets on which the slot trains, as far as they are known."""
         ...
 
 
 class _SavedTraining(Struct, frozen=True):
+    """The result of a private training, kept on disk under the digest of its inputs."""
+
     input_digest: bytes = field(name="inputs")
-    """Their digest."""
     outputs: dict[str, memoryview]
     metrics: dict[str, float] = field(name="numbers")
 
 
 class _SavedEvaluation(Struct, frozen=True):
+    """The noise and the result of a private evaluation, kept on disk under the digest of its inputs."""
+
     input_digest: bytes = field(name="inputs")
-    """Their digest."""
     noise: float
     noisy_metrics: Metrics | None = field(default=None, name="part")
-    """None: the evaluation was charged, and has not ended."""
+    """The result, or None if the evaluation has been charged but has not ended."""
 
 
 class PrivacyGuard:
-    """An OpRunner around the backend. slots: of the whole job. logs: by name, on this node's disk. budgets: of its policy, by data set."""
+    """Wraps a backend, passes the node's secrets to the ops that need them, and charges every private use of data.
+
+    Each data set has a ledger on this node, which lists the privacy cost of everything computed from it. `preflight`
+    checks that the rest of the job fits the budgets. After that, no private training or evaluation reads a row before
+    its charge is in the ledgers.
+
+    With row-level privacy, results are saved on disk, so an op that is repeated with the same inputs after a crash
+    returns the same result at no cost. Any other repetition is charged again. Once the job's ε is used up, the node no
+    longer trains on its rows.
+
+    Args:
+        slots: The number of slots (shares of the training data) in the whole job.
+        logs: Opens a log on this node's disk by name.
+        budgets: The privacy budgets in the node's policy, by data set.
+    """
 
     def __init__(
         self,
@@ -88,10 +108,11 @@ class PrivacyGuard:
         self._planned_trainings = job.train.rounds * (prod(period) if isinstance(period, list) else 1)
         self._planned_evaluations = planned_evaluations(job)
         self.noise: tuple[tuple[float, float], ...] = ()
-        """The distinct (sigma, rate) of the entries that the job writes here, from the preflight on. Other threads may read it."""
+        """The distinct (sigma, rate) of the job's ledger entries, known from the preflight on. Other threads read it.
+        """
 
     def preflight(self, slots: Iterable[int]) -> list[str]:
-        """Return why the rest of the job does not fit the budgets of these slots' data; [] if it does."""
+        """Return the reasons why the rest of the job does not fit the budgets of these slots' data, or [] if it does."""
         try:
             for slot in slots if (dp := self._job.privacy.dp) else ():
                 assert dp
@@ -145,7 +166,7 @@ class PrivacyGuard:
     def _train_with_node_dp(
         self, dp: DifferentialPrivacy, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
     ) -> OpResult:
-        """A repeated round is charged again, because the node cannot know whether the server has published it."""
+        """Charge and train. A repeated round is charged again, because the server may already have published it."""
         if self._charge_training(dp, params) is None:
             return dict(inputs), {"examples": 1.0}
         return self._backend.run("train", task, inputs, params)
@@ -153,7 +174,10 @@ class PrivacyGuard:
     def _train_with_row_dp(
         self, dp: DifferentialPrivacy, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
     ) -> OpResult:
-        """The same inputs get the saved result. Any others get new noise, because the old would cancel out between the two results."""
+        """Train with DP-SGD, or return the saved result if the inputs are the same.
+
+        Other inputs get new noise, because the old noise would cancel out between the two results.
+        """
         backend, log, digest = self._backend, self._open_log(f"{task}-dp"), self._input_digest(inputs, params)
         for content in filter(None, map(log.read, log.entry_numbers())):
             if (saved := msgspec.msgpack.decode(content, type=_SavedTraining)).input_digest == digest:
@@ -181,7 +205,10 @@ class PrivacyGuard:
     def _evaluate(
         self, dp: DifferentialPrivacy, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
     ) -> Metrics:
-        """Return a noisy accuracy, or no examples if the job has no such evaluation left. The same inputs get the saved result."""
+        """Return a noisy accuracy, or zero examples if the job has no evaluation of this kind left.
+
+        The same inputs get the saved result.
+        """
         purpose: Purpose = "final_evaluation" if FINAL_PARAM in params else "evaluation"
         if (planned := self._planned_evaluations.get(purpose)) is None:
             return {"examples": 0.0}
@@ -221,7 +248,7 @@ class PrivacyGuard:
         return digest.digest()
 
     def _training_entry(self, dp: DifferentialPrivacy, slot: int, round_number: int) -> LedgerEntry:
-        """Sampling of nodes gains nothing, because it is public who trains."""
+        """Return the ledger entry of one training. Sampling nodes amplifies nothing, because it is public who trains."""
         rate, steps = self._backend.poisson_schedule(slot) if dp.unit == "row" else (1.0, 1)
         sigma = noise_multiplier(
             dp.epsilon, dp.delta, rate, steps * self._planned_trainings, tuple(self._planned_evaluations.values())
@@ -229,7 +256,10 @@ class PrivacyGuard:
         return LedgerEntry(self._secrets.job, round_number, dp.unit, sigma, rate, steps)
 
     def _charge_training(self, dp: DifferentialPrivacy, params: Mapping[str, Any]) -> LedgerEntry | None:
-        """Record one training. Return None if crashes have used up the job's own ε, so that the node may not look at its rows again."""
+        """Record one training and return its entry.
+
+        Return None if crashes have used up the job's ε, so that the node may not read its rows again.
+        """
         entry = self._training_entry(dp, slot := int(params["slot"]), int(params["round"]))
         return entry if self._charge(dp, slot, entry) else None
 
@@ -257,7 +287,7 @@ class PrivacyGuard:
         self.noise = tuple(dict.fromkeys([*self.noise, *((each.sigma, each.sample_rate) for each in charges)]))
 
     def _fits_job_budget(self, dp: DifferentialPrivacy, entries: list[LedgerEntry], entry: LedgerEntry) -> bool:
-        """Trainings, evaluations and the final evaluation each have a share of ε, and cannot use up another's."""
+        """Whether the entry fits its share of ε. Trainings, evaluations and the final evaluation each have their own."""
         if entry.purpose == "training":
             return self._committed_epsilon(dp, [*entries, entry]) <= dp.epsilon
         return len(self._entries_of_job(entries, entry.purpose)) < self._planned_evaluations[entry.purpose].steps
@@ -273,7 +303,7 @@ class PrivacyGuard:
         return [each for each in entries if each.job == self._secrets.job and each.purpose == purpose]
 
     def _read_ledgers(self, slot: int) -> dict[str, list[LedgerEntry]]:
-        """A Learner that names no data set may have read any."""
+        """Return the ledger of each data set of the slot. A Learner that names none may have read any with a budget."""
         ledgers = {}
         for dataset_name in sorted(self._backend.data_sets(slot) or self._budgets or [DEFAULT_LEDGER_NAME]):
             if (entries := self._ledgers.read(dataset_name)) is None and dataset_name in self._budgets:
@@ -295,7 +325,10 @@ class PrivacyGuard:
 
 
 def _save_evaluation(log: TaskLog, evaluation: _SavedEvaluation) -> None:
-    """Raise OpError if the disk refuses, since a result that left unsaved could be computed again with the same noise."""
+    """Save an evaluation, or raise OpError if the disk refuses.
+
+    If a result left the node unsaved, it could be computed again with the same noise.
+    """
     record_number = max(log.entry_numbers(), default=-1) + 1
     if not log.append(record_number, msgspec.msgpack.encode(evaluation)):
         raise OpError("privacy.dp: an evaluation cannot be saved; check the space and the owner of the state folder")

@@ -1,6 +1,7 @@
-"""Secret random numbers from a stream cipher. The job's seed is public, so nothing that protects data may follow from it.
+"""Secret random numbers from a stream cipher.
 
-Imports only numpy and cryptography, because it also runs in the environment of a user's Learner.
+The job's seed is public, so nothing that protects data may be derived from it. This module imports only numpy and
+cryptography, because it also runs in the environment of a user's Learner.
 """
 
 from __future__ import annotations
@@ -14,33 +15,44 @@ from fog_common.compat.deprecation import keep_old_names
 
 Array = np.ndarray[Any, Any]
 BLOCK_VALUES = 1 << 16
-"""Values that are drawn at a time, which then stay in the cache."""
+"""The number of values drawn at a time, which is small enough to stay in the cache."""
 
 
 class DpSgdMechanism(NamedTuple):
-    """One training with DP-SGD that the node's ledger has recorded. With rate and sigma 0 it reads no row."""
+    """The parameters of one DP-SGD training that the node's privacy ledger has recorded.
+
+    `sigma` is the noise multiplier, `rate` the probability that a row is in a batch, and `clip` the largest norm of a
+    row's gradient. If `rate` and `sigma` are 0, the training reads no row.
+    """
 
     sigma: float
     rate: float
     steps: int
     clip: float
     key: str
-    """Of its SecretStream, in hex."""
+    """The key of the training's SecretStream, in hex."""
 
 
 def dry_run_mechanism(rate: float, steps: int) -> DpSgdMechanism:
-    """Return a mechanism that no ledger records and whose key is no secret, so all that it computes must be thrown away."""
+    """Return a mechanism that no ledger records and whose key is no secret, so all that it computes must be thrown
+    away.
+    """
     return DpSgdMechanism(sigma=1.0, rate=rate, steps=steps, clip=1.0, key="00" * 32)
 
 
 def key_stream(key: bytes, aes: bool = False) -> CipherContext:
-    """Return a cipher that turns zeros into the stream of this key of 32 bytes: ChaCha20, or AES-CTR. A key serves one purpose only."""
+    """Return a ChaCha20 or AES-CTR cipher that turns zeros into the key stream of this 32-byte key.
+
+    Use each key for one purpose only.
+    """
     if aes:
         return Cipher(algorithms.AES(key), modes.CTR(bytes(16))).encryptor()
     return Cipher(algorithms.ChaCha20(key, bytes(16)), None).encryptor()
 
 
 class SecretStream:
+    """A random number generator whose output cannot be predicted without its key."""
+
     def __init__(self, key: bytes) -> None:
         self._cipher = key_stream(key)
 

@@ -1,4 +1,4 @@
-"""What an op with `Op.secrets` gets from its node. Pure."""
+"""The secrets that a node passes to an op which is declared with `Op.secrets`."""
 
 from __future__ import annotations
 
@@ -10,13 +10,15 @@ from fog_common.identity.interfaces import IdentityKeys
 
 
 class NodeSecrets(Struct, frozen=True):
+    """The node's keys, its source of secret randomness, and the settings that go with them."""
+
     job: str
-    """Names this run of the job, the same on all of its nodes."""
+    """Identifies this run of the job. It is the same on all of the job's nodes."""
     random_bytes: Callable[[int], bytes]
-    """Returns so many secret bytes. In the simulator they follow from the seed."""
+    """Returns the given number of secret bytes. In the simulator they are derived from the seed."""
     keys: IdentityKeys | None = None
-    """None in a job that is not sealed."""
+    """The node's identity keys, or None if the job's messages are not sealed (encrypted end to end)."""
     has_aes_instructions: bool = True
-    """The processor has instructions for AES."""
+    """Whether the processor has AES instructions."""
     max_row_share: float | None = None
-    """The limit in its policy on its share of the rows in a secure sum."""
+    """The largest share of the rows in a secure sum that the node's policy allows it to hold."""

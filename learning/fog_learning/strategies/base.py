@@ -29,9 +29,11 @@ class Update:
 
 
 class Updates:
-    """The updates of one round. `len(updates)` is their number, and `Updates([Update(weights), ...])` is enough to try a Strategy by hand.
+    """The updates of one round. `len(updates)` is their number, and `Updates([Update(weights), ...])` is enough to try
+    a Strategy by hand.
 
-    Iterating gives each `Update` in slot order. That needs `aggregation: each` in the job, because the server otherwise keeps only their sum.
+    Iterating gives each `Update` in slot order. That needs `aggregation: each` in the job, because the server otherwise
+    keeps only their sum.
     """
 
     def __init__(
@@ -52,7 +54,9 @@ class Updates:
         self.examples = mean.examples if mean else sum(update.examples for update in each)
         """The number of training examples behind all updates."""
         self.buffers = buffers
-        """The names of the weights that no optimiser trains, such as running statistics. Most strategies take their mean."""
+        """The names of the weights that no optimiser trains, such as running statistics. Most strategies take their
+        mean.
+        """
 
     def __len__(self) -> int:
         return self._count
@@ -65,7 +69,9 @@ class Updates:
         return iter(self._updates)
 
     def mean(self) -> Arrays:
-        """Return the mean of the nodes' weights, weighted by their examples. With a robust rule in the job's `aggregation`, return its result."""
+        """Return the mean of the nodes' weights, weighted by their examples. With a robust rule in the job's
+        `aggregation`, return its result.
+        """
         return dict(self._mean.weights) if self._mean else self._weighted_mean([update.weights for update in self])
 
     def mean_extras(self) -> Arrays:
@@ -94,11 +100,14 @@ class Updates:
 class Strategy(ABC):
     """How the server turns the updates of a round into the next model. The job builds it as `Factory(**arguments)`.
 
-    A round can be repeated after a crash, on another node and by a new instance. So keep in `state`, not in `self`, whatever must outlive a call.
+    A round can be repeated after a crash, on another node and by a new instance. So keep in `state`, not in `self`,
+    whatever must outlive a call.
     """
 
     needs_each_update: bool = False
-    """Set this to True if `aggregate` iterates over the updates. A job without `aggregation: each` is then refused before it starts."""
+    """Set this to True if `aggregate` iterates over the updates. A job without `aggregation: each` is then refused
+    before it starts.
+    """
 
     @abstractmethod
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
@@ -107,17 +116,21 @@ class Strategy(ABC):
         Args:
             weights: The weights with which the round began, which are read-only.
             updates: What the nodes made of them.
-            state: Arrays that are checkpointed with the model, empty at first. Change the dict in place, and the next round receives it.
+            state: Arrays that are checkpointed with the model, empty at first. Change the dict in place, and the next
+                round receives it.
         """
 
     def configure(self, round: int, state: Arrays) -> Mapping[str, Any]:
-        """Return numbers, strings or booleans that the Learners find in `round.config` in this round. Only read `state` here."""
+        """Return numbers, strings or booleans that the Learners find in `round.config` in this round. Only read `state`
+        here.
+        """
         return {}
 
     def extras(self, weights: Arrays, state: Arrays) -> Arrays:
         """Return arrays that the Learners find in `round.extras` beside these weights. Only read `state` here.
 
-        Their names, shapes and dtypes hold for the whole job. What the Learners leave in their place comes back as `updates.mean_extras()`.
+        Their names, shapes and dtypes hold for the whole job. What the Learners leave in their place comes back as
+        `updates.mean_extras()`.
         """
         return {}
 

@@ -1,16 +1,23 @@
-"""The commands by which a server makes the next model: `accept_update_op` for each update, `merge_updates_op` for their mean, and `ServerStrategy` after it. Pure.
+"""Builds the commands with which a server turns a round's updates into the next model.
 
-| op         | inputs                         | numbers in                                    | outputs         | numbers out   |
-|------------|--------------------------------|-----------------------------------------------|-----------------|---------------|
-| accumulate | sum?, add, like                | n, without                                    | sum             | n             |
-| vet        | add, like                      | without                                       |                 |               |
-| mean       | sum                            |                                               | weights         | n, bytes      |
-| combine    | like, add0, add1 …             | rule, byzantine, clip, updates, n0 …, without | weights         | bytes, median |
-| server_opt | weights, mean, m?, v?          | kind, lr, beta1, beta2, eps, round            | weights, m, v?  |               |
-| aggregate  | weights, mean, state?, add0? … | round, count, examples, updates, n0 …         | weights, state? |               |
+The server runs `accept_update_op` for each update, `merge_updates_op` for their mean, and then the step of
+`ServerStrategy` if the job has one. This module does no I/O. Its commands name the following ops (tensor computations
+that the runtime runs), where a question mark marks an optional value:
 
-`accumulate_all` adds a batch of updates, with inputs as of `combine` (fog_learning.strategies.commands).
-like: the weights that the aggregating task sent out; without: blocks that the updates lack, separated by commas.
+- `accumulate` takes sum?, add, like and the params n and without. It gives sum and the metric n.
+- `vet` only checks an update. It takes add, like and the param without.
+- `mean` takes sum. It gives weights and the metrics n and bytes.
+- `combine` takes like, add0, add1 … and the params rule, byzantine, clip, updates, n0 … and without. It gives weights
+  and the metrics bytes and median.
+- `accumulate_all` adds a batch of updates to sum. They are numbered as for `combine`.
+- `server_opt` takes weights, mean, m?, v? and the params kind, lr, beta1, beta2, eps and round. It gives weights, m and
+  v?.
+- `aggregate` takes weights, mean, state?, add0? … and the params round, count, examples, updates and n0 …. It gives
+  weights and state?.
+
+`add` is an update, and `n` its number of examples. `like` is the model that the aggregating task sent out, which the
+update must match. `without` lists, with commas, the blocks of the model that the updates lack. A RunOp holds its params
+in the field `numbers`.
 """
 
 from __future__ import annotations
@@ -27,31 +34,32 @@ from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.sections import JobFile
 
 UPDATES_PER_BATCH: Final = 32
-"""Updates of a batch. A round of at most twice as many has no batches."""
+"""The number of updates in a full batch. Rounds with at most twice as many participants are not batched."""
 MAX_BATCHED_UPDATE_BYTES: Final = 256 * 1024
-"""Size of the largest update that waits for others."""
+"""The size of the largest update that waits for a batch."""
 
 
 class UpdateBatches(Struct):
-    """Small updates of a large round are added in batches, because the fixed cost of an op exceeds that of adding one of them.
+    """Adds the small updates of a large round in batches, because starting an op costs more than adding one of them.
 
-    A batch is added whole or not at all. If it fails, its updates are added one by one, so that only the bad ones are refused, each with its
-    reason.
+    A batch is added completely or not at all. If it fails, its updates are added one by one, so that only the bad ones
+    are refused, each with its own reason.
 
-    Takes the Runs of `commands.take`, whose tags are (name, round, index of the update, …). A batch has these three of its first update.
+    It takes the ops of `accept_update_op`, whose tags must be (name, round, index of the update, …). A batch's tag is
+    those three items of its first update's tag.
     """
 
     pending: list[RunOp] = field(default_factory=list, name="held")
     running: dict[int, list[RunOp]] = field(default_factory=dict)
-    """Index in the tag of a running op -> the Runs that it stands for."""
+    """Maps the index in the tag of each running op to the single-update ops that it stands for."""
 
     @property
     def is_busy(self) -> bool:
-        """Some updates are neither added nor refused, so that the round cannot close."""
+        """Whether some updates are neither added nor refused yet, so that the round cannot close."""
         return bool(self.pending or self.running)
 
     def add(self, run: RunOp, member_count: int) -> list[Command]:
-        """The ops to be run now. members: tasks that take part in the round."""
+        """Take the op of one update, and return the ops to run now. `member_count` tasks take part in the round."""
         update = run.refs["add"]
         if (
             member_count <= 2 * UPDATES_PER_BATCH
@@ -64,15 +72,15 @@ class UpdateBatches(Struct):
         return self._start_batch() if len(self.pending) >= UPDATES_PER_BATCH else []
 
     def flush(self) -> list[Command]:
-        """The round is due to close: add the rest, once the running ops have ended."""
+        """Start the last batch of a round that is due to close, provided that the running ops have ended."""
         return self._start_batch() if self.pending and not self.running else []
 
     def mark_finished(self, index: int) -> bool:
-        """The op with this index has ended; returns whether it was the last one running."""
+        """Record that the op with this index has ended, and return whether it was the last one running."""
         return self.running.pop(index, None) is not None and not self.running
 
     def retry_individually(self, index: int) -> list[Command]:
-        """The batch with this index has failed."""
+        """Return the single-update ops of the failed batch with this index."""
         runs = self.running.pop(index, [])
         self.running |= {int(run.tag[2]): [run] for run in runs}
         return [*runs]
@@ -100,7 +108,7 @@ def accumulate_each(
     inputs: Mapping[str, Any],
     params: Mapping[str, Any],
 ) -> Any:
-    """For a backend: `total` with the updates of a batch. accumulate: that op, as a function of inputs and numbers."""
+    """Add each update of a batch to `total`, using a backend's `accumulate` op as a function of inputs and params."""
     for i in range(int(params["updates"])):
         single_inputs = {"sum": total, "add": inputs[f"add{i}"], "like": inputs["like"]}
         total = accumulate(single_inputs, {"n": params[f"n{i}"], "without": params["without"]})[0]["sum"]
@@ -108,15 +116,18 @@ def accumulate_each(
 
 
 class ServerStrategy(Struct):
-    """The step from a round's mean to the next weights, and its state: a server optimiser, or the job's `strategy`. A job's root holds it."""
+    """The step from a round's mean to the next weights, with its state. The job's root holds it.
+
+    The step is either a built-in server optimiser or the user's `strategy`.
+    """
 
     optimizer: OptimizerSettings | None = None
-    """None: the job's `strategy`."""
+    """The settings of the server optimiser, or None if the job's `strategy` makes the step."""
     state: dict[str, Ref] = field(default_factory=dict)
 
     @classmethod
     def for_job(cls, job: JobFile, plan: OptimizerSettings) -> ServerStrategy | UnsetType:
-        """UNSET if the mean is the next model."""
+        """Return the job's server step, or UNSET if the mean itself is the next model."""
         if job.strategy is not UNSET:
             return cls()
         settings = {name: getattr(plan, name) for name in OptimizerSettings.__struct_fields__}
@@ -125,9 +136,12 @@ class ServerStrategy(Struct):
     def chain_after_mean(
         self, mean_op: RunOp, weights: Ref, round_number: int, slots: Sequence[int], examples: float
     ) -> list[RunOp]:
-        """`mean` is the op that would give the next `weights` without a strategy. It gets the tag ("mean", number), and the step takes its tag.
+        """Return two ops: `mean_op`, retagged as ("mean", round_number), and the step, which takes over its tag.
 
-        slots: of the nodes whose updates are in the mean, in their order.
+        Args:
+            mean_op: The op that would give the next weights if there were no server step.
+            weights: The weights with which the round began.
+            slots: The slots of the nodes whose updates are in the mean, in the order of the updates.
         """
         individual_updates = (
             [(mean_op.refs[f"add{i}"], float(mean_op.numbers[f"n{i}"])) for i in range(int(mean_op.numbers["updates"]))]
@@ -160,9 +174,12 @@ class ServerStrategy(Struct):
         examples: float,
         individual_updates: Sequence[tuple[Ref, float]] = (),
     ) -> RunOp:
-        """The op that makes the next weights of round `round_number` from those with which it began, and the mean of `count` nodes' updates.
+        """Return the op that makes the next weights. Pass its outputs to `apply_step_outputs`.
 
-        each: (model, examples) in slot order, with `aggregation: each`. Pass the op's outputs to `apply_step_outputs`.
+        Args:
+            weights: The weights with which the round began.
+            mean: The mean of the updates of `count` nodes.
+            individual_updates: With `aggregation: each`, every (model, examples) in slot order.
         """
         refs = {"weights": weights, "mean": mean, **self.state}
         if (settings := self.optimizer) is not None:
@@ -195,7 +212,11 @@ class ServerStrategy(Struct):
         return outputs["weights"]
 
     def for_small_replica(self) -> ServerStrategy:
-        """For the replica of a compressed job, which holds no model. An optimiser's moments can start again at zero; a user's state cannot."""
+        """Return what the checkpoint replica of a compressed job keeps of this step.
+
+        That replica holds no model-sized values if it can avoid them. An optimiser's moments are dropped, because they
+        can start again from zero. A user's state cannot, so it stays.
+        """
         return self if self.optimizer is None else ServerStrategy(self.optimizer)
 
 
@@ -233,7 +254,12 @@ def merge_updates_op(
     into: Mapping[str, Handle] = {},
     excluded_blocks: str = "",
 ) -> RunOp:
-    """The model of the round. updates: (weights, examples) in an order that does not depend on their arrival; total: their sum, if there is one."""
+    """Return the op that makes the round's model from its updates.
+
+    Args:
+        updates: Each (weights, examples), in an order that does not depend on their arrival.
+        total: Their running sum, if the aggregation rule keeps one.
+    """
     if aggregation.is_streaming:
         return RunOp("mean", {} if total is None else {"sum": total}, tag, into=dict(into))
     params: dict[str, float | int | str] = {
@@ -253,7 +279,7 @@ def merge_updates_op(
 
 
 def too_few_updates_note(aggregation: Aggregation, round_number: int) -> str:
-    """Remark for a person about the last round with too few updates for the rule; '' without one (0)."""
+    """Return a remark that this round had too few updates for the rule, or an empty string if `round_number` is 0."""
     return (
         f"round {round_number} had too few updates for {aggregation.rule}, so their median was taken"
         if round_number

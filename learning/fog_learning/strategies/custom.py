@@ -1,7 +1,11 @@
-"""Runs a user's Strategy, and carries its config and extras inside the model's value, so that every protocol and channel moves them unchanged.
+"""Runs a user's Strategy, and carries its config and extras to the nodes.
 
-They are tensors named `~DTYPE/NAME`, which count as untrained. The config is JSON in bytes, which survive every mean; its NAME is empty.
-Only the backend of a Learner adds them to the first weights, and it takes them out for training, evaluation and results (ADR 61).
+They travel in a "sidecar": additional tensors stored with the model's own, so that every protocol and channel moves
+them unchanged. These tensors are named `~DTYPE/NAME` and count as untrained. The config is JSON stored as bytes, which
+survive any mean, and its NAME is empty.
+
+Only the backend of a Learner adds the sidecar to the first weights. It takes the sidecar out again for training,
+evaluation and results (ADR 61).
 """
 
 from __future__ import annotations
@@ -28,16 +32,18 @@ CONFIG_BYTES: Final = 512
 
 
 class UntrainedNames(frozenset[str]):
-    """These names, and those of all tensors beside the model."""
+    """A set of the names of untrained tensors, which also contains the name of every sidecar tensor."""
 
     def __contains__(self, name: object) -> bool:
         return str(name).startswith(SIDECAR_PREFIX) or super().__contains__(name)
 
 
 def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights, state: what the job's strategy makes of `weights`, `mean`, `state` and the updates add0, add1 …, with the next round's config and extras.
+    """Run the job's strategy on `weights`, `mean`, `state` and the updates add0, add1 ….
 
-    A user's strategy is a StrategyProcess, so it works on copies, and its process has checked the types. OpError if the values do not fit.
+    The outputs are the new `state` and the new `weights`, which carry the next round's config and extras. A user's
+    strategy is a StrategyProcess, so it works on copies, and its process has already checked the types. Raise OpError
+    if what it returns does not fit the model.
     """
     strategy, sent_weights, mean, round_number = (
         inputs["strategy"],
@@ -81,7 +87,10 @@ def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
 
 
 def initial_with_sidecar(strategy: Strategy, weights: Arrays, has_cluster_rounds: bool) -> Arrays:
-    """The first weights, with what travels beside them in round 1. repeated: the nodes train several times in a round, which rules out extras."""
+    """Return the first weights together with the sidecar of round 1.
+
+    `has_cluster_rounds` says that the nodes train several times in a round, which rules out extras.
+    """
     sidecar = build_sidecar(strategy, weights, Arrays(), 1)
     if has_cluster_rounds and extras_of(sidecar):
         raise OpError(
@@ -93,7 +102,7 @@ def initial_with_sidecar(strategy: Strategy, weights: Arrays, has_cluster_rounds
 def build_sidecar(
     strategy: Strategy, weights: Arrays, state: Arrays, round_number: int, always_send_config: bool = False
 ) -> Arrays:
-    """The tensors that travel beside these weights in round `round_number`. configures: with a config, even if it is empty."""
+    """Return the sidecar of these weights for a round. With `always_send_config`, even an empty config is included."""
     extras = strategy.extras(weights, state)
     if non_finite_name := next((name for name, array in extras.items() if not is_finite(array)), None):
         raise OpError(f"the strategy's extras returned NaN or infinity in {non_finite_name[:80]!r}")
@@ -114,12 +123,12 @@ def build_sidecar(
 
 
 def model_of(value: Mapping[str, Array]) -> Arrays:
-    """The model alone."""
+    """Return the model's own tensors, without the sidecar."""
     return Arrays({name: array for name, array in value.items() if not name.startswith(SIDECAR_PREFIX)})
 
 
 def extras_of(value: Mapping[str, Array]) -> Arrays:
-    """The extras, by the names that the strategy gave them."""
+    """Return the extras in a sidecar, under the names that the strategy gave them."""
     return Arrays(
         {
             name.partition("/")[2]: array
@@ -130,7 +139,10 @@ def extras_of(value: Mapping[str, Array]) -> Arrays:
 
 
 def build_returned_sidecar(sent_sidecar: Arrays, extras: Mapping[str, Array]) -> Arrays:
-    """What travels back beside a trained model: the config as it came, and the Learner's `round.extras`. OpError unless they fit."""
+    """Return the sidecar of a trained model: the config as it came, and the Learner's `round.extras`.
+
+    Raise OpError unless the extras match those that were sent.
+    """
     try:
         require_matching_tensors(extras, extras_of(sent_sidecar))
     except OpError as error:
@@ -149,7 +161,7 @@ def _to_sidecar_names(extras: Mapping[str, Array]) -> Arrays:
 
 
 def config_of(value: Mapping[str, Array]) -> dict[str, Any]:
-    """OpError if another node has damaged it."""
+    """Return the config in a sidecar, or {} if there is none. Raise OpError if another node has damaged it."""
     try:
         return dict(json.loads(value[CONFIG_TENSOR_NAME].tobytes())) if CONFIG_TENSOR_NAME in value else {}
     except (TypeError, ValueError):

@@ -14,12 +14,13 @@ from fog_learning.strategies.base import Arrays, Strategy, Updates
 class PrivateMean(Strategy):
     """Clips each update to the L2 norm `clip`, weighs all alike, adds Gaussian noise, and divides by a fixed number.
 
-    A server optimiser or the job's own strategy then gets this mean alone. Buffers stay as they are.
+    A server optimiser or the job's custom strategy then sees only this mean. Buffers stay as they are.
 
     Args:
         sigma: The noise multiplier.
-        expected: The number of updates of a full round. The actual number would tell whether a node took part.
-        normal: Draws so many secret standard normal values.
+        expected_updates: The number of updates in a full round. The actual number would reveal whether a node took
+            part.
+        draw_normal: Returns the given number of secret standard normal values.
     """
 
     needs_each_update = True

@@ -1,9 +1,12 @@
-"""FedAvg, and the ops behind `updates.mean()`: weighted means of models, exactly the same whatever the order in which they come.
+"""FedAvg, and the ops behind `updates.mean()`. Their weighted means do not depend on the order of the updates.
 
-A sum holds Σ n·w in float64, and Σ n under `#n`. The ops that make a float32 update (train, mean) put its weights on a grid of 2^-32
-(`round_to_grid`), so that n·w is a whole multiple of the grid. Such numbers add without rounding while they fit into 53 bits: the result is
-the same for every order of arrival as long as |Σ n·w| < 2^21. Larger sums, updates off the grid and float64 models get float64's
-ordinary rounding. A weight moves by at most 2^-33 ≈ 1.2e-10 on its way to the grid. Memory does not grow with the number of updates.
+A running sum holds Σ n·w in float64, where w are an update's weights and n its examples, and holds Σ n under the key
+`#n`. So memory does not grow with the number of updates.
+
+The ops that make a float32 update (train and mean) round its weights to "the grid", the multiples of 2^-32
+(`round_to_grid`). This moves a weight by at most 2^-33 ≈ 1.2e-10. Each n·w then lies on the grid too, and such numbers
+add without rounding while they fit into 53 bits. The result is therefore the same for every order of arrival as long as
+|Σ n·w| < 2^21. Larger sums, updates off the grid and float64 models get ordinary float64 rounding.
 """
 
 from __future__ import annotations
@@ -34,7 +37,10 @@ from fog_learning.strategies.update_checks import is_finite, require_matching_te
 
 
 def axpy(a: float, x: Array, y: Array) -> None:
-    """x, y: flat, of one length; x may be overwritten. The result is the same with every build if the products are exact."""
+    """Compute y += a · x in place, for flat arrays of one length. `x` may be overwritten.
+
+    If the products are exact, the result is the same with every build of numpy.
+    """
     if (
         len(x) == len(y) >= 4096
         and x.dtype == y.dtype == np.float64
@@ -49,7 +55,7 @@ def axpy(a: float, x: Array, y: Array) -> None:
 
 @cache
 def _daxpy() -> Callable[..., None] | None:
-    """None without this library, and if it would start threads, which in a worker it does not."""
+    """Return daxpy from numpy's OpenBLAS, or None if it is missing or would use threads (in a worker it does not)."""
     try:
         library = ctypes.CDLL(import_module("numpy._core._multiarray_umath").__file__)
         daxpy, threads = library.scipy_cblas_daxpy64_, library.scipy_openblas_get_num_threads64_()
@@ -62,11 +68,14 @@ def _daxpy() -> Callable[..., None] | None:
 
 EXAMPLE_COUNT_KEY: Final = "#n"
 COUNT_GRID: Final = 2.0**20
-"""Steps per 1, for n: that of a late update is a fraction, and on this grid Σ n is exact in every order."""
+"""The grid steps per unit for example counts. A late update's n is a fraction, and on this grid Σ n is always exact."""
 WEIGHT_GRID: Final = 2.0**32
-"""Steps per 1, for weights."""
+"""The grid steps per unit for weights."""
 BLOCK_VALUES: Final = 131_072
-"""Values at a time: a block in float64 stays in the cache between its passes. Measured with 16 Ki to 256 Ki values."""
+"""The number of values processed at a time, so that a float64 block stays in the cache between its passes.
+
+It was chosen by measuring sizes from 16 Ki to 256 Ki.
+"""
 
 
 class FedAvg(Strategy):
@@ -77,9 +86,11 @@ class FedAvg(Strategy):
 
 
 def accumulate(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """sum += n·add, in place. sum None: a new one. add may be a sum itself (of a part of the tree); then n is not used.
+    """Add n times the update `add` to `sum` in place, or to a new sum if there is none.
 
-    like: the weights from which another node made `update`, which must fit them (`vet`). OpError if it does not: the sum is unchanged then.
+    `add` may itself be a sum from a part of the tree, and then `n` is not used. If `like` is given, it is the model
+    from which another node made the update. An update that does not match it raises OpError and leaves the sum
+    unchanged.
     """
     total, update = inputs.get("sum"), inputs["add"]
     if inputs.get("like") is not None:
@@ -102,13 +113,19 @@ def accumulate(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
 
 
 def accumulate_all(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """As `accumulate`, in place, for add0, add1 … with n0, n1 …; updates: their number. The sum is unchanged if one of them does not fit."""
+    """Do what `accumulate` does for a batch add0, add1 … with n0, n1 …, whose size is the param `updates`.
+
+    The sum is unchanged if any of them is refused.
+    """
     batch = accumulate_each(partial(accumulate, backend, task), None, inputs, params)
     return accumulate(backend, task, {"sum": inputs.get("sum"), "add": batch}, {})
 
 
 def add_multiple(total: Array, tensor: Array, n: float, is_first: bool = False) -> None:
-    """total += n · tensor; first: total = n · tensor. total: contiguous float64. A fractional n leaves the grid: its products are put back on it."""
+    """Compute total += n · tensor, or total = n · tensor if `is_first`. `total` must be contiguous float64.
+
+    A fractional n would leave the grid, so its products are rounded back to it.
+    """
     totals, flat = total.reshape(-1), tensor.reshape(-1)
     is_exact = tensor.dtype == np.float32 and n == int(n) < 2**29  # 24 bits times 29 fit into float64
     for start in range(0, len(flat), BLOCK_VALUES):
@@ -129,7 +146,7 @@ def add_multiple(total: Array, tensor: Array, n: float, is_first: bool = False) 
 
 
 def round_to_grid(weights: Arrays) -> Arrays:
-    """Its float32 tensors rounded to the grid, in place (the caller's own memory). A value too large for the grid stays as it is."""
+    """Round the float32 tensors to the grid in place, so the caller must own them. Too large a value stays as it is."""
     for tensor in weights.values():
         for part in split_into_blocks(tensor) if tensor.dtype == np.float32 else ():
             if isfinite(np.vdot(part, part)):  # so no value is above 2^64
@@ -141,22 +158,23 @@ def round_to_grid(weights: Arrays) -> Arrays:
 
 
 def _round_grid_steps(steps: Array) -> Array:
-    """Numbers of grid steps become the nearest values of the grid, in place."""
+    """Convert values that are counted in grid steps to the nearest grid values, in place."""
     return np.multiply(np.rint(steps, out=steps), 1.0 / WEIGHT_GRID, out=steps)
 
 
 @lru_cache(maxsize=2)
 def _scratch_block(thread: int) -> Array:
-    """One block for a thread of ops."""
+    """Return the scratch block of a thread that runs ops."""
     return _allocate_aligned(BLOCK_VALUES)
 
 
 _reusable_sum_memory: deque[memoryview] = deque(maxlen=1)
-"""The memory of the last large sum that nothing uses any more: writing into new pages takes longer than adding does."""
+"""The memory of the last large sum that is no longer used. Writing into fresh pages takes longer than the adding does.
+"""
 
 
 def _empty_sum(template: dict[str, Array]) -> Arrays:
-    """Arrays of these shapes in float64, with any values."""
+    """Return uninitialised float64 arrays with the template's names and shapes."""
     *starts, size = running_sums((-(-tensor.size // 8) * 8 for tensor in template.values()), initial=0)
     if not is_large(4 * size):
         return Arrays({name: _allocate_aligned(tensor.size).reshape(tensor.shape) for name, tensor in template.items()})
@@ -174,7 +192,7 @@ def _empty_sum(template: dict[str, Array]) -> Arrays:
 
 
 def _allocate_aligned(size: int) -> Array:
-    """Memory for so many float64; a large one begins at a cache line, so that no vector lies across two."""
+    """Allocate `size` float64 values. A large array starts at a cache line, so that no SIMD vector spans two."""
     if size < BLOCK_VALUES:
         return np.empty(size)
     memory = np.empty(size + 8)
@@ -187,10 +205,11 @@ def split_into_blocks(tensor: Array) -> list[Array]:
 
 
 def mean(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights: Σ n·w / Σ n in the dtype of the model; blocks that the sum lacks come from `base`, if given. bytes: their size.
+    """Output `weights` = Σ n·w / Σ n in the model's dtype, and their size as the metric `bytes`.
 
-    off_grid: do not round the mean to the grid, so that the mean of a single update is that update.
-    OpError if there is no update or the mean of a trained tensor is not finite.
+    Tensors that the sum lacks are taken from `base`, if it is given. With the param `off_grid`, the mean is not rounded
+    to the grid, so that the mean of a single update is that update. Raise OpError if there is no update or the mean of
+    a trained tensor is not finite.
     """
     total = inputs.get("sum")
     if total is None or not float(total[EXAMPLE_COUNT_KEY]):
@@ -210,7 +229,10 @@ def mean(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argum
 
 
 def _divide(total: Array, divisor: float, result: Array, use_grid: bool) -> bool:
-    """result = total / by, rounded to its dtype and, as float32 with `use_grid`, to the grid. Returns whether all of it is finite."""
+    """Write total / divisor into `result`, and return whether all of it is finite.
+
+    The quotient is rounded to the result's dtype, and to the grid as well if that is float32 and `use_grid` is set.
+    """
     dtype, finite = result.dtype, True
     for sums, part in zip(split_into_blocks(total), split_into_blocks(result), strict=True):
         if (
@@ -227,7 +249,7 @@ def _divide(total: Array, divisor: float, result: Array, use_grid: bool) -> bool
 
 
 def require_same_shapes(left: dict[str, Array], right: dict[str, Array]) -> None:
-    """OpError unless both hold the same names and shapes."""
+    """Raise OpError unless both models have the same tensor names and shapes."""
     missing = [name for name in left if name not in right and name != EXAMPLE_COUNT_KEY] or [
         name for name in right if name not in left and name != EXAMPLE_COUNT_KEY
     ]

@@ -1,7 +1,9 @@
-"""Flower's built-in strategies, with Flower's parameters and arithmetic (docs/how-to/flower.md). Imports only numpy and the standard library.
+"""Flower's built-in strategies, with Flower's parameters and arithmetic (docs/how-to/flower.md).
 
-They differ in details from those of `server_optimizers.py` and `robust.py`: the second moment starts at zero, FedAdam corrects its bias, Multi-Krum
-weighs by examples, and running statistics are treated like weights. Stored jobs name these classes, so their names must stay.
+They differ in details from those of `server_optimizers.py` and `robust.py`: the second moment starts at zero, FedAdam
+corrects its bias, Multi-Krum weighs by examples, and running statistics are treated like weights.
+
+Stored jobs name these classes, so their names must stay. This module imports only numpy and the standard library.
 """
 
 from __future__ import annotations
@@ -18,9 +20,12 @@ from fog_learning.strategies.base import Arrays, Strategy, Update, Updates
 
 Array = np.ndarray[Any, Any]
 GRID_STEP: Final = 2.0**-32
-"""Updates and their mean are rounded to this step (`fedavg.GRID`). An adaptive optimiser would turn that rounding into a real step."""
+"""Updates and their mean are rounded to multiples of this (`fedavg.WEIGHT_GRID`).
+
+Differences up to this size are ignored, because an adaptive optimiser would turn that rounding into a real step.
+"""
 BLOCK_VALUES: Final = 1 << 18
-"""A robust rule holds so many values of all updates together in float64."""
+"""The number of values, over all updates together, that a robust rule holds in float64 at a time."""
 
 
 @dataclass
@@ -167,7 +172,7 @@ class Bulyan(Strategy):
 
 
 class IterativeBulyan(Bulyan):
-    """The Bulyan of `flwr.server.strategy`, which ranks the remaining updates anew after each choice."""
+    """The Bulyan of `flwr.server.strategy`, which ranks the remaining updates again after each choice."""
 
     def _select(self, distances: Array, count: int) -> list[int]:
         remaining, selected = list(range(len(distances))), list[int]()
@@ -201,7 +206,7 @@ def _squared_distances(weights: Arrays, update_list: Sequence[Update]) -> Array:
 
 
 def _combine_by_coordinate(update_list: Sequence[Update], combine: Callable[[Array], Array]) -> Arrays:
-    """combine: makes one row of a block (updates, coordinates)."""
+    """Build a model block by block. `combine` reduces an array of shape (updates, coordinates) to one row."""
     new_weights = {}
     for name, template in update_list[0].weights.items():
         flat = np.empty(template.size, template.dtype)

@@ -1,9 +1,12 @@
-"""One model of a round's updates by rules that withstand hostile ones. Sources: median and trimmed mean: Yin et al. 2018, "Byzantine-robust distributed
-learning"; Krum and Multi-Krum: Blanchard et al. 2017, "Machine learning with adversaries"; clipping: Sun et al. 2019, "Can you really backdoor
-federated learning?".
+"""Aggregation rules that withstand hostile (Byzantine) updates.
 
-Updates stay where they are; a block of coordinates of all of them is in memory at a time, SPAN values together. Tensors that no gradient
-changes (running means and variances, counters) take the median under every rule: distances say nothing of them.
+- The median and the trimmed mean follow Yin et al. 2018, "Byzantine-robust distributed learning".
+- Krum and Multi-Krum follow Blanchard et al. 2017, "Machine learning with adversaries".
+- Clipping follows Sun et al. 2019, "Can you really backdoor federated learning?".
+
+The updates are not copied in full. The rules work on one block of coordinates from all updates at a time. Tensors that
+no gradient changes (running means and variances, counters) take the median under every rule, because the distances
+between updates say nothing about them.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from fog_learning.strategies.fedavg import FedAvg, round_to_grid
 from fog_learning.strategies.update_checks import require_matching_tensors
 
 BLOCK_VALUES: Final = 1 << 18
-"""Values of a block of all updates together; fastest of 2^14 to 2^22."""
+"""The number of values in a block, over all updates together. It was the fastest size from 2^14 to 2^22."""
 
 
 class Median(Strategy):
@@ -83,7 +86,7 @@ class ClippedMean(Strategy):
     """The mean of the updates, weighted by their examples, each clipped to the L2 norm `clip`."""
 
     clip: float = 0.0
-    """0 means the median of the round's norms."""
+    """The largest norm of an update. 0 means the median of the round's norms."""
     needs_each_update = True
 
     def aggregate(self, weights: base.Arrays, updates: Updates, state: base.Arrays) -> base.Arrays:
@@ -91,7 +94,10 @@ class ClippedMean(Strategy):
 
 
 def krum_shares(weights: base.Arrays, updates: Updates, f: int, selection_count: int) -> Array:
-    """Return equal shares for the `selection_count` updates with the smallest sum of squared distances to their n - f - 2 nearest, and 0 for the others."""
+    """Return equal shares for the `selection_count` updates with the lowest Krum score, and 0 for the others.
+
+    An update's score is the sum of the squared distances to its n - f - 2 nearest neighbours.
+    """
     gram_matrix, shares = np.zeros((len(updates), len(updates))), np.zeros(len(updates))
     for deltas in _delta_blocks(weights, updates):
         gram_matrix += deltas @ deltas.T
@@ -116,10 +122,15 @@ def clipped_shares(weights: base.Arrays, updates: Updates, clip: float) -> Array
 
 
 def combine(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights: one model of add0, add1 … (`updates` of them, with n0, n1 … examples), trained from `reference_weights`; those that do not fit it are left out.
+    """Merge the updates add0, add1 … into one model by the job's aggregation rule.
 
-    rule, byzantine, clip: as in the job's section `aggregation`, 0 for None; without: as in `vet`. An input `rule`, a Strategy, replaces them.
-    Gives bytes, and median = 1 if too few updates came for the rule. OpError without an update that fits.
+    The param `updates` is their number, and n0, n1 … are their examples. They were trained from the model `like`, and
+    those that do not match it are left out. `without` lists the blocks of the model that they lack. The params `rule`,
+    `byzantine` and `clip` are those of the job's `aggregation`, with 0 for None. A Strategy in the input `rule`
+    replaces them.
+
+    The metric `median` is 1 if too few updates came for the rule, so that their median was taken. Raise OpError if no
+    update matches.
     """
     reference_weights = inputs["like"].only(parse_block_names(params.get("without")), inside=False)
     if not (valid_updates := matching_updates(inputs, params, reference_weights)):
@@ -145,7 +156,10 @@ def combine(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Ar
 
 
 def matching_updates(inputs: dict[str, Any], params: Arguments, reference_weights: Arrays) -> list[Update]:
-    """Those of an op's updates add0, add1 … that fit `reference_weights`. A coded update that could not be decoded is absent."""
+    """Return those of the op's inputs add0, add1 … that match `reference_weights`.
+
+    A compressed update that could not be decoded is missing from the inputs.
+    """
     updates = []
     for i in range(int(params.get("updates", 0))):
         with suppress(OpError):
@@ -157,7 +171,10 @@ def matching_updates(inputs: dict[str, Any], params: Arguments, reference_weight
 def _merge_updates(
     reference_weights: base.Arrays, updates: Updates, shares: Array | None = None, trim: int | None = None
 ) -> base.Arrays:
-    """like + Σ share · (update - like); without shares, the mean without `trim` values at each end; without either, the median."""
+    """Return reference + Σ share · (update - reference).
+
+    Without `shares`, return the mean after dropping `trim` values at each end. Without either, return the median.
+    """
     median_trim, weights = (len(updates) - 1) // 2, {}
     for name, tensor in reference_weights.items():
         flat, is_trained = np.empty(tensor.size, dtype=tensor.dtype), name not in updates.buffers
@@ -173,13 +190,16 @@ def _merge_updates(
 
 
 def trimmed_mean(block: Array, f: int) -> Array:
-    """Mean of each column (updates, coordinates) without its f smallest and f largest values. With (updates - 1) // 2 it is the median."""
+    """Return the mean of each column of an (updates, coordinates) block without its f smallest and f largest values.
+
+    With f = (updates - 1) // 2 this is the median.
+    """
     ordered = np.sort(block, axis=0)
     return ordered[f : len(ordered) - f].mean(axis=0, dtype=np.float64)
 
 
 def coordinate_blocks(rows: Sequence[Array]) -> Iterator[tuple[int, Array]]:
-    """(first coordinate, values (updates, coordinates)) of one tensor of all updates, block by block."""
+    """Yield one tensor of all updates in blocks, each as its offset and an array of shape (updates, coordinates)."""
     flat, step = [row.reshape(-1) for row in rows], max(256, BLOCK_VALUES // len(rows))
     for offset in range(0, len(flat[0]), step):
         block = np.stack([row[offset : offset + step] for row in flat])
@@ -188,7 +208,7 @@ def coordinate_blocks(rows: Sequence[Array]) -> Iterator[tuple[int, Array]]:
 
 
 def _delta_blocks(reference_weights: base.Arrays, updates: Updates) -> Iterator[Array]:
-    """update - like as (updates, coordinates), for the trained tensors, in float64, block by block."""
+    """Yield update - reference for the trained tensors, in float64 blocks of shape (updates, coordinates)."""
     for name, tensor in reference_weights.items():
         for offset, block in (
             coordinate_blocks([update.weights[name] for update in updates]) if name not in updates.buffers else ()

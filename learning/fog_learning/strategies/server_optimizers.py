@@ -1,4 +1,6 @@
-"""Server optimisers (FedOpt, Reddi et al. 2021), which take Δ = mean - weights as a step. The key `server_optimizer` selects them."""
+"""Server optimisers (FedOpt, Reddi et al. 2021), which take Δ = mean - weights as a step. The key `server_optimizer`
+selects them.
+"""
 
 from __future__ import annotations
 
@@ -85,9 +87,11 @@ OPTIMIZERS: Final[dict[str, type[FedAvgM | FedAdam]]] = {"momentum": FedAvgM, "a
 
 
 def server_opt(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights: after a step of the optimiser `optimizer_class` towards `mean`. m, v: its moments by tensor, in place; absent before the first round.
+    """Move `weights` towards `mean` by one step of the optimiser that the param `kind` names.
 
-    Where rounds leave blocks out, only those in `mean` take a step, and `own` has the old values that `weights` lacks.
+    `m` and `v` hold its moments for each tensor. They are updated in place, and are absent before the first round. If a
+    round leaves out blocks of the model, only those in `mean` take a step, and the input `own` supplies the old values
+    that `weights` lacks.
     """
     old_weights = {**inputs.get("own", {}), **inputs["weights"]}
     weights = Arrays({name: tensor for name, tensor in old_weights.items() if name in inputs["mean"]})
@@ -116,7 +120,7 @@ def _get_or_init_moment(state: base.Arrays, key: str, template: Array, initial_v
 
 
 def _add_scaled(total: Array, factor: float, tensor: Array) -> Array:
-    """total += factor · tensor, in place; a product of float32 is not rounded before it is added. total: contiguous."""
+    """Add factor · tensor to the contiguous `total` in place, without rounding a float32 product first."""
     for sums, part in zip(split_into_blocks(total), split_into_blocks(tensor), strict=True):
         np.add(sums, to_float64(part) * float(total.dtype.type(factor)), out=sums)
     return total

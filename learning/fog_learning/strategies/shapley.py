@@ -1,4 +1,8 @@
-"""The value of each update of a round: federated Shapley values (Wang et al. 2020, A Principled Approach to Data Valuation for Federated Learning)."""
+"""Measures how much each update of a round contributed, by federated Shapley values or by leaving one out.
+
+The source is Wang et al. 2020, "A Principled Approach to Data Valuation for Federated Learning". Each update is a
+player in a cooperative game.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ from fog_learning.job.sections import JobFile
 from fog_learning.strategies.robust import combine, matching_updates
 
 Utility = Callable[[frozenset[int]], float]
-"""A set of players -> what they achieve together."""
+"""Maps a set of players to what they achieve together."""
 
 
 def leave_one_out(utility: Utility, player_count: int) -> list[float]:
@@ -45,10 +49,10 @@ def exact_shapley(utility: Utility, player_count: int) -> list[float]:
 
 
 def sampled_shapley(utility: Utility, player_count: int, permutations: int, rng: Random) -> list[float]:
-    """Estimate the values of at least two players, so that they add up to the whole gain.
+    """Estimate the values of at least two players, so that they add up to the total gain.
 
-    One update alone brings most of a round's gain, so the first place is counted exactly and only the others are sampled. The orders are rotations
-    of a random one, which gives each player the places evenly.
+    One update alone brings most of a round's gain, so the first position in an order is counted exactly and only the
+    others are sampled. The orders are rotations of a random one, which spreads each player evenly over the positions.
     """
     marginal_gains: list[list[float]] = [[] for _ in range(player_count)]
     order, rotations, empty_utility = list(range(player_count)), min(player_count, permutations), utility(frozenset())
@@ -76,9 +80,11 @@ class _EvaluatingBackend(OpRunner, Protocol):
 
 
 def value_updates(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Inputs and numbers as of `combine`, and `round`. Gives value0, value1 … of the updates that fit; none if an evaluation is not finite.
+    """Report the value of each matching update as the metrics value0, value1 ….
 
-    A set of updates is worth the metric of the model that the job's rule makes of them; the empty set that of `reference_weights`.
+    The op takes the inputs and params of `combine`, and `round`. A set of updates is worth the score of the model that
+    the job's rule makes of them, and the empty set is worth the score of the model `like`. If any value is not finite,
+    none is reported.
     """
     evaluator = cast(_EvaluatingBackend, backend)
     job, reference_weights = evaluator.job, inputs["like"]

@@ -1,4 +1,4 @@
-"""The check of tensors that another node sent, beside the weights that it was given: names, shapes, dtypes, finite values."""
+"""Checks tensors from another node against the weights that it was sent: names, shapes, dtypes and finite values."""
 
 from __future__ import annotations
 
@@ -17,13 +17,16 @@ from fog_learning.core.op import Arguments
 
 
 def vet(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """OpError unless `received` fits `template`, less the blocks `without` (names with commas)."""
+    """Raise OpError unless the update `add` matches the model `like`, less the blocks listed in `without`."""
     require_matching_tensors(inputs["add"], inputs["like"], params)
     return {}, {}
 
 
 def require_matching_tensors(received: Mapping[str, Array], template: Arrays, params: Arguments = {}) -> None:  # noqa: B006 - never changed
-    """OpError unless both have the same names, shapes and dtypes and `received` is finite wherever `template` is. numbers: `without` as in `vet`."""
+    """Raise OpError unless both have the same names, shapes and dtypes, and `received` is finite where `template` is.
+
+    `params["without"]` may list, with commas, blocks of the template to leave out.
+    """
     template = template.only(parse_block_names(params.get("without")), inside=False)
     if differing_names := sorted(received.keys() ^ template.keys()):
         raise OpError(
@@ -36,7 +39,7 @@ def require_matching_tensors(received: Mapping[str, Array], template: Arrays, pa
         if not is_finite(tensor) and not (np.isfinite(tensor) | (tensor == expected)).all():
             raise OpError(
                 f"{name!r} holds NaN or infinity"
-            )  # a mask that is never trained may hold infinity: the same as ours
+            )  # an untrained mask may hold infinity, but only where the template does
 
 
 def _describe_tensor(tensor: Array) -> str:
@@ -46,8 +49,9 @@ def _describe_tensor(tensor: Array) -> str:
 def is_finite(tensor: Array) -> bool:
     """Whether an array holds neither NaN nor infinity.
 
-    A sum of products is finite only if every factor is. With a value of one half times one of the other, each is read once, without
-    memory for a result; `isfinite` is asked only if the sum is too large.
+    A sum of products is finite only if every factor is. So the dot product of the array's two halves checks each value
+    in one read, without allocating a result. `np.isfinite` is needed only if that sum is not finite, or the dtype is
+    not float32.
     """
     flat, half = tensor.reshape(-1), (tensor.size + 1) // 2
     if flat.nbytes > CHUNK_BYTES:

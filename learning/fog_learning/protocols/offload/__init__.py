@@ -1,4 +1,5 @@
-"""Training rows that leave their node with its consent: moved to cheaper nodes (`movement/`) or shared (`sharing/`).
+"""Protocols by which training rows leave their node, with its consent.
 
-Read `movement/row_queue.py` or `sharing/keeper.py` first.
+Rows are either moved to nodes that process them more cheaply (`movement/`) or shared with all nodes (`sharing/`). Read
+`movement/row_queue.py` or `sharing/keeper.py` first.
 """

@@ -1,4 +1,8 @@
-"""The prices of processing and sending a row, and the numbers of a round's record that report them: `cost/PART`, `plan/PART`, `rows/I.J`. Pure."""
+"""The prices of processing and sending a training row, and the metrics that report them in a round's record.
+
+The metrics are `cost/COMPONENT`, `plan/COMPONENT` and `rows/I.J`. A "flow" is the rows that one trainer sends to
+another. Trainers are identified by their slot number.
+"""
 
 from __future__ import annotations
 
@@ -12,17 +16,17 @@ from fog_learning.job.objectives import Prices
 
 COST_COMPONENTS: Final = ("processing", "sending", "discarding")
 MEASURED_COST_PREFIX: Final = "cost/"
-"""Measured cost of a part, of all rows of the round."""
+"""The prefix of the measured cost of a component, over all rows of the round."""
 PLANNED_COST_PREFIX: Final = "plan/"
-"""The same as planned, of all rows that arrived."""
+"""The prefix of the planned cost of a component, over all rows that arrived."""
 FLOW_PREFIX: Final = "rows/"
-"""A trainer says `rows/J` of the rows that it sends to slot J; the record of the round has `rows/I.J`, I being the sender's slot."""
+"""A trainer reports the rows that it sends to slot J as `rows/J`. The round's record has `rows/I.J` for sender I."""
 MAX_REPORTED_FLOWS: Final = 64
-"""Flows that a round tells, the largest."""
+"""A round reports at most this many flows, and keeps the largest."""
 
 
 def flow_metrics_of(slot: int, metrics: Metrics) -> Metrics:
-    """The flows of a trainer's rows as the round's record names them. A trainer speaks for its own slot only."""
+    """Rename a trainer's flow metrics for the round's record. A trainer can report only for its own slot."""
     sent = {name.removeprefix(FLOW_PREFIX): rows for name, rows in metrics.items() if name.startswith(FLOW_PREFIX)}
     return {
         f"{FLOW_PREFIX}{slot}.{receiver}": rows for receiver, rows in sent.items() if receiver.isdecimal() and rows > 0
@@ -34,7 +38,7 @@ def largest_flows(flows: Iterable[tuple[str, float]]) -> Metrics:
 
 
 def flows_by_pair(metrics: Mapping[str, float]) -> dict[tuple[int, int], float]:
-    """(sender's slot, receiver's) -> rows, from the numbers of a round."""
+    """Return the number of rows for each (sender's slot, receiver's slot) in a round's metrics."""
     found = {}
     for name, rows in metrics.items():
         sender, separator, receiver = name.removeprefix(FLOW_PREFIX).partition(".")
@@ -44,12 +48,12 @@ def flows_by_pair(metrics: Mapping[str, float]) -> dict[tuple[int, int], float]:
 
 
 def processing_price(seconds: float, node: NodeLink, prices: Prices) -> float:
-    """seconds: for which the node is busy. The power of its core is the usual one of placement if it is unknown."""
+    """Return the price of keeping the node busy for `seconds`. A core of unknown power counts as DEFAULT_CORE_W."""
     return (prices.latency + prices.energy * (DEFAULT_CORE_W if node.core_w is None else node.core_w)) * seconds
 
 
 def sending_price(size_bytes: float, sender: NodeLink, receiver: NodeLink, prices: Prices) -> float:
-    """size: bytes, over the links of both nodes to their broker. Unknown links are the usual ones of placement."""
+    """Return the price of sending the bytes over both nodes' links to the broker. Unknown links get the defaults."""
     rate = min(link.bandwidth_bytes_s or DEFAULT_BYTES_S for link in (sender, receiver))
     joules = sum(DEFAULT_BYTE_J if link.byte_j is None else link.byte_j for link in (sender, receiver))
     return prices.latency * size_bytes / rate + prices.energy * size_bytes * joules + prices.bytes * size_bytes / 1e6

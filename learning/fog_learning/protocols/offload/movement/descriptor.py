@@ -1,4 +1,4 @@
-"""The key `method.movement`, and the parts of the descriptor of every method whose rows may move."""
+"""The job key `method.movement`, and the messages, ops and checks that a method declares if its rows may move."""
 
 from __future__ import annotations
 
@@ -21,19 +21,23 @@ PlanningMethod = Literal["none", "theorem3", "optimal"]
 
 
 class Movement(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The key `method.movement`; a way alone leaves the others at their defaults."""
+    """The key `method.movement`. Giving only the value of `way` leaves the other keys at their defaults."""
 
     way: PlanningMethod = "optimal"
-    """How the plan is made. With `none`, each node processes the examples that arrive there. `theorem3` gives each example its cheapest option,
-    ignoring the capacities of nodes and links. `optimal` finds the cheapest plan within those capacities."""
+    """How the plan is made. With `none`, each node processes the examples that arrive there. `theorem3` gives each
+    example its cheapest option, ignoring the capacities of nodes and links. `optimal` finds the cheapest plan within
+    those capacities.
+    """
     error_cost: Literal["linear", "sqrt"] = "linear"
-    """How lost accuracy is priced. With `linear`, each discarded example costs `discard`. With `sqrt`, a node that processes G examples in an
-    interval costs `discard / sqrt(G + 1)`."""
+    """How lost accuracy is priced. With `linear`, each discarded example costs `discard`. With `sqrt`, a node that
+    processes G examples in an interval costs `discard / sqrt(G + 1)`.
+    """
     discard: Positive = 2.0
     """The cost of discarding an example, as a multiple of the mean cost of processing one."""
     load: Annotated[float, Meta(ge=1)] = 1.5
-    """The largest number of examples that a node processes in an interval, as a multiple of its share if all examples were divided in proportion to
-    speed."""
+    """The largest number of examples that a node processes in an interval, as a multiple of its share if all examples
+    were divided in proportion to speed.
+    """
     prices: Prices = Prices()
     """The prices of a second, a joule and a megabyte. With the defaults, all costs are in seconds."""
     window: Count = 1
@@ -45,7 +49,7 @@ class Movement(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def planner_count(self) -> int:
-        """Number of tasks that plan."""
+        """The number of planner tasks that the job needs."""
         return int(self.way != "none")
 
     def ineffective_keys(self) -> Iterator[IneffectiveKeys]:
@@ -72,12 +76,12 @@ class Movement(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return FlowPlanner(self.way, self.error_cost, self.discard, self.load, self.prices, intervals)
 
     def build_row_queue(self, slot: int, intervals: int, rounds: int) -> RowQueue:
-        """Of a trainer. intervals: of a round."""
+        """Return a trainer's row queue. `intervals` is the number of intervals in a round."""
         return RowQueue(slot, intervals, rounds, self.prices, self.window)
 
 
 def check_movement(job: JobFile, plan: Movement) -> None:
-    """ConfigError for a job whose rows cannot move."""
+    """Raise ConfigError if the job's settings do not allow its rows to move."""
     if job.stragglers.late == "accept":
         raise ConfigError(
             "stragglers.late: moved examples count in the round in which they are processed; expected drop, got accept"
@@ -97,7 +101,7 @@ def check_movement(job: JobFile, plan: Movement) -> None:
 
 
 def example_limit(job: JobFile) -> Literal["all", "any"]:
-    """Most examples of an update, as of Strikes."""
+    """Return how many examples an update may claim, as `StrikeCounter.example_limit` defines it."""
     return "any" if job.data.arrive is not None and job.data.arrive.rate == "live" else "all"
 
 

@@ -1,4 +1,7 @@
-"""The dual prices of capacity, which bound how much cheaper than a plan any other can be."""
+"""The dual prices of a movement problem, which bound how much cheaper than a given plan any other can be.
+
+`problem.py` defines the notation: T intervals, n nodes, L links, and the load G. A "point" is one training row.
+"""
 
 from __future__ import annotations
 
@@ -11,21 +14,24 @@ from fog_learning.protocols.offload.movement.network import FlowNetwork, breakpo
 from fog_learning.protocols.offload.movement.problem import Floats, Integers, MovementPlan, MovementProblem
 
 MAX_PATH_ARCS: Final = 1000
-"""Most arcs of a way in the residual network."""
+"""The maximum number of arcs on a path in the residual network."""
 
 
 @dataclass(frozen=True, eq=False)
 class CapacityPrices:
-    """By how much the least cost falls if one capacity grows by one point."""
+    """The shadow prices: how much the minimum cost falls if one capacity grows by one point."""
 
     compute: Floats
-    """[T+1, n]."""
+    """The price of each node's capacity, shape [T+1, n]."""
     transfer: Floats
-    """[T, L]; at least: it can be more if points then change places without any being processed elsewhere."""
+    """A lower bound on the price of each link's capacity, shape [T, L].
+
+    The true price can be higher if points then swap places without any node's load changing.
+    """
 
 
 def capacity_prices(problem: MovementProblem, plan: MovementPlan) -> CapacityPrices:
-    """Prices at an optimal plan; 0 where capacity is left."""
+    """Return the shadow prices at an optimal plan. They are 0 wherever capacity is left."""
     load = plan.processed - problem.carried_over()
     network = build_network(problem, breakpoints_around(problem.free_capacity(), load, 1))
     flows = network.flows_from_plan(problem, plan)
@@ -33,7 +39,8 @@ def capacity_prices(problem: MovementProblem, plan: MovementPlan) -> CapacityPri
     marginal_node_cost = residual_distances(network, flows, to_sink=True)[problem.arrivals.size : -1].reshape(
         load.shape
     )
-    # a point that leaves its source for one more place at a node: from the node's own source, or over a link with capacity left
+    # a point that leaves its source for one more place at a node: from the node's own source, or over a link with
+    # capacity left
     best_gain = np.full(load.shape, -np.inf)
     best_gain[:-1] = source_savings
     has_spare_capacity = plan.moved < problem.transfer_capacity
@@ -61,8 +68,12 @@ def capacity_prices(problem: MovementProblem, plan: MovementPlan) -> CapacityPri
 
 
 def residual_distances(network: FlowNetwork, flows: Integers, to_sink: bool = False) -> Floats:
-    """Per node: cost of the cheapest way there from the sink (or to it) on which one more point could go, or one that goes the other way be taken
-    back; inf without any. Both are dual prices if the flows are optimal."""
+    """Return the cost of the cheapest residual path from the sink to each node, or from each node to the sink.
+
+    A residual path adds one point to arcs with spare capacity, or takes one back from arcs in the opposite direction.
+    The distance is inf if there is no such path. If the flows are optimal, the distances in either direction are dual
+    prices.
+    """
     distance = np.full(len(network.supplies), np.inf)
     distance[-1] = 0
     return relax_distances(distance, network, flows, network.costs, to_sink)
@@ -71,7 +82,7 @@ def residual_distances(network: FlowNetwork, flows: Integers, to_sink: bool = Fa
 def relax_distances(
     distance: Floats, network: FlowNetwork, flows: Integers, costs: Floats, to_sink: bool = False
 ) -> Floats:
-    """The distances that are left when no residual arc gives a shorter one (Bellman-Ford)."""
+    """Shorten the distances in place until no residual arc improves one (Bellman-Ford), and return them."""
     has_capacity, has_flow = flows < network.capacities, flows > 0
     tails = np.concatenate([network.tails[has_capacity], network.heads[has_flow]])
     heads = np.concatenate([network.heads[has_capacity], network.tails[has_flow]])
@@ -94,8 +105,11 @@ def relax_distances(
 def lagrangian_relaxation(
     problem: MovementProblem, network: FlowNetwork, flows: Integers, max_loads: Integers
 ) -> tuple[Integers, float]:
-    """(G, bound) for error: sqrt. bound: no plan costs less; G: [T+1, n] loads, less what was carried over, that are best if each point in them is
-    paid for at the network's dual prices (Lagrangian relaxation: any prices give a bound). most: [T+1, n] of the loads."""
+    """Return the best loads at the network's dual prices, and a lower bound on the cost of any plan.
+
+    This is for the `sqrt` error cost. Each point in a load is paid for at the dual prices, and any prices give a valid
+    bound. The loads and their limits `max_loads` have shape [T+1, n] and exclude the points carried over.
+    """
     carried = problem.carried_over()
     prices = -residual_distances(network, flows)
     node_prices = prices[problem.arrivals.size : -1].reshape(max_loads.shape)

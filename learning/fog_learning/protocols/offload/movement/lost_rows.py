@@ -1,4 +1,8 @@
-"""The server's memory of the rows that lost trainers had from others, by which each is processed exactly once. A part of its state."""
+"""The server's record of which moved rows each trainer has used, so that every row is processed exactly once.
+
+When the server gives a trainer up as lost, the owners of the rows that were sent to it need to know which ones to take
+back. A "portion" (`RowPortion`) is a group of sent rows that are processed in one round.
+"""
 
 from __future__ import annotations
 
@@ -11,28 +15,32 @@ from msgspec.structs import replace
 from fog_learning.protocols.offload.movement.messages import LostTrainer, RowPortions
 
 HISTORY_ROUNDS: Final = 8
-"""Rounds for which the server remembers what an update had, and tells of a lost trainer."""
+"""The number of rounds for which the server remembers an update's portions, and announces those of a lost trainer."""
 
 
 class LostTrainers(Struct):
-    """An update counts only in the era in which it was made: a trainer that was given up begins a new one."""
+    """The part of the server's state that tracks lost trainers.
+
+    A trainer starts a new generation each time that it is given up, and an update counts only in the generation in
+    which it was made.
+    """
 
     lost_by_slot: dict[int, LostTrainer] = field(default_factory=dict, name="lost")
-    """slot -> what all trainers are told of it."""
+    """What all trainers are told about each slot whose trainer was lost."""
     used_portions: dict[int, dict[int, RowPortions]] = field(default_factory=dict, name="used")
-    """slot -> round -> portions in its update that counted, of the newest rounds."""
+    """The portions in the updates that counted in recent rounds, by slot and then by round."""
     lost_in_round: dict[int, int] = field(default_factory=dict, name="given_up")
-    """slot -> round in which its trainer was given up."""
+    """The round in which each slot's trainer was given up."""
 
     def mark_lost(self, slot: int, round_number: int, update_counts: bool = True) -> None:
-        """The slot's trainer is gone in this round. counts: its update of the round does, if it came."""
+        """Record that the slot's trainer is lost. `update_counts` says whether its update of this round still counts."""
         if not update_counts:
             self.used_portions.get(slot, {}).pop(round_number, None)
         portions = sorted(portion for each in self.used_portions.get(slot, {}).values() for portion in each)
         previous = self.lost_by_slot.get(slot)
         known_from = (
             min(self.used_portions[slot], default=round_number) if slot in self.used_portions else 0
-        )  # parcels may have waited long for the slot's turn
+        )  # transfers may have waited long for the slot's turn
         self.lost_by_slot[slot] = LostTrainer(
             previous.generation + 1 if previous else 1,
             max(0, min(known_from, round_number - HISTORY_ROUNDS + 1)),
@@ -41,7 +49,7 @@ class LostTrainers(Struct):
         self.lost_in_round[slot] = round_number
 
     def record_update(self, slot: int, round_number: int, portions: RowPortions) -> None:
-        """The slot's update counts in this round."""
+        """Record that the slot's update, which used these portions, counts in this round."""
         recent = {
             other: portions
             for other, portions in self.used_portions.get(slot, {}).items()
@@ -50,8 +58,11 @@ class LostTrainers(Struct):
         self.used_portions[slot] = {**recent, round_number: portions}
 
     def close_round(self, round_number: int, slots: Iterable[int]) -> None:
-        """Forget what the trainers of all these slots have been told: an update of a later round comes from one that knows. One that is away may come
-        back with parcels that lost trainers had."""
+        """Forget the portions of a long-lost trainer once the trainers of all other `slots` know about it.
+
+        An update from a later round proves that its sender knows. A trainer that is away may yet come back with
+        transfers that it had sent to the lost one.
+        """
         last_update_round = {slot: max(self.used_portions.get(slot, ()), default=0) for slot in slots}
         for slot in [
             slot for slot, lost_round in self.lost_in_round.items() if lost_round < round_number - HISTORY_ROUNDS
@@ -64,8 +75,11 @@ class LostTrainers(Struct):
             self.lost_by_slot[slot] = replace(self.lost_by_slot[slot], known_from_round=round_number, used_portions=())
 
     def accepts_update(self, slot: int, generation: int, round_number: int) -> bool:
-        """Whether the slot's update for this round may count. A later era than the one known here began by the word of a server that was lost: what
-        counts is what this one knows of the trainer's updates."""
+        """Whether the slot's update for this round may count.
+
+        A generation later than the one known here was started by a server that has since been lost. It is adopted, but
+        with this server's record of the trainer's updates.
+        """
         lost_record = self.lost_by_slot.get(slot)
         if generation > (lost_record.generation if lost_record else 0):
             self.mark_lost(slot, round_number)

@@ -1,4 +1,8 @@
-"""Messages of examples that move between trainers."""
+"""The messages with which training rows move between trainers.
+
+Rows arrive at a trainer, their "owner", in intervals, of which each round has several. A trainer's "generation" is the
+number of times that the server has given it up as lost. `row_queue.py` describes the protocol.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +17,11 @@ from fog_common.wire.types import MAX_FLEET_ITEMS, NonNegativeFloat, NonNegative
 
 
 class RowPortion(Struct, frozen=True, array_like=True, order=True):
-    """The rows of a parcel that are processed together. portion 0: those due in the round in which they were sent; 1: those of its last interval, due
-    in the next one."""
+    """The rows of a transfer that are processed in the same round.
+
+    Part 0 is due in the round in which it was sent. Part 1 holds the rows of that round's last interval, which are due
+    in the next round.
+    """
 
     owner: SlotNumber
     round: Round
@@ -25,47 +32,50 @@ RowPortions = Annotated[tuple[RowPortion, ...], Meta(max_length=MAX_FLEET_ITEMS)
 
 
 class RowTransfer(RowMessage, frozen=True, tag="Parcel"):
-    """Owner -> another trainer: rows that arrived at the owner in the intervals first … last, the last one of the round `round`."""
+    """Rows that their owner sends to another trainer.
+
+    They arrived from `first_interval` to `last_interval`, which is the last interval of `round`.
+    """
 
     slot: SlotNumber
-    """The owner."""
+    """The owner's slot."""
     round: Round
     first_interval: Round = field(name="first")
     last_interval: Round = field(name="last")
     rows: Ref
     generation: NonNegativeInt = field(name="era")
-    """That of the receiver, by the owner's newest call."""
+    """The receiver's generation, according to the owner's newest call from the server."""
     rows_per_interval: NonNegativeFloat = field(name="rate")
-    """Rows in an interval, on average."""
+    """The mean number of rows in an interval."""
     oldest_open_round: Round = field(name="open")
-    """The owner asks no more about parcels of earlier rounds."""
+    """The owner no longer asks about transfers of earlier rounds."""
 
 
 class RowsUsed(Struct, frozen=True, tag="Used"):
-    """Receiver -> owner: these portions are used up. by: round of the update with their rows."""
+    """Tells an owner that the receiver has trained on these portions, in its update of `used_in_round`."""
 
     slot: SlotNumber
-    """The receiver."""
+    """The receiver's slot."""
     portions: RowPortions
     used_in_round: Round = field(name="by")
 
 
 class RowReport(Struct, frozen=True, tag="Report"):
-    """Trainer -> planner: its measurements of a round."""
+    """A trainer's measurements of a round, which it sends to the planner."""
 
     slot: SlotNumber
     round: Round
     rows_per_interval: NonNegativeFloat = field(name="arrived")
-    """Rows in an interval."""
+    """The number of rows that arrive in an interval."""
     row_s: NonNegativeFloat
     """Seconds to process a row."""
     row_bytes: NonNegativeFloat
     rounds_since_timed: NonNegativeInt = field(default=0, name="age")
-    """Rounds since it last processed rows."""
+    """The number of rounds since the trainer last processed rows."""
     reachable_slots: Slots | UnsetType = field(default=UNSET, name="reach")
-    """If it moves: the slots that it expects to stay in range for as long as the next plan holds."""
+    """For a mobile trainer, the slots that it expects to stay in range for as long as the next plan holds."""
     link: NodeLink | UnsetType = UNSET
-    """Its interface to them."""
+    """A mobile trainer's link to those slots."""
 
 
 class RowNode(Struct, frozen=True):
@@ -76,26 +86,26 @@ class RowNode(Struct, frozen=True):
 
 
 class FlowPlan(Struct, frozen=True, tag="Flows"):
-    """Planner -> trainer: how it shares out the rows that arrive from now on; a value as `fog_learning.protocols.offload.movement.row_ops` reads it."""
+    """Tells a trainer how to distribute the rows that arrive from now on. `row_ops.py` gives the format of `flows`."""
 
     round: Round
-    """In which the plan was made; an older plan than the present one is dropped."""
+    """The round in which the plan was made. A trainer ignores a plan that is older than its current one."""
     flows: Ref
     discard_price: NonNegativeFloat = field(name="discard")
     """Price of a discarded row."""
     planned_costs: Annotated[tuple[NonNegativeFloat, ...], Meta(max_length=3)] = field(default=(), name="planned")
-    """What a row that arrives is to cost on average, by costs.PARTS."""
+    """The planned mean cost of an arriving row, for each of `costs.COST_COMPONENTS`."""
 
 
 class LostTrainer(Struct, frozen=True, array_like=True):
-    """A trainer that the server gave up."""
+    """What the server announces about a trainer that it has given up."""
 
     generation: NonNegativeInt
-    """Number of times."""
+    """The number of times that it was given up."""
     known_from_round: Round = 0
-    """Of portions from earlier rounds nothing is known any more; they count as used."""
+    """Portions from earlier rounds are no longer remembered, and count as used."""
     used_portions: RowPortions = ()
-    """Portions in its updates that counted."""
+    """The portions in those of its updates that counted."""
 
     def has_used(self, portion: RowPortion) -> bool:
         return portion.round < self.known_from_round or portion in self.used_portions

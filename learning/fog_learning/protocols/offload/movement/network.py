@@ -1,11 +1,14 @@
-"""The problem as a min-cost flow. Each point takes one of these ways from its source (t, i) to the sink:
+"""Expresses a movement problem as a min-cost flow. `problem.py` defines the notation.
 
-    source (t, i) -> node (t, i)   -> sink      processed where it arrived
-    source (t, i) -> node (t+1, j) -> sink      sent over the link i -> j
-    source (t, i) -> sink                       discarded
+Each point (training row) takes one of these paths from its source, interval t at node i, to the sink:
 
-The error cost f (G+1)^(-1/2) is convex in G: several arcs node -> sink whose costs rise, each the chord over some values of G. A plan in which every
-G lies between chords of one point is optimal for the curve itself, because there one point more or less costs what it does on the curve.
+- source (t, i) -> node (t, i) -> sink, if it is processed where it arrived;
+- source (t, i) -> node (t+1, j) -> sink, if it is sent over the link i -> j;
+- source (t, i) -> sink, if it is discarded.
+
+The error cost f (G+1)^(-1/2) is convex in a node's load G. It becomes several arcs from the node to the sink with
+rising costs, each a chord of the curve over a range of G. If every G of a plan lies between chords that are one point
+wide, the plan is optimal for the curve itself, because one point more or less then costs what it does on the curve.
 """
 
 from __future__ import annotations
@@ -26,55 +29,59 @@ from fog_learning.protocols.offload.movement.problem import (
 )
 
 EXACT_COST_RESOLUTION: Final = 2.0**-46
-"""Rounding of costs that cannot be told from none, as a fraction of the largest one: 1e-14, or 1e-12 for 20 000 nodes and intervals."""
+"""The negligible rounding of "exact" costs, as a fraction of the largest cost.
+
+It is about 1e-14. MAX_COST_UNITS raises it to 1e-12 when nodes times intervals reach 20 000.
+"""
 ROUGH_COST_RESOLUTION: Final = 2.0**-7
-"""Rounding of costs for a first solution, as a fraction of a typical one."""
+"""The rounding of costs for a first, rough solution, as a fraction of the median cost."""
 MAX_COST_UNITS: Final = 2.0**54
-"""Of the largest cost, times nodes: OR-tools computes with that product in 64 bits, and sums up to 2^9 of them."""
+"""The limit on the largest cost times the number of nodes. OR-tools sums up to 2^9 such products in 64 bits."""
 
 
 @dataclass(frozen=True, eq=False)
 class FlowNetwork:
-    """Arcs in four groups: keep, move, discard, process. Nodes: sources t n + i, then processing nodes, then the sink."""
+    """A flow network, as arrays with one entry for each arc.
+
+    The arcs come in four groups: keep, move, discard and process. The nodes are the sources (numbered t n + i), then
+    the processing nodes, and last the sink.
+    """
 
     tails: Indices
     heads: Indices
     capacities: Integers
     costs: Floats
-    """Per point: whole multiples of `cost_unit`, which is a power of two, so that sums of them are exact."""
+    """Each arc's cost per point. They are multiples of `cost_unit`, a power of two, so their sums are exact."""
     cost_unit: float
     supplies: Integers
-    """Per node; their sum is 0."""
+    """The supply of each node. They sum to 0."""
     moves: tuple[Integers, Integers]
-    """(interval, link) of the second group."""
+    """The (interval, link) of each move arc."""
     discards: tuple[Integers, Integers]
-    """(interval, node) of the third group."""
+    """The (interval, node) of each discard arc."""
     segment_starts: Integers
-    """G, less what was carried over, at which each arc of the last group begins."""
+    """The load, without the points carried over, at which each process arc begins."""
 
     @property
     def first_process_arc(self) -> int:
-        """Number of arcs in the first three groups."""
         return len(self.tails) - len(self.segment_starts)
 
     @property
     def first_discard_arc(self) -> int:
-        """Number of arcs in the first two groups."""
         return self.first_process_arc - len(self.discards[0])
 
     @property
     def first_move_arc(self) -> int:
-        """Number of arcs in the first group."""
         return self.first_discard_arc - len(self.moves[0])
 
     def with_rough_costs(self) -> FlowNetwork:
-        """The same with rough costs."""
+        """Return the same network with coarsely rounded costs, which is faster to solve."""
         typical = float(np.median(np.abs(self.costs[self.costs != 0]))) if self.costs.any() else 1.0
         cost_unit = max(self.cost_unit, float(2.0 ** np.round(np.log2(typical * ROUGH_COST_RESOLUTION))))
         return replace(self, costs=np.rint(self.costs / cost_unit) * cost_unit, cost_unit=cost_unit)
 
     def subnetwork(self, arcs: Booleans) -> FlowNetwork:
-        """The same with some of the arcs, whose groups are no longer known."""
+        """Return the network with only these arcs. Its arc groups are no longer valid."""
         return replace(
             self,
             tails=self.tails[arcs],
@@ -84,14 +91,14 @@ class FlowNetwork:
         )
 
     def plan_from_flows(self, problem: MovementProblem, flows: Integers) -> MovementPlan:
-        """The plan that the flows of all arcs stand for."""
+        """Convert the flows of all arcs into a plan."""
         moved, discarded = np.zeros_like(problem.transfer_capacity), np.zeros_like(problem.arrivals)
         moved[self.moves] = flows[self.first_move_arc : self.first_discard_arc]
         discarded[self.discards] = flows[self.first_discard_arc : self.first_process_arc]
         return build_plan(problem, moved, discarded)
 
     def flows_from_plan(self, problem: MovementProblem, plan: MovementPlan) -> Integers:
-        """The flows of all arcs that stand for the plan."""
+        """Convert a plan into the flows of all arcs."""
         load = (plan.processed - problem.carried_over()).ravel()[
             self.tails[self.first_process_arc :] - problem.arrivals.size
         ]
@@ -107,7 +114,10 @@ class FlowNetwork:
 
 
 def max_processable(problem: MovementProblem) -> Integers:
-    """[T+1, n] points that a node can come to process, beyond those carried over: its capacity, or all that can reach it."""
+    """Return each node's largest possible load [T+1, n], without the points carried over.
+
+    That is its free capacity or all the points that can reach it, whichever is less.
+    """
     reachable_points = np.zeros_like(problem.compute_capacity)
     reachable_points[:-1] = problem.arrivals
     sent = np.minimum(problem.transfer_capacity, problem.arrivals[:, problem.senders])
@@ -118,13 +128,16 @@ def max_processable(problem: MovementProblem) -> Integers:
 
 
 def initial_breakpoints(max_loads: Integers, segments: int) -> Integers:
-    """[T+1, n, pieces+1] rising values of G from 0 to `max_loads`, some of them equal; the chords between them miss the curve by about the same."""
+    """Return non-decreasing loads [T+1, n, segments+1] from 0 to `max_loads`, whose chords err about equally."""
     share = np.linspace(0, 1, segments + 1) * (1 - (max_loads[..., None] + 1.0) ** -0.25)
     return np.clip(np.rint((1 - share) ** -4.0 - 1).astype(np.int64), 0, max_loads[..., None])
 
 
 def breakpoints_around(max_loads: Integers, centre: Integers, width: int) -> Integers:
-    """[T+1, n, K] rising values of G from 0 to `max_loads`, some of them equal: all within `width` of the centre, then at doubling distance."""
+    """Return non-decreasing loads [T+1, n, K] from 0 to `max_loads`.
+
+    They include every load within `width` of the centre, and beyond that lie at doubling distances.
+    """
     outer_offsets = width * 2 ** np.arange(1, 2 + int(max_loads.max(initial=1)).bit_length())
     distance = np.concatenate([-outer_offsets[::-1], np.arange(-width, width + 1), outer_offsets])
     breakpoints: Integers = np.clip(centre[..., None] + distance, 0, max_loads[..., None])
@@ -132,7 +145,10 @@ def breakpoints_around(max_loads: Integers, centre: Integers, width: int) -> Int
 
 
 def point_cost(problem: MovementProblem, start: Integers, end: Integers) -> Floats:
-    """[T+1, n, K] what each point from G = start to G = end costs on average. start, end: [T+1, n, K], without what was carried over."""
+    """Return the mean cost per point of raising the load from `start` to `end`.
+
+    All three have shape [T+1, n, K], and the loads exclude the points carried over.
+    """
     compute: Floats = np.broadcast_to(problem.compute_cost[..., None], start.shape)
     if problem.error == "linear":
         return compute
@@ -143,9 +159,11 @@ def point_cost(problem: MovementProblem, start: Integers, end: Integers) -> Floa
 
 
 def build_network(problem: MovementProblem, breakpoints: Integers, rough: bool = False) -> FlowNetwork:
-    """The arcs that an optimal plan can use. points: [T+1, n, K] rising breakpoints of G, from 0 to at most the node's room.
+    """Build the network of the arcs that an optimal plan can use.
 
-    rough: with costs that are rounded for speed.
+    Args:
+        breakpoints: Non-decreasing loads [T+1, n, K], from 0 to at most the node's free capacity.
+        rough: Whether to round the costs coarsely, for speed.
     """
     arrivals, nodes = problem.arrivals, problem.nodes
     source_count, sink = arrivals.size, arrivals.size + problem.compute_cost.size
@@ -155,7 +173,7 @@ def build_network(problem: MovementProblem, breakpoints: Integers, rough: bool =
     first_point_cost = np.where(
         problem.free_capacity() > 0, point_cost(problem, zero_load, zero_load + 1)[..., 0], np.inf
     )
-    # a way that costs as much as discarding from its first point on is never needed
+    # a path that costs as much as discarding from its first point on is never needed
     keeps = np.nonzero(first_point_cost[:-1] < discard_cost)
     move_costs = (
         np.where(problem.transfer_capacity > 0, problem.transfer_cost, np.inf) + first_point_cost[1:, problem.receivers]

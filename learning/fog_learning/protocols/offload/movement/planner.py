@@ -1,4 +1,4 @@
-"""The planner: from time to time it says where the rows of each trainer are processed. It holds no rows, and begins anew wherever it is started."""
+"""The planner task, which decides from time to time where each trainer's rows are processed."""
 
 from __future__ import annotations
 
@@ -29,23 +29,30 @@ from fog_learning.protocols.offload.movement.messages import FlowPlan, RowNode, 
 
 
 class FlowPlanner(Machine):
+    """Collects the trainers' measurements, and sends each trainer its part of a new plan.
+
+    It waits until every live trainer has reported a later round than the last plan used. It then runs the op
+    `plan_rows`, sends the result, and waits again. A "flow" is the fraction of its rows that one trainer sends to
+    another. The planner holds no rows and saves no checkpoint, so after a crash it starts afresh on any node.
+    """
+
     planning_method: Literal["none", "theorem3", "optimal"] = field(name="way")
     error_model: Literal["linear", "sqrt"] = field(name="error")
     discard_factor: float = field(name="discard")
-    """Cost of a discarded row, in mean costs of processing one."""
+    """The cost of discarding a row, as a multiple of the mean cost of processing one."""
     max_load_factor: float = field(name="load")
-    """Most rows that a node processes, in parts that are proportional to the nodes' speeds."""
+    """The most rows that a node processes, as a multiple of its share if all rows were divided by speed."""
     prices: Prices
     intervals: int
     trainers: dict[int, Peer] = field(default_factory=dict)
-    """slot -> the live trainer."""
+    """The live trainer of each slot."""
     reports: dict[int, RowReport] = field(default_factory=dict)
     last_planned_round: int = field(default=0, name="planned")
     """The newest round whose reports are in a plan."""
     saved_fraction: float | None = field(default=None, name="saving")
-    """Part of the cost that the newest plan saves by its own figures."""
+    """The fraction of the cost that the newest plan expects to save."""
     largest_flows: dict[str, float] = field(default_factory=dict, name="largest")
-    """'I.J' -> part of slot I's rows that the plan sends to slot J, of the largest flows."""
+    """The largest flows. The key "I.J" holds the fraction of slot I's rows that the plan sends to slot J."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -108,7 +115,7 @@ class FlowPlanner(Machine):
         return self.last_planned_round
 
     def _plan_if_ready(self) -> list[Command]:
-        """Plan as soon as all live trainers have told of a later round than in the last plan."""
+        """Plan as soon as all live trainers have reported a later round than the last plan used."""
         reports = [self.reports[slot] for slot in sorted(self.trainers) if slot in self.reports]
         reported_round = min((report.round for report in reports), default=0)
         if len(reports) < len(self.trainers) or reported_round <= self.last_planned_round:
@@ -118,7 +125,7 @@ class FlowPlanner(Machine):
         return [RunOp("plan_rows", {}, ("planned", reported_round), self.planning_params(nodes))]
 
     def planning_params(self, nodes: list[RowNode]) -> dict[str, float | int | str]:
-        """The numbers of `plan_rows` for these nodes."""
+        """Return the params of the op `plan_rows` for these nodes."""
         return {
             "nodes": msgspec.json.encode(nodes).decode(),
             "prices": msgspec.json.encode(self.prices).decode(),

@@ -1,4 +1,4 @@
-"""The op of a planner: where rows are processed, from what the trainers measured."""
+"""The planner's op, which works out from the trainers' measurements where their rows should be processed."""
 
 from __future__ import annotations
 
@@ -23,22 +23,27 @@ if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]
 
 MAX_RECEIVERS: Final = 16
-"""Receivers that a node considers, those that process a row most cheaply."""
+"""The number of receivers that a node considers. It takes those that process a row most cheaply."""
 
 
 IDLE_TIME_DECAY: Final = 0.9
-"""A node that has no rows to process counts as so much faster after each round: it gets some at last, and is measured again."""
+"""An idle node's time per row shrinks by this factor each round, so that it eventually gets rows and is timed again."""
 MIN_SAVING_FRACTION: Final = 0.1
-"""Part of its cost that a row must save to be sent: smaller differences between nodes are chance."""
+"""The fraction of its cost that sending a row must save. Smaller differences between nodes are noise."""
 MAX_SHOWN_FLOWS: Final = 5
-"""Flows that people are told of."""
+"""The number of flows that the status shows."""
 
 
 def plan_rows(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """`flows{slot}` for each node of `nodes`, as `fog_learning.protocols.offload.movement.row_ops` reads them; numbers: `saving`, the part of the cost without movement that
-    the plan saves; what a row that arrives is to cost on average, by figures.PARTS; `discard`, the price of a discarded row;
-    `partI.J`, the part of slot I's rows that go to slot J, of the largest flows.
-    Links between nodes that do not all consent are left out."""
+    """Output `flows{slot}` for each node in the param `nodes`, in the format that `row_ops.py` describes.
+
+    Links between nodes that do not both consent are left out. The metrics are:
+
+    - `saving`, the fraction of the cost without movement that the plan saves;
+    - one for each of COST_COMPONENTS, with the planned mean cost of an arriving row;
+    - `discard`, the price of a discarded row;
+    - `partI.J` for the largest flows, the fraction of slot I's rows that go to slot J.
+    """
     import numpy as np
 
     from fog_learning.core.arrays import Arrays
@@ -73,8 +78,19 @@ def plan_rows(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
 def solve_row_plan(
     nodes: list[RowNode], params: Arguments, may_move: Callable[[int, int], bool]
 ) -> tuple[list[tuple[int, int]], list[float], list[float], dict[str, float]]:
-    """(links by the indices of their nodes, part of the sender's rows on each, part of each node's rows that is discarded, numbers of plan_rows but
-    for the flows). may_move: (sender's slot, receiver's). ConfigError without a solver where one is needed, ImportError without numpy."""
+    """Find the cheapest plan for these nodes.
+
+    Args:
+        may_move: Says whether rows may move from a sender's slot to a receiver's slot.
+
+    Returns:
+        The links as pairs of indices into `nodes`, the fraction of the sender's rows on each link, the fraction of each
+            node's rows that is discarded, and the metrics of `plan_rows` except for the flows.
+
+    Raises:
+        ConfigError: The problem needs a solver, and none is installed.
+        ImportError: numpy is not installed.
+    """
     import numpy as np
 
     from fog_learning.protocols.offload.movement.planning import cheapest_plan

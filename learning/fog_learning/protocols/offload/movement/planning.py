@@ -1,4 +1,4 @@
-"""The cheapest plan."""
+"""Finds the cheapest plan for a movement problem. `problem.py` defines the terms."""
 
 from __future__ import annotations
 
@@ -26,18 +26,23 @@ from fog_learning.protocols.offload.movement.solvers import FlowSolver, flow_sol
 from fog_learning.protocols.offload.movement.theory import cheapest_uncapacitated_plan
 
 INITIAL_SEGMENTS: Final = 16
-"""Chords of the error cost in the first network."""
+"""The number of chords that approximate the error cost in the first flow network."""
 INITIAL_LINKS_PER_NODE: Final = 24
-"""Links per node in the first network."""
+"""The number of links per node in the first flow network."""
 INITIAL_EXACT_WIDTH: Final = 2
-"""Points on each side of the expected load for which the second network is exact; doubled in each further one."""
+"""The second network is exact for this many points on each side of the expected load. Each later one doubles it."""
 
 
 def cheapest_plan(problem: MovementProblem, within: float = 0.0, solver: FlowSolver | None = None) -> MovementPlan:
-    """The plan of least cost in whole points, exact but for rounding: 1e-12 of the largest cost, per point.
+    """Return the cheapest plan in whole points. It is exact up to 1e-12 of the largest cost, per point.
 
-    within: for error: sqrt, stop as soon as the plan is proven to cost at most this fraction more than the best one, e.g. 1e-4. solver: by default
-    the fastest that is installed. ConfigError if none is, or if points that may not be discarded do not fit.
+    Args:
+        within: With the `sqrt` error cost, stop as soon as the plan is proven to cost at most this fraction more than
+            the best one, such as 1e-4.
+        solver: The min-cost flow solver. The default is the fastest one installed.
+
+    Raises:
+        ConfigError: No solver is installed, or points that may not be discarded do not fit.
     """
     if not problem.arrivals.any():
         return build_plan(problem, np.zeros_like(problem.transfer_capacity), np.zeros_like(problem.arrivals))
@@ -52,7 +57,11 @@ def cheapest_plan(problem: MovementProblem, within: float = 0.0, solver: FlowSol
 
 
 def _solve_by_refinement(problem: MovementProblem, within: float, solver: FlowSolver) -> MovementPlan:
-    """Networks with ever more exact costs around the loads that are best at the prices of the one before; the first prices come from a sample."""
+    """Solve a series of networks that approximate the `sqrt` error cost ever more exactly.
+
+    Each is exact around the loads that are best at the dual prices of the one before. The first prices come from a
+    sample of the links.
+    """
     sample = _subsample_links(problem)
     max_loads = max_processable(sample)
     network = build_network(sample, initial_breakpoints(max_loads, INITIAL_SEGMENTS), rough=True)
@@ -72,7 +81,7 @@ def _solve_by_refinement(problem: MovementProblem, within: float, solver: FlowSo
 
 
 def _subsample_links(problem: MovementProblem) -> MovementProblem:
-    """The problem with at most about LINKS links per node, whose capacities are greater in turn."""
+    """Return the problem with about INITIAL_LINKS_PER_NODE links per node, with larger capacities to make up for it."""
     stride = len(problem.senders) // (INITIAL_LINKS_PER_NODE * problem.nodes)
     if stride < 2:
         return problem

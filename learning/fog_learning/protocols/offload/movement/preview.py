@@ -1,4 +1,4 @@
-"""The plan for the rows of a job that is not submitted yet. Imports numpy only to plan."""
+"""Previews how a job that has not been submitted yet would move its rows. numpy is imported only to plan."""
 
 from __future__ import annotations
 
@@ -20,23 +20,31 @@ from fog_learning.validation.job_reader import resolve_method
 
 INSTALL_COMMAND: Final = "pip install 'foglearn[planner]'"
 ASSUMED_ROWS_PER_INTERVAL: Final = 100
-"""Rows that arrive at each node in an interval of such a plan: their real number is not known."""
+"""The number of rows that are assumed to arrive at each node in an interval, since the real number is not known yet."""
 
 
 class MovementPreview(Struct, frozen=True):
-    """flows: (part of the sender's rows, sender, receiver), the largest first; discarded: (part of its rows, node)."""
+    """A summary of a movement plan for the user.
+
+    `flows` holds (fraction of the sender's rows, sender, receiver), largest first. `discarded` holds (fraction of the
+    node's rows, node).
+    """
 
     saved_fraction: float
-    """Part of the cost without movement."""
+    """The fraction of the cost without movement that the plan saves."""
     flows: tuple[tuple[float, str, str], ...]
     discarded: tuple[tuple[float, str], ...]
     ignores_capacity: bool = False
-    """Planned without a solver, as if each node had room for all rows."""
+    """Whether it was planned without a solver, as if each node had capacity for all rows."""
 
 
 def preview_movement(job: JobFile, dry_run: DryRun) -> MovementPreview | None:
-    """As the job's planner would plan it from these facts; None for a job without one. ImportError without numpy, ConfigError without
-    a solver if the error cost needs one."""
+    """Return the plan that the job's planner would make from the dry run, or None if the job has no planner.
+
+    Raises:
+        ImportError: numpy is not installed.
+        ConfigError: The error cost needs a solver, and none is installed.
+    """
     method, plan = resolve_method(job)
     roles = {role.name for role in method.roles if issubclass(role.machine, FlowPlanner)}
     task = next((task for task in dry_run.tasks if task.role in roles), None)

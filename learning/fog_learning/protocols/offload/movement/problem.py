@@ -1,7 +1,12 @@
-"""The problem and its solution. n nodes, T intervals, L directed links; interval T, after the last, takes points that were sent in T-1.
+"""The optimisation problem of moving training rows between nodes, and the plan that solves it.
 
-A point that arrives at node i in interval t is processed there in t, sent over a link and processed by the receiver in t+1, or discarded. A link
-from a node to itself lets points wait for one interval. All costs are in one unit, e.g. joules.
+There are n nodes, T intervals and L directed links. A "point" is one training row. A point that arrives at node i in
+interval t is processed there in t, or sent over a link and processed by the receiver in t+1, or discarded. An extra
+interval T, after the last, takes the points that were sent in T-1. A link from a node to itself lets points wait for
+one interval.
+
+A node's load G is the number of points that it processes in an interval. The "error cost" prices the accuracy that is
+lost by not training on points. All costs are in one unit, such as joules. Square brackets give array shapes.
 """
 
 from __future__ import annotations
@@ -21,33 +26,37 @@ Indices = NDArray[np.int32]
 Booleans = NDArray[np.bool_]
 ErrorCost = Literal["linear", "sqrt"]
 UNLIMITED: Final = 2**40
-"""Capacity of a node or link without a limit."""
+"""The capacity of a node or link that has no limit."""
 MAX_POINTS: Final = 2**31
-"""Largest sum of arrivals."""
+"""The limit on the total number of arriving points."""
 
 
 @dataclass(frozen=True, eq=False)
 class MovementProblem:
-    """Build one with `movement_problem`, which checks values and fills in shapes."""
+    """The arrivals, costs and capacities. Build one with `movement_problem`, which checks values and fills in shapes."""
 
     arrivals: Integers
-    """[T, n] datapoints."""
+    """The points that arrive, [T, n]."""
     carried: Integers
-    """[n] points sent to the node before interval 0, which processes them in interval 0 whatever its capacity."""
+    """The points sent to each node before interval 0, [n]. It processes them in interval 0 whatever its capacity."""
     compute_cost: Floats
-    """[T+1, n] per point; inf: the node is away, and its capacity 0."""
+    """The cost of processing a point, [T+1, n]. It is inf where the node is away, and its capacity is then 0."""
     compute_capacity: Integers
-    """[T+1, n] points."""
+    """The points that a node can process, [T+1, n]."""
     senders: Integers
-    """[L] node."""
+    """The node at which each link starts, [L]."""
     receivers: Integers
-    """[L] node."""
+    """The node at which each link ends, [L]."""
     transfer_cost: Floats
-    """[T, L] per point; inf: the link is missing, and its capacity is 0."""
+    """The cost of sending a point, [T, L]. It is inf where the link is missing, and its capacity is then 0."""
     transfer_capacity: Integers
-    """[T, L] points."""
+    """The points that a link can carry, [T, L]."""
     error_cost: Floats
-    """[T+1, n] f; linear: f per discarded point (row T is unused); sqrt: f (G+1)^(-1/2) for a node that processes G points in the interval."""
+    """The factor f of the error cost, [T+1, n].
+
+    With `linear`, each discarded point costs f, and row T is unused. With `sqrt`, a node costs f (G+1)^(-1/2) in each
+    interval.
+    """
     error: ErrorCost = "linear"
 
     @property
@@ -59,33 +68,34 @@ class MovementProblem:
         return int(self.arrivals.shape[1])
 
     def carried_over(self) -> Integers:
-        """[T+1, n] `carried` in interval 0, then 0."""
+        """Return an array [T+1, n] with `carried` in interval 0 and zeros after it."""
         carried = np.zeros_like(self.compute_capacity)
         carried[0] = self.carried
         return carried
 
     def free_capacity(self) -> Integers:
-        """[T+1, n] capacity of the nodes less what was carried over."""
+        """Return the nodes' capacities [T+1, n], less the points carried over."""
         capacity: Integers = np.maximum(0, self.compute_capacity - self.carried_over())
         return capacity
 
 
 @dataclass(frozen=True, eq=False)
 class MovementPlan:
-    """Whole datapoints, and what they cost."""
+    """Where each point goes, in whole numbers, and what that costs."""
 
     kept: Integers
-    """[T, n] points processed where and when they arrived."""
+    """The points processed where and when they arrived, [T, n]."""
     moved: Integers
-    """[T, L] points sent over each link."""
+    """The points sent over each link, [T, L]."""
     discarded: Integers
-    """[T, n] points."""
+    """The points discarded, [T, n]."""
     processed: Integers
-    """[T+1, n] points: G."""
+    """The load G of each node, [T+1, n]."""
     process_cost: float
     transfer_cost: float
     error_cost: float
-    """linear: of the discarded points; sqrt: of all nodes and intervals, T included."""
+    """With `linear`, the cost of the discarded points. With `sqrt`, the sum over all nodes and intervals, T included.
+    """
 
     @property
     def cost(self) -> float:
@@ -93,7 +103,7 @@ class MovementPlan:
 
 
 def full_mesh(nodes: int) -> list[tuple[int, int]]:
-    """All links between different nodes, ordered by sender, then receiver."""
+    """Return all links between different nodes, ordered by sender and then by receiver."""
     return [(i, j) for i in range(nodes) for j in range(nodes) if i != j]
 
 
@@ -110,11 +120,17 @@ def movement_problem(
     carried: ArrayLike = 0,
     deadline: bool = False,
 ) -> MovementProblem:
-    """Check the values and fill in the shapes; arrays may leave out leading dimensions, e.g. [n] for costs that stay the same.
+    """Check the values, broadcast them to their full shapes, and return the problem.
 
-    Arrays of nodes with T rows are taken to have the last row again for interval T. Capacities are rounded down; inf: no limit. A cost of inf: the
-    node is away, the link does not exist, or (linear) points may not be discarded. deadline: every point is processed before interval T, so that
-    none is sent in the last one. ConfigError for anything that cannot be planned with.
+    An array may leave out leading dimensions, such as [n] for costs that stay the same. A node array with T rows
+    repeats its last row for interval T. Capacities are rounded down, and inf means no limit. A cost of inf means that
+    the node is away, that the link does not exist, or (for the linear error cost) that points may not be discarded.
+
+    Args:
+        deadline: Require every point to be processed before interval T, so that none is sent in the last interval.
+
+    Raises:
+        ConfigError: A value cannot be planned with.
     """
     counts = _non_negative_floats("arrivals", arrivals)
     if (
@@ -168,7 +184,10 @@ def movement_problem(
 
 
 def build_plan(problem: MovementProblem, moved: Integers, discarded: Integers) -> MovementPlan:
-    """The plan that sends `moved` [T, L], discards `discarded` [T, n] and processes the rest where it arrived. Capacities are not checked."""
+    """Return the plan that sends `moved` [T, L], discards `discarded` [T, n] and processes the rest where it arrived.
+
+    Capacities are not checked.
+    """
     kept = problem.arrivals - discarded
     processed = np.zeros((problem.intervals + 1, problem.nodes), dtype=np.int64)
     rows, links = np.nonzero(moved)
@@ -187,7 +206,7 @@ def build_plan(problem: MovementProblem, moved: Integers, discarded: Integers) -
 
 
 def _total_cost(costs: Floats, points: Integers) -> float:
-    """Costs of the points; a cost of inf counts only where there are points."""
+    """Return the total cost of the points. A cost of inf counts only where there are points."""
     nonzero = np.nonzero(points)
     return float((costs[nonzero] * points[nonzero]).sum())
 
@@ -201,7 +220,7 @@ def fits_capacities(problem: MovementProblem, plan: MovementPlan) -> bool:
 
 
 def _non_negative_floats(name: str, values: ArrayLike) -> Floats:
-    """The values as floats. ConfigError for anything but numbers of 0 or more."""
+    """Return the values as floats, or raise ConfigError unless all are numbers of 0 or more."""
     try:
         floats = np.asarray(values, dtype=np.float64)
     except (TypeError, ValueError):
@@ -212,7 +231,7 @@ def _non_negative_floats(name: str, values: ArrayLike) -> Floats:
 
 
 def _broadcast(name: str, values: ArrayLike, rows: int, columns: int, repeat_last_row: bool = False) -> Floats:
-    """Values as [rows, columns]. after: the last row is that of interval T, for which the one before it stands in."""
+    """Broadcast the values to [rows, columns]. With `repeat_last_row`, a missing row T copies the one before it."""
     floats = _non_negative_floats(name, values)
     if repeat_last_row and floats.ndim == 2 and len(floats) == rows - 1:
         floats = np.concatenate([floats, floats[-1:]])

@@ -1,9 +1,12 @@
-"""Ops of nodes that share out the examples that arrive: some are processed here, some elsewhere, some not at all.
+"""The ops with which a trainer distributes its arriving rows, and trains on its own and on those that it is sent.
 
-Intervals are counted from 1 over the whole job. A row that arrives in interval t is processed in t, or is sent and processed by its receiver from t+1 on.
+Intervals are counted from 1 over the whole job. A row that arrives in interval t is processed in t, or discarded, or
+sent to another trainer, which processes it from t+1 on. The ops exchange these values:
 
-Values: `flows` is a slot's part of the plan: `to` int64 (k,) slots, `sent` float64 (k,) and `discarded` float64 () fractions of what arrives. `kept` holds
-`row` and `interval`, int64 (rows,). A parcel is a value of rows (fog_learning.training.packed_rows) with `interval` int64 (rows,).
+- `flows` is one slot's part of the plan. It holds the receivers' slots in `to` (int64), the fraction of the arriving
+  rows for each in `sent` (float64), and the fraction to discard in `discarded` (a float64 scalar).
+- `kept` describes the rows that stay. It holds the index `row` and the `interval` of each (int64).
+- A transfer holds packed rows (`fog_learning.training.packed_rows`) and the `interval` of each (int64).
 """
 
 from __future__ import annotations
@@ -25,16 +28,19 @@ from fog_learning.training.optimizers import prepare_optimizer_state
 from fog_learning.training.packed_rows import pack_rows, unpack_rows, validate_received_rows
 
 TRANSFER_PREFIX = "from"
-"""Beginning of the names of parcels."""
+"""The prefix of the names of the inputs that hold transfers."""
 
 
 def receive_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """The rows that arrive at a slot in the intervals first … last, shared out by `flows` (absent: all stay). Rows of the first `stay`
-    intervals stay, and those for a slot to which they may not move, or that is not in `reachable_slots` (slots with commas).
+    """Distribute by `flows` the rows that arrive at a slot in the intervals `first` to `last`.
 
-    Outputs: `kept`, and `to{slot}`, a parcel, for each receiver of any. Numbers: arrived, kept, discarded, rows{slot} for each receiver, the bytes of a row, and
-    `known_rows`, the rows in the node's files, which goes in again the next time. Refused without
-    the job's consent.
+    Without `flows`, all rows stay. So do those of the first `stay` intervals, and those for a slot to which they may
+    not move or which is missing from `reach`, a list of slots with commas. Sending is refused without the job's
+    consent.
+
+    The outputs are `kept`, and a transfer `to{slot}` for each slot that gets rows. The metrics are `arrived`, `kept`,
+    `discarded`, `rows{slot}` for each receiver, `row_bytes` and `known`. The last is the number of rows in the node's
+    files, which the caller passes back in next time.
     """
     slot, first, last = backend.slot_of(task, params), int(params["first"]), int(params["last"])
     arrive = backend.job.data.arrive
@@ -98,16 +104,20 @@ def receive_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], para
 
 
 def _assign_destinations(row_count: int, fractions: list[float]) -> np.ndarray[Any, Any]:
-    """int64 (rows,): the way of each row, 0 for those that stay; after any number of rows each way has its fraction of them, to one row."""
+    """Return each row's destination, which is 0 if it stays and otherwise a 1-based index into `fractions`.
+
+    The destinations are interleaved, so that each gets close to its fraction after any number of rows.
+    """
     cumulative_fractions = np.minimum(np.cumsum(fractions), 1.0)
-    # the k-th row lies at a point of a sequence that fills [0, 1) evenly from the first point on (additive recurrence, golden ratio)
+    # the k-th row lies at a point of a sequence that fills [0, 1) evenly from the first point on (additive recurrence,
+    # golden ratio)
     points = (np.arange(row_count) * 0.6180339887498949) % 1.0
     destinations = np.searchsorted(cumulative_fractions, points, side="right") + 1
     return np.where(destinations > len(fractions), 0, destinations).astype(np.int64)
 
 
 def check_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """OpError unless a parcel has rows that the model can learn from, of the intervals first … last."""
+    """Raise OpError unless a transfer holds rows that the model can learn from, of the intervals `first` to `last`."""
     transfer = inputs["rows"]
     validate_received_rows(backend, transfer)
     interval = transfer.get("interval")
@@ -121,11 +131,13 @@ def check_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], params
 
 
 def train_interval(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """One pass over the rows that a slot processes in an interval, in batches of the job's size: its own of `kept` that arrived since `first`, and
-    those of the parcels `from…` that arrived elsewhere in the intervals since… to last…, up to the one before.
+    """Train for one pass, in batches of the job's size, over the rows that a slot processes in one interval.
 
-    The optimiser goes on from `opt` (absent: it begins anew). Numbers in: slot, interval, first, since… and last… for each parcel; `examples` and their mean `loss` of
-    the round so far. Out: the same two.
+    These are its own rows in `kept` that have arrived since `first`, and the rows of each transfer `from{name}` that
+    arrived at their owner from `since{name}` to `last{name}`, but before this interval.
+
+    The optimiser continues from `opt`, or starts afresh without it. The params `examples` and `loss` are the count and
+    the mean loss of the round so far, and the metrics of the same names include this interval.
     """
     slot, interval = backend.slot_of(task, params), int(params["interval"])
     kept = inputs["kept"]

@@ -1,16 +1,8 @@
-"""The rows that a trainer processes: its own as they arrive, and those that others send. A part of the trainer's state.
+"""The trainer's side of row movement: the rows that it processes, both its own and those that others send it.
 
-A round has `intervals` intervals. At its beginning the rows that arrive in it are shared out by the newest plan (op `receive_rows`); what leaves is on
-disk before it is sent. Then each interval is an op `train_interval`, and the last of them ends the training.
-A trainer that was away or not chosen finds the rows of the rounds between, its own and those sent to it, and takes them in its first interval.
-
-Each row is processed once, or discarded once, in the history that counts:
-
-- A parcel is named by its owner and round, and taken once. A repeated round begins with the rows with which it began the first time.
-- All rows of a portion of a parcel are processed in one round, so that one update has them.
-- The owner keeps a parcel until the receiver has used it, and some rounds longer.
-- A trainer that the server gave up begins a new era, which the next call names (`LostTrainer`). Its neighbours then take back what it has not used in an
-  update that counted, and process it themselves; the trainer drops these parcels, and the server its older updates.
+Each round is divided into intervals, in which new training rows arrive at a trainer, their "owner". A "transfer" holds
+the rows that an owner sends to one receiver in one round. A "portion" is the part of a transfer that is processed in
+one round. Trainers are identified by their slot number.
 """
 
 from __future__ import annotations
@@ -65,115 +57,142 @@ from fog_learning.protocols.offload.movement.messages import (
 )
 
 MAX_IDLE_ROUNDS: Final = 3
-"""Rounds without rows after which a node keeps those of one interval, by which its speed is measured again."""
+"""After this many rounds without rows, a node keeps those of one interval, so that its speed is measured again."""
 
 PortionKey = tuple[RowPortion, int]
-"""Of rows that are processed here; and the receiver from which they came back, otherwise this trainer."""
+"""A portion that is processed here, and the slot that it was sent to.
+
+The slot is this trainer's own, unless the portion was taken back from another receiver.
+"""
 
 
 class HeldRows(Struct, frozen=True):
-    """Rows of a parcel that arrived at their owner in the intervals first … last."""
+    """The rows of a transfer that arrived at their owner from `first_interval` to `last_interval`."""
 
     rows: Ref
     first_interval: int = field(name="first")
     last_interval: int = field(name="last")
     rows_per_interval: float = field(name="rate")
-    """Rows in an interval, on average."""
+    """The mean number of rows in an interval."""
     generation: int = field(default=0, name="era")
-    """That of this trainer when it got them."""
+    """This trainer's generation when it received them."""
 
 
 class SentTransfer(Struct, frozen=True):
-    """A parcel of this trainer that may have to come back."""
+    """A transfer that this trainer has sent, and may have to take back."""
 
     receiver: int = field(name="to")
     transfer: RowTransfer = field(name="parcel")
     used_in_round: dict[RowPortion, int] = field(default={}, name="used")
-    """Portion -> round of the receiver's update that has it."""
+    """For each portion that the receiver has used, the round of the update that includes it."""
 
 
 class RoundRows(Struct, frozen=True):
-    """The rows with which a round began."""
+    """The rows with which a round began, which are kept in case the round is repeated."""
 
     kept_rows: Ref = field(name="kept")
     rows_per_interval: float = field(name="rate")
-    """Of `kept_rows`, as of HeldRows."""
+    """The mean number of `kept_rows` in an interval."""
     first_interval: int = field(name="first")
     """The first interval of `kept_rows`."""
     next_intervals: dict[PortionKey, int] | None = field(name="since")
-    """None: a round before it began again since."""
+    """`RowQueue.next_intervals` at the start of the round, or None if an earlier round has been repeated since."""
 
 
 class RowQueue(Struct):
+    """The part of a trainer's state that routes, holds and trains on rows.
+
+    A round has these phases:
+
+    1. `train` runs the op `receive_rows`, which distributes the round's arriving rows by the newest plan. Rows that
+       leave are saved in a checkpoint before they are sent.
+    2. The op `train_interval` runs once for each interval. A trainer that was away or not sampled takes the rows of the
+       rounds in between, both its own and those sent to it, in its first interval.
+    3. After the last interval, `finish_training` tells the owners which portions were used, and reports to the planner.
+
+    In the updates that count, each row is processed once or discarded once, even after crashes:
+
+    - A transfer is identified by its owner and round, and is accepted once. A repeated round begins with the same rows
+      as it did the first time.
+    - All rows of a portion are processed in one round, so that one update includes them all.
+    - The owner keeps a transfer until the receiver has used it, and for some rounds longer.
+    - A trainer that the server has given up starts a new "generation", which the server's next call to train announces
+      (`LostTrainer`). The owners then take back whatever it has not used in an update that counted, and process it
+      themselves. The trainer drops those transfers, and the server drops its older updates.
+    """
+
     slot: int
     intervals: int
-    """Of a round."""
+    """The number of intervals in a round."""
     rounds: int
-    """Of the job. In the last one nothing is sent."""
+    """The number of rounds in the job. No rows are sent in the last one."""
     prices: Prices
     report_every: int = field(default=1, name="window")
     """Rounds between two reports to the planner."""
     planner: str = ""
     parent: str = ""
-    """The task above this trainer: rows move between its children."""
+    """The task above this trainer in the tree. Rows move only between its children."""
     training_count: int = field(default=0, name="turn")
-    """Trainings begun: one may begin again while an earlier one still runs."""
+    """The number of trainings begun. It tags their ops, because a new one may begin while an earlier one still runs."""
     final_op_tag: Tag = field(default=(), name="tag")
-    """Of the last op of the training."""
+    """The tag of the training's last op."""
     plan_round: int = field(default=-1, name="planned")
-    """Round in which the plan was made."""
+    """The round in which the current plan was made."""
     flows: Ref | None = None
-    """This slot's part of it."""
+    """This slot's part of the current plan."""
     lost_trainers: dict[int, LostTrainer] = field(default_factory=dict, name="lost")
-    """slot -> what the server says of a trainer that it gave up at some time."""
+    """What the server has announced about each slot whose trainer it has ever given up."""
     last_routed_interval: int = field(default=0, name="arrived")
-    """The last interval whose rows were shared out."""
+    """The last interval whose rows have been distributed."""
     known_rows: float = field(default=0.0, name="known")
-    """Rows in the node's files at that time."""
+    """The number of rows in the node's files at that time."""
     rows_by_round: dict[int, RoundRows] = field(default_factory=dict, name="begun")
-    """round -> its rows, for the newest rounds."""
+    """The rows with which each recent round began."""
     held_rows: dict[PortionKey, HeldRows] = field(default_factory=dict, name="held")
     next_intervals: dict[PortionKey, int] = field(default_factory=dict, name="since")
-    """The first interval whose rows have not been processed."""
+    """For each held portion, the first interval whose rows have not been processed."""
     oldest_open_rounds: dict[int, int] = field(default_factory=dict, name="open")
-    """Owner -> the oldest round of whose parcels it may still ask."""
+    """For each owner, the oldest round whose transfers it may still ask about."""
     sent_transfers: list[SentTransfer] = field(default_factory=list, name="sent")
     trainers: dict[int, str] = field(default_factory=dict)
-    """slot -> the live trainer there, this one left out."""
+    """The live trainer of each other slot."""
     links: dict[int, NodeLink] = field(default_factory=dict)
-    """slot -> link of its node."""
+    """The network link of each slot's node."""
     discard_price: float = field(default=0.0, name="discard")
     """Price of a discarded row."""
     planned_costs: tuple[float, ...] = field(default=(), name="expected")
-    """Cost of a row that arrives, by the plan, as of Flows."""
+    """The planned cost of an arriving row, from `FlowPlan.planned_costs`."""
     cost_metrics: Metrics = field(default_factory=dict, name="spent")
-    """Of the newest round: rows by their way, and what they cost."""
+    """How many rows the newest round sent and discarded, and what its rows cost."""
     round_number: int = field(default=0, name="number")
-    """The round that is trained."""
+    """The round that is being trained."""
     interval: int = 0
     weights: Ref | None = None
     opt: Ref | None = None
     busy_s: float = 0.0
     """Seconds that the ops of the newest training took."""
     row_s: float = 0.0
-    """Seconds to process a row, when it last did so. Of rounds in a row the newest counts half, so that plans do not follow chance."""
+    """The latest time to process a row. Consecutive rounds are averaged, so that plans do not follow noise."""
     last_timed_round: int = field(default=0, name="timed")
-    """Round in which that was."""
+    """The round in which `row_s` was last measured."""
     arrival_rate_and_size: tuple[float, float] = field(default=(0.0, 0.0), name="arriving")
-    """(rows in an interval of the newest round, bytes of a row)"""
+    """The rows per interval in the newest round, and the bytes of a row."""
     unchecked_transfers: dict[str, RowTransfer] = field(default_factory=dict, name="unchecked")
-    """"owner.round" -> a parcel whose rows are being looked at."""
+    """The transfers whose rows are being validated, keyed by "owner.round"."""
     nearby: Nearby | UnsetType = UNSET
-    """If this trainer moves."""
+    """Which other nodes are in range, if this trainer is mobile."""
     reported_at: float | UnsetType = UNSET
-    """Then, the job time of its last report."""
+    """The job time of the last report, if this trainer is mobile."""
 
     @property
     def generation(self) -> int:
         return self.lost_trainers[self.slot].generation if self.slot in self.lost_trainers else 0
 
     def step(self, event: Event, checkpoint_label: int) -> list[Command]:
-        """What an event means for the rows. label: of a Save, if one is due. The last op of a training has the tag that `train` was given."""
+        """Handle an event that concerns the rows. `checkpoint_label` labels the checkpoint, if one is needed.
+
+        The last op of a training has the tag that `train` was given, so the trainer handles it too.
+        """
         match event:
             case Started(roster) | Restored(_, roster):
                 return self.set_roster(roster)
@@ -206,7 +225,7 @@ class RowQueue(Struct):
                 return [self._next_interval_op(metrics)]
             case OpCompleted(tag, _, _, seconds) if (
                 tag == self.final_op_tag
-            ):  # the last of the training, with which the trainer goes on
+            ):  # the last op of the training, which the trainer handles too
                 self.busy_s += seconds
             case OpCompleted(("checked", name)) if name in self.unchecked_transfers:
                 return self._accept_transfer(self.unchecked_transfers.pop(str(name)))
@@ -218,13 +237,13 @@ class RowQueue(Struct):
     # -- others ------------------------------------------------------------------------
 
     def set_roster(self, roster: Iterable[Peer]) -> list[Command]:
-        """All live tasks after a start or a fall-back."""
+        """Replace the known tasks with all that are live after a start or a rollback."""
         everyone, self.trainers = tuple(roster), {}
         self.parent = next((peer.parent for peer in everyone if peer.slot == self.slot), self.parent)
         return [command for peer in everyone for command in self.on_joined(peer)]
 
     def on_joined(self, peer: Peer) -> list[Command]:
-        """A task went live. A trainer may have fallen back behind the parcels that it had."""
+        """Register a live task. A trainer is sent its unused transfers again, because a rollback may have lost them."""
         if peer.role == "planner":
             self.planner = peer.task
         if peer.slot >= 0:
@@ -239,7 +258,7 @@ class RowQueue(Struct):
         ]
 
     def _apply_lost_trainers(self, round_number: int, lost_trainers: Mapping[int, LostTrainer]) -> None:
-        """What the server's call for this round says of lost trainers."""
+        """Drop or take back transfers according to the lost trainers that the server announces for this round."""
         previous_generation, self.lost_trainers = self.generation, dict(lost_trainers)
         if self.generation > previous_generation:
             self._drop_portions(
@@ -326,7 +345,7 @@ class RowQueue(Struct):
         return [Send(sender, RowsUsed(self.slot, tuple(finished), self.round_number))] if finished and sender else []
 
     def _reclaim_unused(self, sent: SentTransfer, lost_receiver: LostTrainer | None) -> None:
-        """Rows of a parcel that the receiver has not used in an update that counted."""
+        """Take back the portions of a transfer that the receiver has not used in an update that counted."""
         for portion, (first, last) in portions_of(sent.transfer).items():
             if lost_receiver is None or not lost_receiver.has_used(portion):
                 self.held_rows[portion, sent.receiver], self.next_intervals[portion, sent.receiver] = (
@@ -343,7 +362,7 @@ class RowQueue(Struct):
     def train(
         self, round_number: int, weights: Ref, lost_trainers: Mapping[int, LostTrainer], tag: Tag
     ) -> list[Command]:
-        """Begin the training of a round. tag: of its last op."""
+        """Begin the training of a round. Its last op will have this `tag`."""
         self.training_count, self.final_op_tag = self.training_count + 1, tag
         self._apply_lost_trainers(round_number, lost_trainers)
         self.busy_s = 0.0
@@ -364,7 +383,7 @@ class RowQueue(Struct):
         flows = {} if self.flows is None or round_number >= self.rounds else {"flows": self.flows}
         intervals_to_keep = int(round_number - self.last_timed_round > MAX_IDLE_ROUNDS)
         reach_params = {}
-        if self.nearby:  # the parcels of a whole round must get through
+        if self.nearby:  # the transfers of a whole round must get through
             sending_s = (
                 self.intervals
                 * self.arrival_rate_and_size[0]
@@ -393,7 +412,7 @@ class RowQueue(Struct):
         ]
 
     def _reachable_slots(self, nearby: Nearby, seconds: float) -> Slots:
-        """The other trainers that are expected to stay in range for so long."""
+        """Return the other trainers that are expected to stay in range for `seconds`."""
         return Slots.of(*(slot for slot, task in self.trainers.items() if nearby.seconds.get(task, 0.0) > seconds))
 
     def _on_rows_routed(self, refs: dict[str, Ref], metrics: Metrics, checkpoint_label: int) -> list[Command]:
@@ -434,7 +453,7 @@ class RowQueue(Struct):
         return [*([SaveCheckpoint(checkpoint_label)] if sends else []), *sends, self._next_interval_op()]
 
     def _record_routing_costs(self, metrics: Metrics) -> None:
-        """What becomes of the rows that arrived, and the price of sending and discarding them."""
+        """Record where the arriving rows went, and the cost of sending and discarding them."""
         own_link, rows_sent, cost = self.links.get(self.slot, NodeLink()), 0.0, 0.0
         flows = {int(name.removeprefix("rows")): rows for name, rows in metrics.items() if name.startswith("rows")}
         for receiver, rows in flows.items():
@@ -459,7 +478,7 @@ class RowQueue(Struct):
         }
 
     def _next_interval_op(self, metrics: Metrics | None = None) -> RunOp:
-        """Train on the rows of the next interval."""
+        """Return the op that trains on the rows of the next interval."""
         assert self.weights is not None
         self.interval += 1
         is_first_interval, is_last_interval = (
@@ -505,7 +524,7 @@ class RowQueue(Struct):
         )
 
     def finish_training(self, examples: int) -> tuple[RowPortions, list[Command]]:
-        """(portions of others in the finished training, messages about them and for the planner)."""
+        """Return the other owners' portions that the training used, and the messages for them and for the planner."""
         self.cost_metrics[MEASURED_COST_PREFIX + COST_COMPONENTS[0]] = processing_price(
             self.busy_s, self.links.get(self.slot, NodeLink()), self.prices
         )
@@ -578,7 +597,7 @@ class RowQueue(Struct):
 
 
 def portions_of(transfer: RowTransfer) -> dict[RowPortion, tuple[int, int]]:
-    """Portion -> its first and last interval."""
+    """Return the portions of a transfer, each with its first and last interval."""
     intervals = (
         (transfer.first_interval, transfer.last_interval - 1),
         (transfer.last_interval, transfer.last_interval),

@@ -1,4 +1,7 @@
-"""Min-cost flow in whole numbers: OR-tools, or scipy's HiGHS where it is missing. (The package highspy cannot be imported beside OR-tools.)"""
+"""Integer min-cost flow solvers: OR-tools, or scipy's HiGHS where OR-tools is missing.
+
+HiGHS is reached through scipy because the package highspy cannot be imported together with OR-tools.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +17,18 @@ from fog_learning.protocols.offload.movement.network import FlowNetwork
 from fog_learning.protocols.offload.movement.problem import Floats, Integers
 
 FlowSolver = Callable[[FlowNetwork], Integers]
-"""Network -> the flow of each arc, of least cost. ConfigError if the points do not fit, OpError if the solver fails."""
+"""Returns the flow of each arc at minimum cost.
+
+It raises ConfigError if the points (training rows) do not fit the capacities, and OpError if the solver fails.
+"""
 TIE_MARGIN_UNITS: Final = 6
-"""Units by which the prices of the first solution may be wrong."""
+"""The number of rough cost units by which the dual prices of the first solution may be wrong."""
 HIGHS_TOLERANCE: Final = 1e-10
-"""Smallest that HiGHS accepts."""
+"""The smallest tolerance that HiGHS accepts."""
 
 
 def flow_solver() -> FlowSolver:
-    """The fastest solver that is installed. ConfigError if none is."""
+    """Return the fastest solver that is installed, or raise ConfigError if there is none."""
     for package, solver in (("ortools", solve_with_ortools), ("scipy", solve_with_highs)):
         if find_spec(package) is not None:
             return solver
@@ -32,8 +38,12 @@ def flow_solver() -> FlowSolver:
 
 
 def solve_with_ortools(network: FlowNetwork) -> Integers:
-    """Push-relabel with cost scaling, in two steps that together take half the time of one: with rounded costs, then exactly on the arcs that are
-    nearly tied at the first step's prices. The others keep their flow; if that proves wrong, all arcs are solved exactly."""
+    """Solve by push-relabel with cost scaling, in two steps that together take half the time of one exact step.
+
+    The first step uses rounded costs. The second solves exactly, but only on the arcs that are nearly tied at the first
+    step's dual prices, while the others keep their flow. If the result proves not to be optimal, all arcs are solved
+    exactly.
+    """
     rough = network.with_rough_costs()
     flows = _push_relabel(rough, rough.costs, rough.supplies)
     if rough.cost_unit <= 2 * network.cost_unit:
@@ -61,7 +71,7 @@ def solve_with_ortools(network: FlowNetwork) -> Integers:
 
 
 def _push_relabel(network: FlowNetwork, costs: Floats, supplies: Integers) -> Integers:
-    """The flows of least cost."""
+    """Return the minimum-cost flows for these costs and supplies."""
     from ortools.graph.python import min_cost_flow
 
     solver = min_cost_flow.SimpleMinCostFlow()
@@ -77,7 +87,7 @@ def _push_relabel(network: FlowNetwork, costs: Floats, supplies: Integers) -> In
 
 
 def solve_with_highs(network: FlowNetwork) -> Integers:
-    """Dual simplex: it ends in a corner of the polytope, and all corners are whole numbers."""
+    """Solve by dual simplex. It ends at a vertex of the polytope, and all vertices are integral."""
     from scipy.optimize import linprog
     from scipy.sparse import csr_array
 

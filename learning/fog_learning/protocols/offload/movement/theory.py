@@ -1,4 +1,4 @@
-"""Theorems 2 to 6 of Tu et al. as functions. `cheapest_uncapacitated_plan` is Theorem 3."""
+"""Theorems 2 to 6 of Tu et al., INFOCOM 2020, as functions. A "point" is one training row."""
 
 from __future__ import annotations
 
@@ -12,8 +12,11 @@ from fog_learning.protocols.offload.movement.problem import Floats, MovementPlan
 
 
 def cheapest_uncapacitated_plan(problem: MovementProblem) -> MovementPlan:
-    """All points of a node and interval are processed there, sent to the cheapest neighbour or discarded (error: linear), as if capacities above 0
-    had no limit. At equal cost points stay. ConfigError if there is no way for some point."""
+    """Theorem 3: return the cheapest plan for the linear error cost, treating every capacity above 0 as unlimited.
+
+    All points of one node and interval are processed there, sent to the cheapest neighbour, or discarded. At equal cost
+    they stay. Raise ConfigError if some point has none of these options.
+    """
     if problem.error != "linear":
         raise ConfigError("the closed form needs error: linear")
     compute = np.where(problem.compute_capacity > 0, problem.compute_cost, np.inf)
@@ -37,10 +40,10 @@ def cheapest_uncapacitated_plan(problem: MovementProblem) -> MovementPlan:
 
 
 def capacity_for_wait(rate: ArrayLike, wait: float) -> Floats:
-    """Theorem 2: points per interval that a node may be given so that they wait at most `wait` intervals on average before their turn.
+    """Theorem 2: return the points per interval that a node can take if they may wait `wait` intervals on average.
 
-    rate: points per interval that the node processes on average; the time of each is exponentially distributed, and points come evenly (D/M/1). The
-    waiting time does not include the processing itself.
+    `rate` is the mean number of points that the node processes in an interval. Processing times are exponentially
+    distributed and points arrive evenly (a D/M/1 queue). The waiting time does not include the processing itself.
     """
     rates = np.asarray(rate, dtype=np.float64)
     wait_probability = wait * rates / (1 + wait * rates)
@@ -51,10 +54,11 @@ def capacity_for_wait(rate: ArrayLike, wait: float) -> Floats:
 def fractions_with_server(
     devices: int, arrivals: float, device_cost: float, server_cost: float, transfer_cost: float, error_cost: float
 ) -> tuple[float, float]:
-    """Theorem 4: (sent, discarded) fractions of each device's `arrivals` points per interval, where one server takes points of all devices.
+    """Theorem 4: return the fractions of its points that each device sends and discards, with one shared server.
 
-    Costs per point; error_cost: γ of the error γ G^(-1/2) of each device and of the server. No capacities. ConfigError if there are too few points for
-    the formula, i.e. if nothing would be discarded.
+    `arrivals` points reach each device in an interval. Costs are per point, and there are no capacities. `error_cost`
+    is the γ in the error γ G^(-1/2) of a device or server that processes G points. Raise ConfigError if there are too
+    few points for the formula, which is when nothing would be discarded.
     """
     kept = (error_cost / (2 * device_cost)) ** (2 / 3) / arrivals
     sent = (error_cost / (2 * (server_cost + transfer_cost))) ** (2 / 3) / (devices * arrivals)
@@ -66,10 +70,11 @@ def fractions_with_server(
 
 
 def offloading_value(degrees: ArrayLike, largest_cost: float) -> float:
-    """Theorem 5: what a point's processing costs less on average if it may be sent to any neighbour for nothing.
+    """Theorem 5: return the mean saving per point if a point may be sent to any neighbour for free.
 
-    degrees: number of neighbours of each node; the nodes' costs are uniform between 0 and `largest_cost`. The paper's alternating sum (15) equals
-    C k / (2 (k+2)) for k neighbours, and loses all its digits in floats from k = 55 on.
+    `degrees` is each node's number of neighbours. The nodes' costs are uniform between 0 and C = `largest_cost`. This
+    uses C k / (2 (k+2)) for k neighbours. The paper's alternating sum (15) is equal, but loses all its digits in
+    floating point from k = 55 on.
     """
     k = np.asarray(degrees, dtype=np.float64)
     return float(np.mean(largest_cost * k / (2 * (k + 2))))
@@ -78,10 +83,15 @@ def offloading_value(degrees: ArrayLike, largest_cost: float) -> float:
 def expected_overloads(
     nodes: int, links: Sequence[tuple[int, int]] | NDArray[np.int64], arrivals: float, capacities: ArrayLike
 ) -> float:
-    """Theorem 6: number of nodes that get more points than their capacity if all points go their cheapest way.
+    """Theorem 6: estimate how many nodes exceed their capacity if every point takes its cheapest option.
 
-    An approximation: it compares capacities with the *expected* load of the nodes with as many neighbours. links: both directions of each; arrivals:
-    points of each node; capacities: equally likely values. Costs are independent and alike, links cost nothing, nothing is discarded.
+    It is an approximation, because it compares a capacity with the *expected* load of nodes of the same degree. It
+    assumes that costs are independent and identically distributed, that links are free, and that nothing is discarded.
+
+    Args:
+        links: Both directions of every link.
+        arrivals: The points that arrive at each node.
+        capacities: The possible capacities of a node, all equally likely.
     """
     ends = np.asarray(links, dtype=np.int64).reshape(-1, 2)
     degree = np.bincount(ends[:, 0], minlength=nodes)

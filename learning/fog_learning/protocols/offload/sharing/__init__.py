@@ -1,1 +1,1 @@
-"""A sample of each node's rows on which all nodes train (`data.shared`). Read `keeper.py` first."""
+"""Shares a sample of each node's rows, so that all nodes can train on it (`data.shared`). Read `keeper.py` first."""

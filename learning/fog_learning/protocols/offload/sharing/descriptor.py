@@ -1,4 +1,4 @@
-"""Parts of the descriptor of every method whose nodes may share rows (`data.shared`)."""
+"""The messages, ops, role and checks that a method declares if its nodes may share rows (`data.shared`)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from fog_learning.protocols.offload.sharing.sharer import KEEPER_ROLE, SampleSha
 
 
 def keeper_count(job: JobFile, plan: Struct) -> int:
-    """Tasks that keep shared rows."""
+    """Return the number of keeper tasks, which collect the shared rows and pass them on."""
     return int(job.data.shared is not None)
 
 
@@ -26,12 +26,12 @@ ROLE: Final = Role(KEEPER_ROLE, RowKeeper, bound="free", count=keeper_count, ins
 
 
 def build_sharer(job: JobFile, slot: int) -> SampleSharer | None:
-    """The part of a trainer that shares its rows; None if the job shares none."""
+    """Return the part of a trainer that shares its rows, or None if the job shares none."""
     return None if job.data.shared is None else SampleSharer(slot)
 
 
 def check_sharing(job: JobFile) -> None:
-    """ConfigError for a job whose rows cannot be shared."""
+    """Raise ConfigError if the job's settings do not allow its rows to be shared."""
     if job.data.shared is not None and not job.privacy.share_samples:
         raise ConfigError(
             "data.shared: examples leave their nodes only with consent; set privacy: {share_samples: true}"

@@ -1,6 +1,6 @@
-"""The task that keeps the rows that nodes share, and hands them on. It sees rows of others, so that only nodes with that right run it.
+"""The keeper task, which collects the rows that nodes share and passes them on.
 
-It makes no Save, so that no copy of one takes rows elsewhere: a keeper that begins anew is given the rows again.
+It sees other nodes' rows, so it runs only on a node that has the right to see them.
 """
 
 from __future__ import annotations
@@ -32,28 +32,40 @@ from fog_common.wire.control.slots import Slots
 from fog_learning.protocols.offload.sharing.messages import RowSample, SharedRowSet, parse_set_name
 
 INITIAL_TIMEOUT_S: Final = 10.0
-"""A set waits so long for rows that are missing, and each later one twice as long as the one before."""
+"""How long the keeper waits for missing samples. The wait doubles each time that it runs out."""
 
 
 class StoredSample(Struct, frozen=True):
+    """One trainer's shared rows, and in `labels` how many rows of each class that trainer has."""
+
     rows: Ref
     labels: Ref
 
 
 class RowKeeper(Machine):
+    """Collects a sample of rows from each trainer, and sends each trainer a "set" made of the samples.
+
+    Every sample is validated when it arrives. A new set is made once all live trainers have sent theirs, or when the
+    wait for the missing ones times out. A sample that comes later leads to another set, and a trainer that joins is
+    sent the newest one.
+
+    The keeper saves no checkpoint, so that no replica can carry rows to another node. After a crash it starts empty,
+    and the trainers send their samples again.
+    """
+
     trainers: dict[int, str] = field(default_factory=dict)
-    """slot -> live trainer."""
+    """The live trainer of each slot."""
     samples: dict[int, StoredSample] = field(default_factory=dict, name="given")
-    """Rows that fit the model, by the slot that gave them."""
+    """The validated samples, by the slot that sent them."""
     unchecked_samples: dict[int, RowSample] = field(default_factory=dict, name="checked")
-    """Rows that are being looked at."""
+    """The samples that are being validated."""
     set_number: int = field(default=0, name="number")
-    """Of the newest set."""
+    """The number of the newest set, or 0 before the first."""
     included_slots: tuple[int, ...] = field(default=(), name="united")
-    """Slots whose rows are in it."""
+    """The slots whose rows are in the newest set."""
     timeout_s: float = field(default=INITIAL_TIMEOUT_S, name="patience")
     deadline_at: float | None = field(default=None, name="due")
-    """Job time at which the next set is made, whoever's rows are missing."""
+    """The job time at which the next set is made even if samples are missing."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -106,7 +118,7 @@ class RowKeeper(Machine):
         )
 
     def _make_set_if_ready(self, now: float) -> list[Command]:
-        """A new set, once all live trainers have given their rows, or some have not for too long."""
+        """Make a new set once all live trainers have sent their samples, or the wait for them has timed out."""
         slots = tuple(sorted(self.samples))
         if self.unchecked_samples or slots == self.included_slots:
             return []

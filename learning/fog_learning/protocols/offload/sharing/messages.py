@@ -1,4 +1,4 @@
-"""Messages between nodes that share rows and the task that keeps them."""
+"""The messages between the trainers that share rows and the keeper, the task that collects and passes them on."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from fog_common.wire.types import NonNegativeInt, SlotNumber
 
 
 class RowSample(RowMessage, frozen=True, tag="Given"):
-    """Trainer -> keeper: rows that others may train on. labels: how many rows of each class the slot has."""
+    """The rows that a trainer offers for others to train on. `labels` counts all of its rows by class."""
 
     slot: SlotNumber
     rows: Ref
@@ -21,7 +21,7 @@ class RowSample(RowMessage, frozen=True, tag="Given"):
 
 
 class SharedRowSet(ForwardedRowMessage, frozen=True, tag="Shared"):
-    """Keeper -> trainer: rows of others. A later number of the same keeper replaces an earlier one."""
+    """The shared rows that the keeper sends to a trainer. A higher `set_number` from that keeper replaces them."""
 
     set_number: NonNegativeInt = field(name="number")
     rows: Ref
@@ -33,8 +33,17 @@ def plan_shared_sets(
     may_move: RowPermissions,
     missing_classes_of: Callable[[int], bytes] = lambda slot: b"",
 ) -> dict[str, tuple[Slots, bytes]]:
-    """Sets for these slots of the samples that the slots `sample_slots` gave: name -> (owners, the answer of `missing_classes_of` for its receivers). Each receiver gets
-    rows of the owners that consent to it; those that get the same have one set."""
+    """Decide whose rows each receiver gets.
+
+    A receiver gets the rows of the owners that consent to it. Receivers that get the same rows share one set.
+
+    Args:
+        sample_slots: The slots whose samples are available.
+        missing_classes_of: Returns a mask of the classes that a receiver should get, or b"" for all of them.
+
+    Returns:
+        The owners and the class mask of each set, keyed by its `set_name`.
+    """
     groups: dict[tuple[frozenset[int], bytes], list[int]] = {}
     for receiver in receiver_slots:
         groups.setdefault((may_move.allowed_owners(receiver), missing_classes_of(receiver)), []).append(receiver)
@@ -50,11 +59,11 @@ def plan_shared_sets(
 
 
 def set_name(receivers: Slots, owners: Slots) -> str:
-    """Name of a set that the op `share_rows` makes for these receivers."""
+    """Return the name of the output of the op `share_rows` that holds these owners' rows for these receivers."""
     return f"{receivers.bits().hex()}.{owners.bits().hex()}"
 
 
 def parse_set_name(name: str) -> tuple[Slots, Slots]:
-    """The reverse of `set_name`."""
+    """Return the receivers and the owners in a name from `set_name`."""
     receivers, _, owners = name.partition(".")
     return Slots.from_bits(bytes.fromhex(receivers)), Slots.from_bits(bytes.fromhex(owners))

@@ -1,7 +1,8 @@
-"""Ops of rows that several nodes train on, because their owners consent: a sample of each node's rows, and the sets that others get of them.
+"""The ops that sample a node's rows with its consent, validate such samples, and merge them into sets for others.
 
-A value of shared rows holds, for each owner, a value of rows (fog_learning.training.packed_rows) under names that begin with its slot: `3.x`, `3.y` …
-`labels` holds `counts` int64 (classes,): how many rows of each class a slot has.
+A value of shared rows holds each owner's packed rows (`fog_learning.training.packed_rows`) under names that begin with
+the owner's slot number, such as `3.x` and `3.y`. A `labels` value holds the int64 tensor `counts`, which says how many
+rows of each class a slot has.
 """
 
 from __future__ import annotations
@@ -25,8 +26,11 @@ from fog_learning.training.packed_rows import pack_rows, rows_by_owner, validate
 
 
 def sample_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """`rows`: the part of the slot's training rows that the job shares, as many of each class as there are, drawn under the job's seed; `labels`.
-    Refused without the job's consent."""
+    """Output the `rows` that the slot shares, and its class counts as `labels`.
+
+    The sample is drawn from the job's seed, and is as balanced between the classes as the data allows. It is refused
+    without the job's consent.
+    """
     slot = backend.slot_of(task, params)
     rows = backend.rows.train(slot)
     order = stream("shared rows", backend.job.seed, slot).permutation(len(rows))
@@ -51,8 +55,11 @@ def sample_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], param
 
 
 def check_samples(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """OpError unless `rows` are those of the slots `owners` (the digits of Slots.bits), no more of each than the job shares, and the model can learn
-    from them; and `labels`, if they came, count its classes."""
+    """Raise OpError unless the shared `rows` are valid.
+
+    They must come from exactly the slots in `owners` (`Slots.bits` in hex), be no more than the job shares for each,
+    and suit the model. If `labels` is given, it must have a count for each of the model's classes.
+    """
     samples_by_owner = rows_by_owner(inputs["rows"])
     if set(samples_by_owner) != set(Slots.from_bits(bytes.fromhex(str(params["owners"])))):
         raise OpError(f"rows of the slots {sorted(samples_by_owner)} were received, but the message names others")
@@ -67,14 +74,18 @@ def check_samples(backend: TensorBackend, task: str, inputs: dict[str, Any], par
 
 
 def share_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Sets of the samples `slot…` for the slots `to` (the digits of Slots.bits): each gets rows of the owners that consent to it. Slots that get the same
-    have one set, whose name `slots_of_set` reads. Where the job shares only what nodes lack, these are the classes of which `labels…` has fewer than the mean."""
+    """Merge the samples `slot{N}` into sets for the slots in `to` (`Slots.bits` in hex).
+
+    Each slot gets the rows of the owners that consent to it. Slots that get the same rows share one output, whose name
+    `parse_set_name` reads. If the job shares only what a node lacks, a slot gets the classes whose count in its
+    `labels{N}` is below the mean.
+    """
     samples = {
         int(name.removeprefix("slot")): value for name, value in sorted(inputs.items()) if name.startswith("slot")
     }
 
     def missing_classes_of(slot: int) -> bytes:
-        """A byte for each class, 1 for those of which the slot has few; b"": it gets all."""
+        """Return a byte for each class, which is 1 if the slot has few of it. b"" means that it gets all classes."""
         labels = inputs.get(f"labels{slot}")
         if labels is None or _sharing_settings(backend).to == "all" or backend.job.regression:
             return b""
@@ -97,12 +108,12 @@ def _sharing_settings(backend: TensorBackend) -> Any:
 
 
 def _max_shared_rows(backend: TensorBackend, x: Tensor) -> int:
-    """Most rows like these that a slot may share; at least one."""
+    """Return the number of rows of this size that a slot may share, which is at least one."""
     return max(1, int(_sharing_settings(backend).most_mb * 1e6 / max(1, backend.roster_size) // max(1, x[:1].nbytes)))
 
 
 def _merge_samples(samples: dict[int, Weights], owners: Slots, missing_classes: bytes) -> Weights:
-    """The samples of these owners as one value, of the classes that are lacking; b"": of all."""
+    """Merge these owners' samples into one value. Keep only the `missing_classes`, or all if that mask is empty."""
     merged = Weights()
     for slot in owners:
         merged.update(samples[slot])

@@ -1,4 +1,4 @@
-"""The side of a trainer: it gives a sample of its rows once, and trains on those of others, too. A part of the trainer's state."""
+"""The trainer's side of row sharing."""
 
 from __future__ import annotations
 
@@ -24,20 +24,26 @@ from fog_common.runtime.machine import (
 from fog_learning.protocols.offload.sharing.messages import RowSample, SharedRowSet
 
 KEEPER_ROLE: Final = "keeper"
-"""Role of the task that keeps the rows."""
+"""The role of the keeper, the task that collects the trainers' samples and passes them on."""
 
 
 class SampleSharer(Struct):
+    """The part of a trainer's state that sends a sample of its rows to the keeper and receives those of others.
+
+    The sample is drawn once, and sent again whenever a keeper joins. The keeper answers with numbered sets of shared
+    rows. A set is validated before it replaces the previous one in training.
+    """
+
     slot: int
     keeper: str = ""
     keeper_view: int = field(default=0, name="since")
-    """View in which the keeper was placed."""
+    """The view (the version of the job's task placement) in which the keeper was placed."""
     set_number: int = field(default=0, name="number")
-    """Of its newest set here; 0: none."""
+    """The number of the newest set accepted from this keeper, or 0 if there is none."""
     shared_rows: Ref | None = field(default=None, name="rows")
-    """Of others, from this keeper or one before it."""
+    """The rows of other nodes, from this keeper or an earlier one."""
     unchecked_set: SharedRowSet | None = field(default=None, name="unchecked")
-    """A newer set, whose rows are being looked at."""
+    """A newer set, whose rows are being validated."""
     own_sample: RowSample | None = field(default=None, name="given")
 
     def step(self, event: Event) -> list[Command]:
@@ -67,7 +73,7 @@ class SampleSharer(Struct):
         return []
 
     def training_inputs(self) -> dict[str, Ref]:
-        """The rows of others, as the op `train` takes them."""
+        """Return the shared rows as inputs for the op `train`."""
         return {} if self.shared_rows is None else {"shared": self.shared_rows}
 
     def _check_set(self, message: SharedRowSet) -> list[Command]:
@@ -84,7 +90,7 @@ class SampleSharer(Struct):
         ]
 
     def _track_keeper(self, peer: Peer) -> list[Command]:
-        """A keeper that begins anew needs the rows again, and counts its sets from 1."""
+        """Send the sample if the peer is a keeper. A newly placed keeper has no rows, and numbers its sets from 1."""
         if peer.role != KEEPER_ROLE:
             return []
         if peer.since != self.keeper_view:
