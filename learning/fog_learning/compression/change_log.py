@@ -103,6 +103,6 @@ class ChangeLog(Struct):
         return ModelDelivery(end_digest, tuple(reversed(changes)))
 
     def delivery_since(self, digest: int, model: HeldModel) -> ModelDelivery:
-        """Return what a receiver at `digest` needs to reach `model`: the changes if possible, or else the full model."""
+        """Return the changes that take a receiver from `digest` to `model`, or else the full model."""
         delivery = self.delivery_between(digest, model.digest)
         return model.full_delivery if delivery is None or len(delivery.changes) > MAX_KEPT_CHANGES else delivery

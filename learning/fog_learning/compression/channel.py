@@ -533,9 +533,10 @@ class PlainClientChannel:
         metrics: Metrics,
         up_scheme: Scheme | None = None,
     ) -> RunOp | None:
-        """Return the op that makes an update of the weights trained from `model`, or None if they are sent as they are.
+        """Return the op that makes an update of the `trained` weights, or None if they are sent as they are.
 
         Args:
+            model: The model with which the training began.
             examples: The number of examples in the training, which is kept with the update.
             metrics: The metrics of the training, which are kept with it too.
             up_scheme: The codec that the call asks for in place of the job's.
@@ -628,8 +629,9 @@ class CompressedClientChannel(Struct):
         self.first_model_done = True
 
     def on_fetch_failed(self, model: CallModel) -> bool:
-        """Record that a fetch op has failed, and return whether to try again. That is useless if the model came in
-        full.
+        """Record that a fetch op has failed, and return whether to try again.
+
+        Trying again is useless if the model came in full.
         """
         full_model, self.first_model_done = self.follower.full_model, True
         self.follower.on_follow_failed()

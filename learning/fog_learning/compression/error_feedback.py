@@ -198,7 +198,7 @@ class Residual(Struct):
                 sent.status = "open"
 
     def apply_round_receipt(self, receipt: RoundReceipt, slot: int) -> None:
-        """Apply a broadcast receipt if it is unambiguous. Otherwise note that this sender needs a `Receipt` of its own."""
+        """Apply a broadcast receipt if it is unambiguous. Otherwise note that a `Receipt` must be requested."""
         if receipt.history_hash == self.history_hash:
             return
         counted_rounds = {

@@ -223,7 +223,7 @@ def expand_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], para
 
 
 def _buffer_mean(total: Array, n: float, previous: Array) -> Array:
-    """Return the mean of a buffer. One that no update has changed stays the same bit for bit, so it need not be sent."""
+    """Return the mean of a buffer. An unchanged buffer stays the same bit for bit, so it need not be sent."""
     mean = cast_to(total / n, previous.dtype)
     return mean if has_changed(mean, previous) else previous
 

@@ -56,7 +56,7 @@ class ReferenceModel(Struct):
 
     @property
     def is_exact(self) -> bool:
-        """Whether w̃ equals w except for rounding. The sender then continues from w̃, so it sends no rounding errors."""
+        """Whether w̃ equals w but for rounding. The sender then continues from w̃, and sends no rounding errors."""
         return self.scheme.codec in ("none", "union", "sign")
 
     def advance(self, weights: Ref, tag: Tag, seed: int) -> RunOp:

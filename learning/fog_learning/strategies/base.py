@@ -29,8 +29,9 @@ class Update:
 
 
 class Updates:
-    """The updates of one round. `len(updates)` is their number, and `Updates([Update(weights), ...])` is enough to try
-    a Strategy by hand.
+    """The updates of one round.
+
+    `len(updates)` is their number, and `Updates([Update(weights), ...])` is enough to try a Strategy by hand.
 
     Iterating gives each `Update` in slot order. That needs `aggregation: each` in the job, because the server otherwise
     keeps only their sum.
@@ -69,8 +70,9 @@ class Updates:
         return iter(self._updates)
 
     def mean(self) -> Arrays:
-        """Return the mean of the nodes' weights, weighted by their examples. With a robust rule in the job's
-        `aggregation`, return its result.
+        """Return the mean of the nodes' weights, weighted by their examples.
+
+        With a robust rule in the job's `aggregation`, return its result.
         """
         return dict(self._mean.weights) if self._mean else self._weighted_mean([update.weights for update in self])
 
@@ -121,8 +123,9 @@ class Strategy(ABC):
         """
 
     def configure(self, round: int, state: Arrays) -> Mapping[str, Any]:
-        """Return numbers, strings or booleans that the Learners find in `round.config` in this round. Only read `state`
-        here.
+        """Return numbers, strings or booleans that the Learners find in `round.config` in this round.
+
+        Only read `state` here.
         """
         return {}
 

@@ -1,5 +1,6 @@
-"""Server optimisers (FedOpt, Reddi et al. 2021), which take Δ = mean - weights as a step. The key `server_optimizer`
-selects them.
+"""Server optimisers (FedOpt, Reddi et al. 2021), which take Δ = mean - weights as a step.
+
+The job key `server_optimizer` selects one.
 """
 
 from __future__ import annotations
