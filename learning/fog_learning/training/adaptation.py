@@ -1,4 +1,4 @@
-"""Ops that adapt a model to the rows of one node by a few steps of plain SGD."""
+"""Ops that personalise a model with a few steps of plain SGD on one node's rows."""
 
 from __future__ import annotations
 
@@ -15,13 +15,15 @@ from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.local_loop import evaluate_rows, make_gradient_fn
 
 ADAPTATION_STREAM: Final = "adapting"
-"""Lane of the batches."""
+"""The name of the random stream that orders these batches, independently of the training batches."""
 
 
 def adapt(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights: the whole model after `adapt_steps` steps of size `adapt_lr` (absent: train.lr) on the slot's training rows.
+    """Return, as `weights`, the full model after `adapt_steps` SGD steps on the slot's training rows.
 
-    The steps begin at `own`, laid over `weights`. layers: these blocks stay as they are. pull: adds pull/2 |w - weights|² to the loss.
+    The steps start from the input `weights`, overridden by the node's personalised tensors in the input `own`. The
+    learning rate is the param `adapt_lr`, by default `train.lr`. The blocks named in `layers` stay fixed. The param
+    `pull` is the weight of a proximal term, which adds pull/2 |w - weights|² to the loss.
     """
     slot, steps = backend.slot_of(task, params), range(int(params["adapt_steps"]))
     lr, proximal_weight = float(params.get("adapt_lr", backend.job.train.lr)), float(params.get("pull", 0.0))
@@ -50,14 +52,13 @@ def adapt(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
                         alpha=lr,
                     )
     weights = backend.models.weights_of(module)
-    weights.update(
-        {name: tensor for name, tensor in inputs["weights"].items() if name.split(".")[0] in fixed_blocks}
-    )  # running statistics, too
+    # Restore the fixed blocks, whose running statistics change even without a step.
+    weights.update({name: tensor for name, tensor in inputs["weights"].items() if name.split(".")[0] in fixed_blocks})
     return {"weights": weights}, {}
 
 
 def evaluate_adapted(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """As `evaluate_local`, of the model that `adapt` gives."""
+    """Adapt the model as `adapt` does, and evaluate it on the slot's held-out rows."""
     return {}, evaluate_rows(
         backend,
         backend.rows.held_out(backend.slot_of(task, params)),

@@ -1,6 +1,7 @@
-"""How many rows an evaluation takes at once.
+"""Chooses the batch size for evaluation.
 
-The number follows from the job and its model, not from the memory that is free at the moment, so that a repeated evaluation gives the same bits.
+The size follows from the job and its model, not from the memory that is currently free, so that a repeated evaluation
+gives bit-identical results.
 """
 
 from __future__ import annotations
@@ -20,19 +21,22 @@ from fog_learning.training.backends.tensors import TensorBackend
 
 MAX_BATCH_ROWS: Final = 512
 DEFAULT_BUDGET_BYTES: Final = 256 << 20
-"""For the activations of one batch, in a job without `resources.memory_mb`."""
+"""The memory allowed for the activations of one batch, in a job without `resources.memory_mb`."""
 BUDGET_MEMORY_FRACTION: Final = 0.25
-"""The same as a share of `resources.memory_mb`."""
+"""The share of `resources.memory_mb` allowed for the activations of one batch."""
 LIVE_TENSORS: Final = 3
-"""A forward pass without gradients holds about so many tensors at once: a layer's input, its output, and a workspace or skip connection."""
+"""Roughly how many tensors a forward pass without gradients holds at once: a layer's input, its output, and a workspace
+or skip connection.
+"""
 
 _largest_activation: WeakKeyDictionary[Models, int] = WeakKeyDictionary()
 
 
 def evaluation_batch_size(backend: TensorBackend) -> int:
-    """Return `evaluation.batch_size`, or else the largest power of two up to MAX_BATCH_ROWS whose activations fit the budget.
+    """Return `evaluation.batch_size`, or else the largest power of two up to MAX_BATCH_ROWS whose activations fit the
+    budget.
 
-    The first call runs a user's own module once, so load its weights afterwards.
+    The first call runs a custom module once, so load its weights afterwards.
     """
     job, models = backend.job, backend.models
     if job.evaluation.batch_size is not UNSET:
@@ -51,7 +55,7 @@ def evaluation_batch_size(backend: TensorBackend) -> int:
 
 
 def _activation_size_from_spec(models: Models) -> int:
-    """Values per row in the largest activation of a model of the zoo."""
+    """Return the number of values per row in the largest activation of a built-in model."""
     shapes = [models.spec.input_shape]
     for layer in (layer for block in models.spec.blocks for layer in block.layers):
         shapes.append(layer.output(shapes[-1]))
@@ -59,7 +63,7 @@ def _activation_size_from_spec(models: Models) -> int:
 
 
 def _measure_activation_size(backend: TensorBackend) -> int:
-    """Values per row in the largest activation of a user's own module, in a forward pass of two rows."""
+    """Return the number of values per row in a custom module's largest activation, measured on two rows."""
     module, x = (
         backend.models.module().eval(),
         torch.zeros(2, *backend.models.spec.input_shape, dtype=backend.dtype, device=backend.device),
@@ -70,7 +74,10 @@ def _measure_activation_size(backend: TensorBackend) -> int:
 
 
 class _ActivationTracker(TorchFunctionMode):
-    """Finds the size of the largest tensor that is computed from `x`. Tensors made of weights alone do not grow with the batch."""
+    """Finds the size of the largest tensor that is computed from `x`.
+
+    Tensors made of weights alone do not grow with the batch.
+    """
 
     def __init__(self, x: Tensor) -> None:
         super().__init__()

@@ -1,4 +1,7 @@
-"""The file with the labelled rows on which a job retrains. Imports only numpy, because a Learner's process reads it, too."""
+"""The file format for captured examples: the labelled serving inputs on which a job retrains.
+
+This module imports only numpy, because a Learner's process also reads the file.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +17,19 @@ from fog_common.errors import ConfigError
 Array = np.ndarray[Any, Any]
 
 CAPTURED_DATASET_NAME: Final = "~captured"
-"""Its name among the paths of a node's data sets. No data set can have it."""
+"""The key of this file among the paths of a node's data sets. It is not a valid name for a real data set."""
 CAPTURED_FORMAT: Final = 1
 
 
 def write_captured(stream: BinaryIO, inputs: Sequence[Array], dtypes: Sequence[str], y: Sequence[int]) -> None:
-    """inputs: one array for each of the model's. dtypes: those that the model takes, which may be wider."""
+    """Write captured examples as an .npz file.
+
+    Args:
+        stream: The file to write to.
+        inputs: One array for each input of the model.
+        dtypes: The dtypes that the model takes, which may be wider than those of the arrays.
+        y: The class index of each example.
+    """
     arrays: dict[str, Any] = {
         f"x{index}": np.array(json.dumps(each.tolist()).encode()) if each.dtype == object else each
         for index, each in enumerate(inputs)
@@ -28,7 +38,13 @@ def write_captured(stream: BinaryIO, inputs: Sequence[Array], dtypes: Sequence[s
 
 
 def read_captured(path: str, widen: bool = False) -> tuple[list[Array], Array]:
-    """Return the inputs and the numbers of the classes; no inputs without rows. widen: to the model's types. ConfigError."""
+    """Return the input arrays and the class indices. A file without rows has no input arrays.
+
+    With `widen`, the inputs are cast to the dtypes that the model takes.
+
+    Raises:
+        ConfigError: The file cannot be read.
+    """
     try:
         with np.load(path) as file:
             if file["format"] != CAPTURED_FORMAT:

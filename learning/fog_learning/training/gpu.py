@@ -1,4 +1,7 @@
-"""Whether a job computes on this node's GPU. It does not import torch, because a Learner's process may have none."""
+"""Decides whether a job computes on this node's GPU.
+
+The caller passes in the torch module, because a Learner's process may not have torch installed.
+"""
 
 from __future__ import annotations
 
@@ -37,9 +40,8 @@ def uses_gpu(torch: Any, requested: str) -> bool:
 def _probe_gpu_error(torch: Any) -> str | None:
     """Try the GPU. A torch without kernels for it reports it as available, and then fails in every operation."""
     try:
-        torch.ones(2, device="cuda").add(
-            1
-        ).sum().item()  # no product of matrices, which would fix the settings of cuBLAS too early
+        # Avoid a matrix product, which would fix the settings of cuBLAS too early.
+        torch.ones(2, device="cuda").add(1).sum().item()
     except Exception as error:
         return str(error).strip().partition("\n")[0][:MAX_CAUSE_CHARS] or type(error).__name__
     return None

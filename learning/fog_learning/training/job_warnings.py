@@ -1,4 +1,7 @@
-"""Warnings of a Learner's process about its job. They travel with the answer to the running call, and reach the job's status (ADR 77)."""
+"""Collects warnings in a Learner's process.
+
+They are sent with the reply to the current call, and end up in the job's status (ADR 77).
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,8 @@ _pending: dict[str, Problem] = {}
 def warn(text: str) -> None:
     """Report something that does not stop the job.
 
-    A private job shows it only if `text` has a public form (`fog_common.disclosure`). Give it none if the rows decide whether it is reported.
+    A private job shows the warning only if `text` has a public form (see `fog_common.disclosure`). Do not give it one
+    if the node's rows determine whether the warning is raised.
     """
     _pending[str(text)] = as_problem(text)
 

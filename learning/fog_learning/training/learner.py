@@ -1,4 +1,7 @@
-"""The interface for a user's own training code. Imports only numpy and the standard library, because it also runs in the user's environment."""
+"""The interface for a user's own training code.
+
+This module imports only numpy and the standard library, because it also runs in the user's environment.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,10 @@ Arrays = dict[str, np.ndarray[Any, Any]]
 
 
 def _slot_folders(path: Path) -> list[str]:
-    """The subfolders `slot-K` of a folder in their order; [] if it also holds data of its own, which serves the slots without one."""
+    """Return the names of a folder's `slot-K` subfolders, in order.
+
+    The list is empty if the folder also holds data directly, because slots without a subfolder then use that data.
+    """
     try:
         names = [
             entry.name
@@ -50,11 +56,15 @@ class Context:
     device: str = "cpu"
     """The device to compute on, `cpu` or `cuda`."""
     central: bool = False
-    """True if this instance evaluates for the whole job (`evaluation.where: central`) and does not train. Its `slot` is then 0."""
+    """True if this instance evaluates for the whole job (`evaluation.where: central`) and does not train.
+
+    Its `slot` is then 0.
+    """
     datasets: Mapping[str, str] = field(default_factory=dict)
     """The paths of data sets by name, from `datasets` in the agent's configuration."""
     weight_files: Mapping[str, str] = field(default_factory=dict)
-    """The paths of weights by name, from `weights` in the agent's configuration and from the job's `learner.weights`."""
+    """The paths of weights by name, from `weights` in the agent's configuration and from the job's `learner.weights`.
+    """
     data_folder: str = ""
     """The value of `$FOGLEARN_DATA` on this node."""
     asked: set[str] = field(default_factory=set, compare=False, repr=False)
@@ -63,8 +73,8 @@ class Context:
     def data(self, name: str) -> Path:
         """Find a data set on this node: in the agent's `datasets:`, else in $FOGLEARN_DATA/NAME.
 
-        If that is a folder with a subfolder `slot-K` for this slot, the subfolder is returned, so one machine can hold the data of many
-        simulated nodes. Central evaluation prefers a subfolder `central`.
+        If that is a folder with a subfolder `slot-K` for this slot, the subfolder is returned, so one machine can hold
+        the data of many simulated nodes. Central evaluation prefers a subfolder `central`.
 
         Raises:
             ConfigError: The node has no such data set, or it consists of subfolders for other slots only.
@@ -92,10 +102,13 @@ class Context:
         return path
 
     def captured(self) -> tuple[np.ndarray[Any, Any], ...]:
-        """Return the labelled examples that this node has captured, in a job of `fogctl loop`. Train on them together with your old ones.
+        """Return the labelled examples that this node has captured, in a job of `fogctl loop`.
+
+        Train on them together with your old ones.
 
         Returns:
-            One array for each input of the served model, then the numbers of the classes: usually `(x, y)`. It is `()` if there are none.
+            One array for each input of the served model, then the numbers of the classes: usually `(x, y)`. It is `()`
+                if there are none.
         """
         if self.central or CAPTURED_DATASET_NAME not in self.datasets:
             return ()
@@ -103,7 +116,8 @@ class Context:
         return (*inputs, y) if len(y) else ()
 
     def weights(self, name: str) -> Path:
-        """Find pretrained weights on this node: in `learner.weights`, in the agent's `weights:`, else in $FOGLEARN_DATA/NAME[.safetensors].
+        """Find pretrained weights on this node: in `learner.weights`, in the agent's `weights:`, else in
+        $FOGLEARN_DATA/NAME[.safetensors].
 
         Raises:
             ConfigError: The node has no such weights.
@@ -128,30 +142,49 @@ class Round:
     """One call of `Learner.train`."""
 
     number: int = 1
-    """The round's number, counted from 1. With asynchronous rounds, and in a tree with `period`, it counts how often this node has trained, and may
-    exceed `total`."""
+    """The round's number, counted from 1.
+
+    With asynchronous rounds, and in a tree with `period`, it counts how often this node has trained, and may exceed
+    `total`.
+    """
     total: int = 1
     """The number of rounds in the job, `train.rounds`."""
     config: Mapping[str, Any] = field(default_factory=dict)
-    """The values in the job's `learner.config`, and over them those that the job's Strategy returns from `configure`."""
+    """The values in the job's `learner.config`, and over them those that the job's Strategy returns from `configure`.
+    """
     state: Arrays = field(default_factory=dict)
-    """Arrays that stay on this node and are checkpointed, such as optimiser state. Change the dict in place, and the next round receives it."""
+    """Arrays that stay on this node and are checkpointed, such as optimiser state.
+
+    Change the dict in place, and the next round receives it.
+    """
     seed: int = 0
-    """A seed that depends on the job's seed, the slot and the round. `random`, numpy and torch are already seeded with it. Use it for your own
-    generators. With `privacy.secret_seeds`, or once Opacus is loaded, all of them are secret and differ in each call."""
+    """A seed that depends on the job's seed, the slot and the round.
+
+    `random`, numpy and torch are already seeded with it. Use it for your own generators. With `privacy.secret_seeds`,
+    or once Opacus is loaded, all of them are secret and differ in each call.
+    """
     trial: bool = False
-    """True during the preflight, whose result is discarded. Train as little as you like then, and set `fraction`."""
+    """True during the preflight's dry run, whose result is discarded.
+
+    Train as little as you like then, and set `fraction`.
+    """
     fraction: float = 1.0
-    """Set this in a trial to the fraction of a whole round that you ran. The job estimates the time of a round from it."""
+    """Set this in a dry run to the fraction of a full round that you ran.
+
+    The job estimates the time of a round from it.
+    """
     extras: Arrays = field(default_factory=dict)
-    """Arrays that the job's Strategy sends beside the weights. Replace them by arrays of the same shapes and dtypes to send something back."""
+    """Arrays that the job's Strategy sends beside the weights.
+
+    Replace them by arrays of the same shapes and dtypes to send something back.
+    """
 
 
 class Learner(ABC):
     """The training code of a node. The job builds it as `Factory(context, **arguments)`.
 
-    `random`, numpy and torch are seeded before each call. A round can be repeated after a crash, so its result should depend only on
-    `weights` and `round`: keep in `round.state` whatever must outlive it.
+    `random`, numpy and torch are seeded before each call. A round can be repeated after a crash, so its result should
+    depend only on `weights` and `round`: keep in `round.state` whatever must outlive it.
     """
 
     def __init__(self, context: Context) -> None:
@@ -163,31 +196,46 @@ class Learner(ABC):
 
     @abstractmethod
     def initial_weights(self) -> Arrays:
-        """Return the arrays that the nodes share, before any training. Their names, shapes and dtypes hold for the whole job."""
+        """Return the arrays that the nodes share, before any training.
+
+        Their names, shapes and dtypes hold for the whole job.
+        """
 
     @abstractmethod
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
-        """Train for one round from `weights`, and return the new weights and metrics. The metric `loss` is shown as the training loss."""
+        """Train for one round from `weights`, and return the new weights and metrics.
+
+        The metric `loss` is shown as the training loss.
+        """
 
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
-        """Return the number of held-out examples, and metrics of `weights` on them: means over the examples, or `Count`s."""
+        """Return the number of held-out examples, and metrics of `weights` on them: means over the examples, or
+        `Count`s.
+        """
         raise NotImplementedError(
             f"{type(self).__name__} has no method evaluate; write one, or set `evaluation: {{where: none}}`"
         )
 
     def restore(self, state: Arrays) -> None:  # noqa: B027
-        """Take this node's `round.state` before `evaluate`, if evaluation needs it, as it does with layers that stay on the node."""
+        """Take this node's `round.state` before `evaluate`, if evaluation needs it, as it does with layers that stay on
+        the node.
+        """
 
     def buffers(self) -> Collection[str]:
-        """Return the names of shared arrays that no optimiser trains, such as running statistics. They are averaged, but never compressed."""
+        """Return the names of shared arrays that no optimiser trains, such as running statistics.
+
+        They are averaged, but never compressed.
+        """
         return ()
 
     def base_digest(self) -> str:
-        """Return a digest of the frozen weights that are not shared. A job starts only if it is the same on all nodes."""
+        """Return a digest of the frozen weights that are not shared. A job starts only if all nodes agree on it."""
         return ""
 
     def module(self, weights: Arrays) -> Any:
-        """Return the whole model as a `torch.nn.Module` with these weights, for loading and export; None if there is none."""
+        """Return the whole model as a `torch.nn.Module` with these weights, for loading and export; None if there is
+        none.
+        """
         return None
 
     def example_input(self) -> Any:
@@ -196,7 +244,7 @@ class Learner(ABC):
 
 
 def describe(learner: Learner, weights: Arrays) -> tuple[Arrays, dict[str, Any]]:
-    """Return no arrays, the Learner's digest of its frozen `base`, and whether it `has_module`."""
+    """Return no arrays, and a dict with the digest of the Learner's frozen `base` and whether it `has_module`."""
     return {}, {
         "base": str(learner.base_digest()),
         "has_module": getattr(learner.module, "__func__", None) is not Learner.module,
@@ -204,16 +252,18 @@ def describe(learner: Learner, weights: Arrays) -> tuple[Arrays, dict[str, Any]]
 
 
 def declarations_digest(learner: Learner) -> str:
-    """Return a digest of the names of its classes and features, and of its image or sound; '' if it declares none."""
-    values = [
-        getattr(learner, "__dict__", {}).get(key) for key in ("classes", "features", "image", "sound")
-    ]  # a property may need data
+    """Return a digest of the Learner's `classes`, `features`, `image` and `sound`, or '' if it declares none."""
+    # Read __dict__ directly, because a property might load data.
+    values = [getattr(learner, "__dict__", {}).get(key) for key in ("classes", "features", "image", "sound")]
     declared = [*map(_as_declaration, values)]
     return hashlib.sha256(repr(declared).encode()).hexdigest()[:16] if any(declared) else ""
 
 
 def _as_declaration(value: Any) -> Any:
-    """Return None for what a Learner keeps under such a name for another purpose, such as its rows, or the numbers of its node's classes."""
+    """Return the value if it is a declaration for export, and otherwise None.
+
+    A Learner may use the same attribute names for something else, such as its rows or its node's class indices.
+    """
     if isinstance(value, dict):
         return None if any(hasattr(each, "shape") for each in value.values()) else value
     if (

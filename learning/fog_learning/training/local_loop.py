@@ -1,7 +1,7 @@
 """The built-in training loop, and `SupervisedLearner`, which offers it as a Learner.
 
-A job with `model:` reaches the loop through the ops in fog_learning.training.ops, a job with `learner:` through the class. Both call `train_round` and
-`evaluate_rows`, so they give the same bits.
+A job with `model:` reaches the loop through the ops in fog_learning.training.ops, a job with `learner:` through the
+class. Both call `train_round` and `evaluate_rows`, so they give the same bits.
 """
 
 from __future__ import annotations
@@ -46,34 +46,40 @@ from fog_learning.training.throttling import pause_if_throttled
 from fog_learning.validation.job_reader import job_from
 
 Gradients = list[Tensor | None]
-"""By the trained parameters of a module; None for one that the loss does not depend on."""
+"""One gradient for each trainable parameter of a module, or None if the loss does not depend on that parameter."""
 GradientFn = Callable[[Tensor, Tensor], tuple[Tensor, Gradients]]
-"""A batch (x, y) -> its mean loss and the gradients, at the weights that a module has now."""
+"""Takes a batch (x, y), and returns its mean loss and the gradients at the module's current weights."""
 DRY_RUN_STEPS: Final = 10
-"""Steps of a SupervisedLearner in the preflight."""
+"""The number of steps that a SupervisedLearner takes in the preflight."""
 PLACEHOLDER_ROUNDS: Final = 10**9
-"""Stands for `train.rounds` while the arguments of a SupervisedLearner are checked; each Round tells the true number."""
+"""The value of `train.rounds` while a SupervisedLearner's arguments are checked. Each Round carries the real one."""
 
 
 class SupervisedLearner(Learner):
-    """The built-in loop, on the built-in models and data formats. Subclass it to replace `loss` or `metrics` and keep the rest.
+    """The built-in loop, on the built-in models and data formats.
+
+    Subclass it to replace `loss` or `metrics` and keep the rest.
 
     Args:
         context: Where the Learner runs.
-        model: As the section `model` of a job file.
-        data: As the section `data`.
-        train: As the section `train`, without `rounds`, which the job sets.
-        loss: As the key `loss`.
-        evaluation: `where`, `holdout` and `batch_size`, as in the section `evaluation`. With `where: federated` each node holds rows out.
-        local_steps: As `method.local_steps`.
-        prox_mu: As `method.prox_mu`.
+        model: The same as the section `model` of a job file.
+        data: The same as the section `data`.
+        train: The same as the section `train`, without `rounds`, which the job sets.
+        loss: The same as the key `loss`.
+        evaluation: `where`, `holdout` and `batch_size`, as in the section `evaluation`. With `where: federated` each
+            node holds rows out.
+        local_steps: The same as `method.local_steps`.
+        prox_mu: The same as `method.prox_mu`.
 
     Raises:
         ConfigError: An argument is wrong, or the node's data does not fit the model.
     """
 
     allow_models: ClassVar[Sequence[str]] = ()
-    """The modules that `model.import` may name. Only a subclass can allow one, so the arguments of a job never choose code."""
+    """The modules that `model.import` may name.
+
+    Only a subclass can allow one, so the arguments of a job never choose code.
+    """
 
     def __init__(
         self,
@@ -114,7 +120,8 @@ class SupervisedLearner(Learner):
         )
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        """Compute the mean training loss of a batch: the job's `loss`, with `train.class_weights` and `train.label_smoothing`.
+        """Compute the mean training loss of a batch: the job's `loss`, with `train.class_weights` and
+        `train.label_smoothing`.
 
         Args:
             outputs: The model's outputs, (rows, classes).
@@ -123,10 +130,12 @@ class SupervisedLearner(Learner):
         return self._criterion(outputs, targets)
 
     def metrics(self, outputs: Tensor, targets: Tensor) -> dict[str, float]:
-        """Compute the metrics of an evaluation: means over the rows, or `Count`s. The mean `loss` is added unless it is among them.
+        """Compute the metrics of an evaluation: means over the rows, or `Count`s.
 
-        For classes these are `accuracy` and the counts behind `macro_f1` and each class's recall. For a regression they are `mse`, and in a
-        central evaluation also `rmse` and `r2`.
+        The mean `loss` is added unless it is among them.
+
+        For classes these are `accuracy` and the counts behind `macro_f1` and each class's recall. For a regression they
+        are `mse`, and in a central evaluation also `rmse` and `r2`.
 
         Args:
             outputs: The model's outputs for all held-out rows, on the CPU.
@@ -209,7 +218,7 @@ class SupervisedLearner(Learner):
 
 
 def _job_from_arguments(sections: Mapping[str, Any], seed: int, allow_models: Sequence[str]) -> JobFile:
-    """The job with `model:` that the arguments of a SupervisedLearner describe. ConfigError names the argument."""
+    """Build the `model:` job that a SupervisedLearner's arguments describe. Raises ConfigError for a wrong argument."""
     train = sections["train"]
     if isinstance(train, Mapping):
         if "rounds" in train:
@@ -252,7 +261,7 @@ def _as_torch_weights(weights: Arrays) -> Weights:
 
 
 class _ScaledModel(nn.Module):
-    """A model between the scale of its inputs and that of its targets."""
+    """Wraps a model so that it scales raw inputs, and converts a regression's outputs back to the unit of the data."""
 
     def __init__(self, model: nn.Module, rows: Examples) -> None:
         super().__init__()
@@ -274,7 +283,10 @@ class _ScaledModel(nn.Module):
 def steps_of_round(
     backend: TensorBackend, slot: int, round_number: int, local_steps: int, source: RowSource | None = None
 ) -> range:
-    """The slot's steps in round `number`, counted from 0 over the whole job. source: of its rows, if others share theirs."""
+    """Return the slot's step numbers in a round, counted from 0 over the whole job.
+
+    `source` replaces the node's rows when other nodes share theirs with it.
+    """
     train = backend.job.train
     count = (
         local_steps
@@ -287,7 +299,7 @@ def steps_of_round(
 def learning_rates(
     backend: TensorBackend, steps: range, lr: float | None = None, rounds: int | None = None
 ) -> list[float]:
-    """The learning rate of each of the steps of a round. lr, rounds: in place of those of the job."""
+    """Return the learning rate of each step of a round. `lr` and `rounds` override the job's values."""
     train = backend.job.train
     lr, schedule = train.lr if lr is None else lr, train.lr_schedule
     return (
@@ -315,10 +327,30 @@ def train_round(
     samples_own_batches: bool = False,
     on_first_loss: Callable[[float], None] | None = None,
 ) -> tuple[Weights, float]:
-    """Train on the slot's batches of these steps with a new optimiser, and return the weights and the mean loss.
+    """Train on the slot's batches for these steps with a fresh optimiser.
 
-    weights: as in Models.load. lr, rounds: as of `learning_rates`. source: as of `steps_of_round`. criterion: as of `make_gradient_fn`. packed: as of Models.weights_of.
-    on_loaded: is called once `weights` is needed no more. sampled: the slope draws its own batches. The others: as of `run_optimizer_steps`.
+    Args:
+        backend: Provides the job, the model and the rows.
+        slot: The slot whose rows are used.
+        weights: The starting weights. Later mappings override earlier ones, as in `Models.load`.
+        steps: The step numbers, counted over the whole job.
+        lr: Overrides `train.lr`.
+        rounds: Overrides `train.rounds` in the learning rate schedule.
+        prox_mu: The weight of FedProx's proximal term.
+        correction: Added to every gradient, by parameter name.
+        source: Replaces the node's rows when other nodes share theirs with it.
+        criterion: Replaces the job's loss.
+        gradient_fn: Replaces the whole gradient computation.
+        on_loaded: Called as soon as `weights` is no longer needed.
+        packed: Passed to `Models.weights_of`.
+        samples_own_batches: True if `gradient_fn` draws the batches itself, as DP-SGD does.
+        on_first_loss: Called with the loss of the first batch.
+
+    Returns:
+        The trained weights and the mean loss.
+
+    Raises:
+        OpError: The weights do not fit the model, or training has diverged.
     """
     module = backend.models.training_module()
     backend.models.load(module, *weights)
@@ -357,7 +389,7 @@ def train_round(
 
 
 def check_finite(backend: TensorBackend, weights: Mapping[str, arrays.Array], steps: int) -> None:
-    """Raise OpError if so many steps have left a trained tensor with a value that is not finite."""
+    """Raise OpError if a trainable tensor holds NaN or infinity. `steps` is only used in the error's text."""
     if non_finite_name := next(
         (name for name in backend.models.tensors(backend.models.module()).trainable if not is_finite(weights[name])),
         None,
@@ -372,7 +404,10 @@ def check_finite(backend: TensorBackend, weights: Mapping[str, arrays.Array], st
 def seeded_batches(
     backend: TensorBackend, slot: int, steps: range, source: RowSource | None = None, stream_name: str = ""
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    """The slot's batches of these steps, each with the random numbers of its step. source, lane: as of Batches.batch_at."""
+    """Yield the slot's batches for these steps, and seed the module's random numbers before each.
+
+    See `Batches.batch_at` for `source` and `stream_name`.
+    """
     for step, batch in zip(
         steps,
         backend.batches.iter_batches(slot, steps, prod(backend.models.spec.input_shape), source, stream_name),
@@ -384,7 +419,10 @@ def seeded_batches(
 
 
 def make_criterion(backend: TensorBackend, labels: Tensor | None) -> LossFn:
-    """The job's loss with its class weights and label smoothing. labels: of all rows that are trained on; only balanced weights need them."""
+    """Return the job's loss function, with its class weights and label smoothing.
+
+    `labels` are those of all training rows. Only balanced class weights need them.
+    """
     train, classes = backend.job.train, backend.models.spec.classes
     if train.class_weights is UNSET:
         return (
@@ -405,7 +443,7 @@ def make_criterion(backend: TensorBackend, labels: Tensor | None) -> LossFn:
 
 
 def _dense_fast_path(backend: TensorBackend, module: nn.Module) -> DenseNetwork | None:
-    """The module without a graph, if it is dense and the job's loss is the plain cross entropy that this computes."""
+    """Return the module's autograd-free form, or None unless it is dense and the loss is plain cross entropy."""
     return (
         backend.models.tensors(module).dense
         if backend.loss.mean is cross_entropy and backend.job.train.has_default_loss
@@ -416,7 +454,10 @@ def _dense_fast_path(backend: TensorBackend, module: nn.Module) -> DenseNetwork 
 def make_gradient_fn(
     backend: TensorBackend, module: nn.Module, labels: Tensor | None = None, criterion: LossFn | None = None
 ) -> GradientFn:
-    """The gradients of the job's training loss. labels: as of `make_criterion`. criterion: in place of that loss."""
+    """Return a function that computes the job's training loss and its gradients.
+
+    `criterion` replaces the job's loss. Without it, `labels` is passed to `make_criterion`.
+    """
     if criterion is None and (dense := _dense_fast_path(backend, module)) is not None:
         return dense.gradients
     parameters, is_custom_module = (
@@ -446,11 +487,25 @@ def run_optimizer_steps(
     gradient_fn: GradientFn | None = None,
     on_first_loss: Callable[[float], None] | None = None,
 ) -> float:
-    """Train `module` in place, a step for each batch, and return the mean of their losses; 0 without any.
+    """Train `module` in place, with one optimiser step for each batch.
 
-    lr: of all steps, or of each. opt: state of the optimiser that goes on, in place; None: it begins anew. prox_mu: adds prox_mu/2 |w - towards|²
-    to the loss; towards None: the module's weights now. correction: added to every gradient. slope: None: that of the job's loss.
-    on_first: gets the loss of the first batch.
+    Args:
+        backend: Provides the job's training settings.
+        module: The module to train.
+        batches: Pairs of inputs and targets.
+        lr: One learning rate for all steps, or a list with one for each.
+        optimizer_state: The state to continue from, which is updated in place. None starts a fresh optimiser.
+        prox_mu: Adds prox_mu/2 |w - prox_center|² to the loss.
+        correction: Added to every gradient, by parameter name.
+        prox_center: The centre of the proximal term, by default the module's current weights.
+        gradient_fn: Computes the loss and gradients, by default those of the job's loss.
+        on_first_loss: Called with the loss of the first batch.
+
+    Returns:
+        The mean loss of the batches, or 0 if there are none.
+
+    Raises:
+        OpError: The mean loss is not finite.
     """
     named_parameters, gradient_fn = (
         backend.models.tensors(module).trainable.items(),
@@ -487,7 +542,7 @@ def run_optimizer_steps(
                 corrections = [correction[name].to(backend.device) for name, _ in named_parameters]
                 gradients = [c if g is None else g.add_(c) for g, c in zip(gradients, corrections, strict=True)]
         optimizer_step(named_parameters, gradients, state, backend.job.train, step_lr, previous_steps + step_count)
-        del gradients  # or the next step would make its own beside them
+        del gradients  # free them before the next step allocates new ones
         total_loss += loss.item() if loss.is_cpu else loss.detach().double()  # reading a number waits for a GPU
     if optimizer_state is not None:
         optimizer_state[STEP_COUNT_KEY] += step_count
@@ -503,7 +558,10 @@ def run_optimizer_steps(
 
 
 def evaluate_rows(backend: TensorBackend, rows: Examples, *weights: Mapping[str, Tensor] | None) -> Metrics:
-    """Evaluate the model on these rows, and return a part in the sense of `evaluation_sums`. weights: as in Models.load."""
+    """Evaluate the model on these rows, and return a partial result that `evaluation_sums` can combine with others.
+
+    Later mappings in `weights` override earlier ones, as in `Models.load`.
+    """
     if not len(rows):
         return {EXAMPLES: 0.0}
     loss, outputs, targets = _predict(backend, rows, weights)
@@ -511,7 +569,7 @@ def evaluate_rows(backend: TensorBackend, rows: Examples, *weights: Mapping[str,
 
 
 def compute_metrics(backend: TensorBackend, outputs: Tensor, targets: Tensor) -> Metrics:
-    """The metrics of the job's loss, and with `evaluation.metrics` the confusion matrix, as the numbers of an op."""
+    """Return the metrics of the job's loss, plus the confusion matrix if the job sets `evaluation.metrics`."""
     counts = (
         {}
         if backend.job.evaluation.metrics is UNSET
@@ -521,16 +579,18 @@ def compute_metrics(backend: TensorBackend, outputs: Tensor, targets: Tensor) ->
 
 
 def _confusion_counts(outputs: Tensor, targets: Tensor) -> dict[str, float]:
-    predicted = torch.where(
-        outputs.isnan().any(1), (targets + 1) % outputs.shape[1], outputs.argmax(1)
-    )  # a row with NaN is never right
+    # A row with NaN always counts as wrong.
+    predicted = torch.where(outputs.isnan().any(1), (targets + 1) % outputs.shape[1], outputs.argmax(1))
     return class_counts(targets, predicted)
 
 
 def _predict(
     backend: TensorBackend, rows: Examples, weights: Sequence[Mapping[str, Tensor] | None]
 ) -> tuple[float, Tensor, Tensor]:
-    """(mean loss without class weights or smoothing, outputs, targets) of at least one row, in host memory and in the unit of the data."""
+    """Run the model on at least one row, and return the mean loss, the outputs and the targets.
+
+    The loss uses neither class weights nor smoothing. Outputs and targets are in host memory, in the unit of the data.
+    """
     batch_size, module = evaluation_batch_size(backend), backend.models.module().eval()
     backend.models.load(module, *weights)
     loss, outputs = 0.0, []

@@ -18,28 +18,36 @@ from fog_learning.models.anomalies import anomaly_scores
 from fog_learning.models.build import BranchedNetwork
 
 LossFn = Callable[[Tensor, Tensor], Tensor]
-"""(outputs (B, K), targets (B,) or (B, K)) -> a scalar with a gradient."""
+"""Takes outputs (B, K) and targets (B,) or (B, K), and returns a differentiable scalar."""
 
 
 @dataclass(frozen=True, slots=True)
 class Loss:
+    """A loss function and the evaluation metrics that belong to it. B is the number of rows in a batch."""
+
     mean: LossFn
     """Mean over the B rows."""
     total: LossFn
     """Sum over the B rows."""
     compute_metrics: Callable[[Tensor, Tensor], Metrics]
-    """Means over the B > 0 rows, whose outputs and targets have their own unit: a part in the sense of `evaluation_sums`."""
+    """Returns means over B > 0 rows, as a partial result for `evaluation_sums`. It takes unscaled outputs and targets.
+    """
     is_reconstruction: bool = False
-    """The targets of `mean` and `total` are the model's inputs, and `compute_metrics` takes the anomaly scores as its outputs."""
+    """The targets of `mean` and `total` are the model's inputs, and `compute_metrics` takes the anomaly scores as its
+    outputs.
+    """
 
     def batch_loss(self, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
-        """The mean loss that a training step lowers; with side heads the weighted sum over all heads (BranchyNet, section III-B)."""
+        """Return the mean training loss of a batch.
+
+        For a model with early exits it is the weighted sum over all heads (BranchyNet, section III-B).
+        """
         if not isinstance(module, BranchedNetwork):
             return self.mean(module(x), x if self.is_reconstruction else y)
         return torch.stack([weight * self.mean(scores, y) for weight, scores in module.weighted_outputs(x)]).sum()
 
     def evaluate_batch(self, output: Tensor, x: Tensor, y: Tensor) -> tuple[float, Tensor]:
-        """(the total loss of a batch, what `compute_metrics` needs of its outputs)."""
+        """Return the total loss of a batch, and the outputs in the form that `compute_metrics` takes."""
         return (
             (float(self.total(output, x)), anomaly_scores(output, x))
             if self.is_reconstruction
@@ -48,7 +56,7 @@ class Loss:
 
 
 def count_correct_rows(outputs: Tensor, targets: Tensor) -> int:
-    """Count the rows whose largest output is that of their class. A row with NaN has none."""
+    """Count the rows whose largest output is that of their class. A row with NaN counts as wrong."""
     best = outputs.max(1)
     return int(((best.indices == targets) & ~best.values.isnan()).sum())
 
@@ -67,7 +75,7 @@ def total_squared_error(outputs: Tensor, targets: Tensor) -> Tensor:
 
 
 def regression_metrics(outputs: Tensor, targets: Tensor) -> Metrics:
-    """Squared errors of each target, beside its mean and variance."""
+    """Return the mean squared error of each target, together with that target's mean and variance."""
     outputs, targets = (values.double().reshape(len(targets), -1) for values in (outputs, targets))
     columns = ((outputs - targets).square().mean(0), targets.mean(0), targets.var(0, correction=0))
     return regression_partial_result(*(column.tolist() for column in columns))
@@ -83,4 +91,4 @@ LOSSES: Final = {
         is_reconstruction=True,
     ),
 }
-"""By the job's key `loss`."""
+"""The losses by the value of the job's key `loss`."""

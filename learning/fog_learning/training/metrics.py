@@ -1,4 +1,7 @@
-"""The metrics that a Learner returns, and their form as the numbers of an op. Imports only numpy and the standard library."""
+"""Validates the metrics that a Learner returns, and converts them to the metrics of an op.
+
+This module imports only numpy and the standard library.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,10 @@ from fog_learning.job.metric_names import normalise_metric_name
 
 
 class Count(float):
-    """A metric that is summed over the nodes, where a plain number is averaged. Adding a number to it gives a Count again."""
+    """A metric that is summed over the nodes, where a plain number is averaged.
+
+    Adding a number to it gives a Count again.
+    """
 
     def __add__(self, other: Any) -> Count:
         return Count(float(self) + float(other))
@@ -38,15 +44,16 @@ class Count(float):
 
 
 def class_counts(labels: Any, predictions: Any) -> dict[str, float]:
-    """Count a classifier's results, from which the job derives `accuracy`, `macro_f1` and each class's recall over the data of all nodes.
+    """Count a classifier's results, from which the job derives `accuracy`, `macro_f1` and each class's recall over the
+    data of all nodes.
 
     Args:
         labels: The true class of each example, a whole number from 0 to 299, in a list, array or tensor of any shape.
         predictions: The predicted classes, in the same shape.
 
     Returns:
-        Metrics for `Learner.evaluate` to return. With classes up to 29 they are the confusion matrix; with more, three totals for each class.
-        Those of several batches can be added with `collections.Counter.update`.
+        Metrics for `Learner.evaluate` to return. With classes up to 29 they are the confusion matrix; with more, three
+            totals for each class. Those of several batches can be added with `collections.Counter.update`.
 
     Raises:
         ValueError: The shapes differ, or a value is no such class.
@@ -108,14 +115,15 @@ def to_op_metrics(metrics: object, training: bool) -> dict[str, float]:
 
     Args:
         metrics: What `train` or `evaluate` returned as its second value.
-        training: They are those of `train`.
+        training: True if the metrics come from `train`.
 
     Returns:
-        A name's signs become `_`, so `val/acc` is `val_acc`. Of training, `loss` keeps its name and the others become `train_NAME`.
-        Of evaluation, a Count becomes `count/NAME`. A mean that is None or not finite is NaN, but the `loss` of training must be finite.
+        The metrics under their new names. Punctuation becomes `_`, so `val/acc` is `val_acc`. Of training, `loss` keeps
+            its name and the others become `train_NAME`. Of evaluation, a Count becomes `count/NAME`. A mean that is
+            None or not finite is NaN, but the `loss` of training must be finite.
 
     Raises:
-        ValueError: These are no metrics. The text goes on after "train returned".
+        ValueError: The metrics are invalid. The text is written to follow "train returned".
     """
     if not isinstance(metrics, Mapping):
         raise ValueError(f"a {type(metrics).__name__} as metrics; return a dict of numbers")

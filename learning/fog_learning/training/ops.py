@@ -1,4 +1,8 @@
-"""Ops of a node that trains on its own data. The loop itself is in fog_learning.training.local_loop."""
+"""The ops of a node that trains on its local data. The loop itself is in `fog_learning.training.local_loop`.
+
+An op takes named inputs (mostly weights) and scalar params, and returns named outputs and metrics. The input and output
+called `own` holds the node's personalised tensors, which are not aggregated.
+"""
 
 from __future__ import annotations
 
@@ -23,18 +27,21 @@ from fog_learning.training.packed_rows import SharedRows
 from fog_learning.training.private_evaluation import count_correct
 
 DRY_RUN_BATCH_ROWS: Final = 8
-"""The expected batch of a trial with DP-SGD, which is then hardly ever empty."""
+"""The expected batch size in a dry run of DP-SGD, large enough that the sampled batch is hardly ever empty."""
 
 
 def evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """On the data set's test part: mean loss, and the scores of the job's loss, over `examples` rows. Blocks that `weights` lacks come from `own`."""
+    """Evaluate on the data set's test part, and return the mean loss, the loss's metrics and the count `examples`.
+
+    Blocks that `weights` lacks are taken from `own`.
+    """
     return {}, evaluate_rows(backend, backend.rows.test(), inputs.get("own"), inputs["weights"])
 
 
 def evaluate_local(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """On the slot's held-out rows (evaluation.where: federated); only examples = 0 where it has none.
+    """Evaluate on the slot's held-out rows (`evaluation.where: federated`). With none, return only `examples` = 0.
 
-    Under `privacy.dp` it gives only `examples` and `correct`, to which PrivacyGuard adds noise.
+    Under `privacy.dp` it returns only `examples` and `correct`, to which PrivacyGuard adds noise.
     """
     evaluate = count_correct if backend.job.privacy.dp else evaluate_rows
     return {}, evaluate(
@@ -45,15 +52,30 @@ def evaluate_local(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
 def train(
     backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments, gradient_fn: GradientFn | None = None
 ) -> OpResult:
-    """`steps` optimiser steps, or those of `train.local_epochs`, from `weights` on the slot's rows; the optimiser starts anew each time.
+    """Train on the slot's rows for one round, with a fresh optimiser. `gradient_fn` replaces the job's gradients.
 
-    Batches are those of the slot's steps in `round`; with first_step, of exactly `steps` steps from that one on. prox_mu: FedProx adds
-    prox_mu/2 |w - weights|². layers: `weights` holds only these blocks, `own` the others (absent: the first weights), and so do
-    the outputs. without: the outputs' `weights` lacks these blocks, they are in `own`; inputs: what `weights` lacks comes from `own`.
-    gain: the way from `weights` is multiplied by it, and `norm` is its Euclidean length before that.
-    shared: rows of others, on which the node trains as on its own. correction: added to every gradient. tracking = 1: `weights` holds, beside the model, `z/NAME` = (before - after) / (steps lr). Gives the slot's number of training rows, and the mean loss of the batches.
-    slope: in place of the gradients of the job's loss. mechanism: train with DP-SGD. consume: see `fog_learning.core.op.CONSUME_PARAM`.
-    start_loss: also give the loss of the first batch.
+    Inputs:
+        weights: The starting weights.
+        own: Tensors that `weights` lacks. Those that neither holds come from the initial weights.
+        shared: Rows from other nodes, which are trained on together with the local ones.
+        correction: Added to every gradient.
+        mechanism: If present, train with this DP-SGD mechanism.
+
+    Params:
+        steps: The number of optimiser steps, unless the job sets `train.local_epochs`.
+        round: The round whose batches are used.
+        first_step: Take exactly `steps` steps from this step on, regardless of `round`.
+        lr: Overrides `train.lr`.
+        prox_mu: Adds FedProx's term prox_mu/2 |w - weights|² to the loss.
+        layers: `weights` holds only these blocks and `own` the others, in both the inputs and the outputs.
+        without: These blocks go into the output `own` instead of `weights`.
+        gain: Multiplies the update. The metric `norm` is the update's Euclidean norm before that.
+        tracking: If 1, the output `weights` also holds `z/NAME` = (before - after) / (steps * lr).
+        consume: See `fog_learning.core.op.CONSUME_PARAM`.
+        start_loss: Also report the loss of the first batch.
+
+    Returns:
+        The outputs, and metrics with the slot's number of training rows, the mean loss and the number of steps.
     """
     slot, source = backend.slot_of(task, params), SharedRows(backend, inputs["shared"]) if "shared" in inputs else None
     steps = steps_of_round(backend, slot, int(params.get("round", 1)), int(params["steps"]), source)
@@ -119,7 +141,10 @@ def train(
 
 
 def _scale_update(weights: Weights, start: Mapping[str, Tensor], trainable_names: Iterable[str], gain: float) -> float:
-    """weights = start + gain (weights - start), in place, for the trained tensors that `start` has; returns the length of the way before."""
+    """Multiply the update `weights - start` by `gain` in place, and return its norm before scaling.
+
+    Only the trainable tensors that `start` holds are affected.
+    """
     squared_norm = 0.0
     for name in trainable_names:
         if name in start:
@@ -130,7 +155,10 @@ def _scale_update(weights: Weights, start: Mapping[str, Tensor], trainable_names
 
 
 def try_train(backend: TensorBackend, slot: int) -> None:
-    """One step, whose update must fit into a message. With DP per row it is a private step that moves no weight, so the module keeps nothing."""
+    """Take one training step for the preflight, and check that the update fits into a message.
+
+    Under row-level DP it is a private step with learning rate 0, so that the module keeps nothing of the rows.
+    """
     inputs: dict[str, Any] = {"weights": backend.models.weights_of(backend.models.module())}
     params = {"slot": slot, "first_step": 0, "steps": 1, CONSUME_PARAM: 1}
     if backend.job.privacy.per_row_dp:
@@ -144,7 +172,12 @@ def try_train(backend: TensorBackend, slot: int) -> None:
 
 
 def track(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights: the model in `consensus_weights`; correction: the old one (absent: 0) - z of `trained` + z of `consensus_weights` / gain, by names of parameters."""
+    """Update the gradient-tracking correction after a consensus step.
+
+    The input `settled` is the result of the consensus, and `trained` is this node's output of `train`. Both hold the
+    tracked gradients as `z/NAME`. The output `weights` is the model in `settled`. The output `correction` is, for each
+    parameter, the old correction (0 if absent) - z of `trained` + z of `settled` / gain.
+    """
     gain = float(params["gain"])
     consensus_weights, trained, old_correction = inputs["settled"], inputs["trained"], inputs.get("correction")
     weights = Weights(

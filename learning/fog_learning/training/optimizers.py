@@ -1,4 +1,7 @@
-"""SGD, Adam and AdamW with plain in-place arithmetic: the same numbers as torch.optim, without its 1.3 s and 75 MB of imports."""
+"""SGD, Adam and AdamW in plain in-place arithmetic.
+
+The results equal those of torch.optim, whose imports would cost 1.3 s and 75 MB.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +17,19 @@ from fog_learning.job.sections import Train
 
 BETA1, BETA2, EPS = 0.9, 0.999, 1e-8
 MAX_FUSED_VALUES: Final = 1 << 16
-"""Adam takes so many values in one call for each operation; more go tensor by tensor, which needs less memory and stays in the cache."""
+"""Up to this many values, Adam updates all tensors together. Larger models are updated one tensor at a time, which
+needs less memory and stays in the cache.
+"""
 
 OptimizerState = dict[str, Tensor]
-"""`momentum/NAME`, or `m/NAME` and `v/NAME`: same shape and dtype as the parameter. Empty before the first step."""
+"""Holds `momentum/NAME`, or `m/NAME` and `v/NAME`, in each parameter's shape and dtype. It starts empty."""
 
 STEP_COUNT_KEY: Final = "#steps"
-"""Steps taken, in a state that goes on from op to op."""
+"""The key of the step count in an optimiser state that is carried from one op to the next."""
 
 
 def prepare_optimizer_state(saved_state: Weights | None, device: torch.device | str = "cpu") -> Weights:
-    """A state that goes on: `saved_state`, writable and beside the parameters on `device`; None: a new one."""
+    """Return a writable form of `saved_state` on `device`, or a fresh state if it is None."""
     if saved_state is None:
         return Weights({STEP_COUNT_KEY: torch.zeros((), dtype=torch.int64)})
     return Weights({name: tensor.to(device) if tensor.dim() else tensor for name, tensor in saved_state.own().items()})
@@ -38,11 +43,14 @@ def optimizer_step(
     lr: float,
     step: int,
 ) -> None:
-    """One optimiser step, in place, on parameters and state. step: 1 for the first (Adam's bias correction).
+    """Take one optimiser step, updating the parameters and the state in place.
 
-    sgd: v = momentum v + g, w -= lr v (as torch.optim.SGD). adam: Kingma and Ba 2015 with the usual betas (as torch.optim.Adam).
-    weight_decay is added to the gradient; adamw shrinks the weights by it instead (as torch.optim.AdamW). clip_norm applies first, to all the
-    gradients given (as torch.nn.utils.clip_grad_norm_). A gradient that is None leaves its parameter alone.
+    SGD computes v = momentum * v + g and w -= lr * v, like torch.optim.SGD. Adam follows Kingma and Ba (2015) with the
+    default betas, like torch.optim.Adam. `step` counts from 1, for Adam's bias correction.
+
+    `train.clip_norm` is applied first, over all gradients, like torch.nn.utils.clip_grad_norm_. `train.weight_decay` is
+    added to the gradient, except that AdamW shrinks the weights instead. A parameter whose gradient is None is left
+    unchanged.
     """
     with_gradient = [
         (name, parameter, gradient)
@@ -77,7 +85,7 @@ def optimizer_step(
 
 
 def _clip_gradients(gradients: tuple[Tensor, ...], max_norm: float) -> tuple[Tensor, ...]:
-    """New tensors, because autograd may give the same memory for several parameters."""
+    """Return clipped copies, because autograd may return the same memory for several parameters."""
     norm = torch.linalg.vector_norm(torch.stack(torch._foreach_norm(gradients)))
     return torch._foreach_mul(gradients, (max_norm / (norm + 1e-6)).clamp(max=1.0))
 

@@ -1,6 +1,7 @@
-"""Rows as they travel between nodes: packed only with the job's consent, and checked by each receiver.
+"""Packs training rows for other nodes, and validates the rows that are received. The job must allow sharing them.
 
-A value of rows: x (rows, …) and y (rows,) as stored; shift and divide, which scale x; target_shift and target_divide for a regression.
+Packed rows are a dict of tensors. `x` (rows, …) and `y` (rows,) are as stored, and `shift` and `divide` scale `x`. A
+regression also has `target_shift` and `target_divide`.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from fog_learning.training.backends.tensors import TensorBackend
 
 
 def pack_rows(backend: TensorBackend, slot: int, index: Tensor) -> Weights:
-    """These training rows of a slot. index: int64. Refused without the job's consent."""
+    """Pack the slot's training rows at `index` (int64). Raises Refused unless the job sets `privacy.share_samples`."""
     if not backend.job.privacy.share_samples:
         raise Refused("rows stay on this node: the job does not set `privacy: {share_samples: true}`")
     rows = backend.rows.train(slot)
@@ -31,12 +32,12 @@ def pack_rows(backend: TensorBackend, slot: int, index: Tensor) -> Weights:
 
 
 def unpack_rows(backend: TensorBackend, packed: Mapping[str, Tensor]) -> Examples:
-    """Rows that another node packed."""
+    """Return the rows that another node has packed."""
     return ReceivedRows({0: packed}, backend.device, backend.dtype, backend.models.spec.classes).train(0)
 
 
 def validate_received_rows(backend: TensorBackend, packed: Mapping[str, Tensor]) -> None:
-    """OpError unless the job's model can learn from the rows that another node sent."""
+    """Raise OpError unless the job's model can train on the rows that another node has sent."""
     shape, outputs = backend.models.spec.input_shape, backend.models.spec.classes
     try:
         x, y, shift, divide = (packed[name] for name in ("x", "y", "shift", "divide"))
@@ -61,7 +62,7 @@ def validate_received_rows(backend: TensorBackend, packed: Mapping[str, Tensor])
 
 
 def rows_by_owner(rows: Weights) -> dict[int, dict[str, Tensor]]:
-    """Owner -> its value of rows. OpError for a name without a slot."""
+    """Group tensors named `SLOT.NAME` into packed rows by slot. Raises OpError for a name without a slot."""
     parts: dict[int, dict[str, Tensor]] = {}
     for name, tensor in rows.items():
         slot, _, tensor_name = name.partition(".")
@@ -72,7 +73,7 @@ def rows_by_owner(rows: Weights) -> dict[int, dict[str, Tensor]]:
 
 
 class SharedRows:
-    """Rows of a slot and those of others, as one set."""
+    """A RowSource that joins a slot's local rows with those that other slots have shared."""
 
     def __init__(self, backend: TensorBackend, shared: Weights) -> None:
         self._backend, self._shared = backend, rows_by_owner(shared)
@@ -93,7 +94,7 @@ class SharedRows:
 
 class _LocalAndSharedRows:
     def __init__(self, local: Examples, x: Tensor, y: Tensor) -> None:
-        """x, y: of others, scaled, in host memory."""
+        """`x` and `y` are the other slots' rows, already scaled and in host memory."""
         self._local, self._x, self._y = local, x, y
 
     def __len__(self) -> int:

@@ -1,4 +1,4 @@
-"""The built-in loop's evaluation under `privacy.dp`: a count of right answers, which one row changes by at most 1."""
+"""The built-in loop's evaluation under `privacy.dp`: a count of correct predictions, which has sensitivity 1."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from fog_learning.training.seeding import seed_from_secret
 
 
 def count_correct(backend: TensorBackend, rows: Examples, *weights: Mapping[str, Tensor] | None) -> Metrics:
-    """Return `examples` and `correct`. weights: as in Models.load.
+    """Return the metrics `examples` and `correct`. Later mappings in `weights` override earlier ones.
 
-    A user's own module gets one row at a time, because it may mix the rows of a batch. The built-in layers do not.
+    A custom module gets one row at a time, because it may mix the rows of a batch. The built-in layers do not.
     """
     module, is_custom_module = backend.models.module().eval(), bool(backend.models.spec.factory)
     batch_size = 1 if is_custom_module else evaluation_batch_size(backend)

@@ -1,4 +1,4 @@
-"""The built-in loop under `privacy.dp` per row: its batches and gradients come from `dp.sgd`."""
+"""Connects the built-in loop to DP-SGD (`dp.sgd`), for jobs with row-level `privacy.dp`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from fog_learning.training.throttling import pause_if_throttled
 
 
 def make_private_gradient_fn(backend: TensorBackend, slot: int, mechanism: DpSgdMechanism) -> GradientFn:
-    """Return a slope that draws its own batches, and has no loss to report."""
+    """Return a gradient function that ignores its arguments, samples its own batches and reports a loss of 0."""
     job, module, rows = backend.job, backend.models.training_module(), backend.rows.train(slot)
     rng = np.random.default_rng(list(sha256(mechanism.key.encode()).digest()))
     class_weights = (

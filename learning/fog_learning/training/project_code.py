@@ -1,4 +1,7 @@
-"""Code that a job's arguments name. Arguments are not signed, so they may name only code of the project. Runs in the Learner's process."""
+"""Imports code that a job's arguments name. This runs in the Learner's process.
+
+Arguments are not signed, so they may name only code inside the project.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from fog_common.errors import ConfigError
 
 
 def import_project_callable(key: str, reference: object, folder: str) -> Any:
-    """Import the class or function that `learner.arguments.KEY` names. ConfigError unless its module is in the folder."""
+    """Import the class or function that `learner.arguments.KEY` names. Raises ConfigError unless it is in `folder`."""
     text = str(reference)
     path = Path(folder, *text.partition(":")[0].split("."))
     if (

@@ -1,4 +1,4 @@
-"""The random numbers of the calls to a Learner or a Strategy: from the job's public seed, or from a secret if they may be privacy noise."""
+"""Seeds the calls to a Learner or Strategy: from the job's public seed, or from a secret if they may add DP noise."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any, Final
 import numpy as np
 
 MT_WORDS: Final = 624
-"""The state of a Mersenne Twister has so many words of 32 bits."""
+"""The number of 32-bit words in the state of a Mersenne Twister."""
 TORCH_STATE_OFFSET: Final = 24
 """Where those words begin in `torch.get_rng_state()`, which holds each in 8 bytes."""
 FLOWER_NOISE_MODULES: Final = (
@@ -30,7 +30,11 @@ def round_seed(seed: int, slot: int, round_number: int) -> int:
 
 
 class ImportRngState:
-    """Lets each import of a project draw the random numbers that its first did, so that the copies agree on a random base or on made-up data."""
+    """Replays the same random numbers for each import of a project.
+
+    The copies of the project then agree on anything drawn at import time, such as a random base model or synthetic
+    data.
+    """
 
     def __init__(self) -> None:
         self._states = random.getstate(), np.random.get_state()
@@ -57,7 +61,7 @@ def seed_all(seed: int) -> None:
 
 
 def seed_from_secret(secret: bytes) -> None:
-    """Seed the same generators with all of a secret. Their own seeds have 32 bits, few enough to try them all."""
+    """Seed the same generators as `seed_all` from a full secret. A 32-bit seed could be found by brute force."""
     random_words, numpy_words, torch_words = np.frombuffer(
         hashlib.shake_256(secret).digest(3 * 4 * MT_WORDS), "<u4"
     ).reshape(3, MT_WORDS)
@@ -71,7 +75,7 @@ def seed_from_secret(secret: bytes) -> None:
 
 
 class _SecretNumpy:
-    """Stands for numpy, with a `random` of its own that the operating system has seeded."""
+    """A proxy for numpy whose `random` is a separate generator, seeded by the operating system."""
 
     def __init__(self) -> None:
         self.random = np.random.RandomState()
@@ -81,7 +85,11 @@ class _SecretNumpy:
 
 
 def protect_flower_noise() -> None:
-    """Give Flower's noise a secret generator. Every Flower client loads those modules, so the global ones stay repeatable for those without noise."""
+    """Give Flower's noise modules a secret generator.
+
+    Every Flower client loads those modules. Patching them keeps the global generators repeatable for clients that add
+    no noise.
+    """
     for name in FLOWER_NOISE_MODULES:
         if getattr(sys.modules.get(name), "np", None) is np:
             vars(sys.modules[name])["np"] = _SecretNumpy()

@@ -1,4 +1,7 @@
-"""Slows or pauses a training in the middle of its op. The built-in loop rests between two steps, and a Learner's process is stopped."""
+"""Slows down or pauses training in the middle of an op.
+
+The built-in loop sleeps between two steps. A Learner's process is suspended with SIGSTOP.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,8 @@ from contextvars import ContextVar
 
 
 class TrainingThrottle:
+    """Limits training to a duty cycle: the share of the time in which it computes. 1 is full speed, and 0 pauses it."""
+
     def __init__(self) -> None:
         self.duty_cycle = 1.0
         self.paused_s = 0.0
@@ -17,14 +22,14 @@ class TrainingThrottle:
         self._working_since = 0.0
 
     def set_duty_cycle(self, duty_cycle: float) -> None:
-        """For any thread. duty: the share of the time in which a training computes."""
+        """Change the duty cycle, and wake a training that is paused. Any thread may call this."""
         with self._changed:
             self.duty_cycle, self._working_since = duty_cycle, time.monotonic()
             self._changed.notify_all()
 
     @contextlib.contextmanager
     def activate(self) -> Iterator[None]:
-        """Pace what this thread trains in the block."""
+        """Throttle the training that this thread runs inside the block."""
         token, self._working_since = _ACTIVE_THROTTLE.set(self), time.monotonic()
         try:
             pause_if_throttled()
@@ -35,7 +40,7 @@ class TrainingThrottle:
             _ACTIVE_THROTTLE.reset(token)
 
     def pause(self) -> float:
-        """Wait for as long as the work since the last rest demands, and return the seconds."""
+        """Wait in proportion to the work since the last pause, or until the duty cycle changes. Return the seconds."""
         with self._changed:
             started_at, duty_cycle = time.monotonic(), self.duty_cycle
             self._changed.wait_for(
@@ -55,5 +60,5 @@ def is_throttled() -> bool:
 
 
 def pause_if_throttled() -> float:
-    """Return the seconds for which it has waited."""
+    """Pause if this thread's training is throttled, and return the seconds waited."""
     return throttle.pause() if (throttle := _ACTIVE_THROTTLE.get()) is not None and throttle.duty_cycle < 1 else 0.0

@@ -1,4 +1,7 @@
-"""Weights that a job begins with instead of drawn ones: a safetensors file that the nodes have under one name, or fetch from the registry."""
+"""Loads the weights that a job starts from instead of random ones (`model.weights`).
+
+They are a safetensors file, which the nodes either hold under a common name or fetch from the registry.
+"""
 
 from __future__ import annotations
 
@@ -22,30 +25,35 @@ from fog_learning.strategies.update_checks import is_finite
 
 FILE_SUFFIX = ".safetensors"
 UNTRAINED_METADATA_KEY = "foglearn.untrained"
-"""Key of the metadata of a file that has all tensors of a model: names of those that are not trained, as JSON."""
+"""The metadata key that lists the untrained tensors as JSON. Only a file with a full model has it."""
 FROZEN_METADATA_KEY = "foglearn.frozen"
-"""Key of the same metadata: names of the tensors that training never changes, as JSON."""
+"""The metadata key that lists, as JSON, the tensors that training never changes."""
 
 
 class StoredWeights(Struct, frozen=True):
+    """The content of a weights file."""
+
     arrays: Arrays
     digest: str
-    """Of the file."""
+    """The digest of the file."""
     untrained: frozenset[str] | None
-    """Names of the tensors that are not trained; None unless the file says that it has the whole model."""
+    """The names of the tensors that are not trained, or None unless the file declares that it holds a full model."""
     frozen: frozenset[str] = frozenset()
 
 
 def encode_full_model(
     arrays: Arrays, untrained: Collection[str], frozen: Collection[str] = ()
 ) -> bytearray | memoryview:
-    """Content of a file with all that a node without torch must know of a model."""
+    """Encode a weights file with everything that a node without torch needs to know about the model."""
     names_by_key = {UNTRAINED_METADATA_KEY: untrained, **({FROZEN_METADATA_KEY: frozen} if frozen else {})}
     return arrays.encode({key: msgspec.json.encode(sorted(each)).decode() for key, each in names_by_key.items()})
 
 
 def candidate_paths(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> list[Path]:
-    """Files on this node that may hold weights of that name. Where no registry has supplied `NAME:N`, the local file NAME stands for it."""
+    """Return the local files that may hold these weights.
+
+    If the registry has not supplied the version `NAME:N`, the local file NAME is used instead.
+    """
     name = name if name in paths else local_name(name)
     if name in paths:
         return [Path(paths[name]).expanduser()]
@@ -53,9 +61,15 @@ def candidate_paths(name: str, paths: Mapping[str, str], env: Mapping[str, str])
 
 
 def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> StoredWeights:
-    """The file of that name. paths: the agent's `weights:`; env: for FOGLEARN_DATA.
+    """Load the weights file of that name.
 
-    ConfigError: the file is missing or malformed, or has an unknown format version.
+    Args:
+        name: The name of the weights.
+        paths: The section `weights:` of the agent's configuration.
+        env: The environment, from which FOGLEARN_DATA is read.
+
+    Raises:
+        ConfigError: The file is missing or malformed, or has an unknown format version.
     """
     candidates = candidate_paths(name, paths, env)
     file = next((path for path in candidates if path.is_file()), None)
@@ -89,9 +103,11 @@ def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) ->
 def merge_stored_weights(
     name: str, stored: StoredWeights, state: Arrays, model_name: str, untrained: Collection[str] = ()
 ) -> Arrays:
-    """All tensors of a model's `state`: the given ones, in its dtypes, and of blocks that the file does not have, its own.
+    """Return the model's `state` with the stored tensors in place of its own, cast to the model's dtypes.
 
-    ConfigError: a name that the model lacks, another shape, a value that is trained and not finite, no tensor at all, the whole of another model.
+    Raises:
+        ConfigError: The file is empty, has an unknown name or a wrong shape, holds a trainable value that is not
+            finite, or is the full file of a different model.
     """
     stored_arrays = stored.arrays
     if not stored_arrays:

@@ -1,4 +1,4 @@
-"""The batches that a step takes of the training rows."""
+"""Selects the training rows of each step's batch."""
 
 from __future__ import annotations
 
@@ -16,28 +16,33 @@ from fog_learning.training.backends.device import Device
 from fog_learning.training.backends.row_sources import BatchSource, Examples, Index, RowSource
 
 ALL_SLOTS: Final = -1
-"""In place of a slot: the order is that of all slots."""
+"""Used in place of a slot number for the row order that all slots share."""
 MAX_VALUES_PER_FETCH: Final = 1 << 16
-"""Input values of the batches that are scaled in one go, at most."""
+"""The maximum number of input values when several small batches are fetched and scaled together."""
 
 
 class Batches:
-    """Batches of a job: a function of (seed, slot, step). rows: of this node."""
+    """The training batches of a job on one node.
+
+    A batch is a function of the job's seed, the slot and the step, so a resumed job needs no sampler state.
+    """
 
     def __init__(self, job: JobFile, device: Device, rows: NodeRows) -> None:
         self._job, self._device, self._rows = job, device, rows
         self._augments = bool(job.data.image and job.data.image.augment)
         self._rng = stream("batches")
         self._permutations: dict[tuple[int, int, str], dict[int, Index]] = {}
-        """(slot, its rows, lane) -> pass -> order of its rows, for the newest pass and the one before."""
+        """The row order by (slot, row count, stream name) and epoch. Only the latest two epochs are kept."""
 
     def batch_at(
         self, slot: int, step: int, source: RowSource | None = None, stream_name: str = ""
     ) -> tuple[Tensor, Tensor]:
-        """The slot's batch at `step` (0, 1, 2 …): x (B, *input_shape), y (B,). source: of rows that came from other nodes.
+        """Return the slot's batch for `step`, counted from 0, as x (B, *input_shape) and y (B,).
 
-        The rows are shuffled anew for each pass, and the passes are read as one stream: all batches are of one size,
-        min(batch_size, rows), and every row comes once per pass. A batch of all rows is not shuffled. Each `stream_name` has orders of its own.
+        The rows are reshuffled for each epoch, and the epochs are read as one continuous stream. Every batch therefore
+        has min(batch_size, rows) rows, and every row occurs once per epoch. A batch of all rows is not shuffled.
+
+        `source` supplies rows that came from other nodes. Each `stream_name` has an independent row order.
         """
         rows = (source or self._rows).train(slot)
         return self._fetch_batch(rows, self._batch_indices(slot, step, len(rows), stream_name), slot, step, stream_name)
@@ -45,7 +50,7 @@ class Batches:
     def iter_batches(
         self, slot: int, steps: range, values_per_row: int, source: RowSource | None = None, stream_name: str = ""
     ) -> Iterator[tuple[Tensor, Tensor]]:
-        """The batches of `at` for these steps; small ones are taken together. row_values: input values of one row."""
+        """Yield the batches of `batch_at` for these steps, fetching small ones together."""
         rows = (source or self._rows).train(slot)
         if self._augments:
             yield from (self.batch_at(slot, step, source, stream_name) for step in steps)
@@ -70,10 +75,16 @@ class Batches:
                 yield from zip(map(torch.clone, x.chunk(len(index_parts))), y.chunk(len(index_parts)), strict=True)
 
     def aligned_batch(self, slot: int, step: int, ids: Tensor | None = None) -> tuple[Tensor, Tensor, Tensor]:
-        """The batch that all slots have at `step`, as this one sees it: x (B, *input_shape), y (B,), there (B,) bool. Where the slot lacks an
-        example, `is_present` is False and x and y are 0.
+        """Return this slot's part of the batch that all slots share at `step`, matched by example id.
 
-        ids: of the job's examples, int64, the same on every node; None: those of the slot. Passes as of `at`. DataError for rows without ids.
+        `ids` lists the job's examples (int64), and must be equal on all nodes. It defaults to the slot's ids.
+
+        Returns:
+            x (B, *input_shape), y (B,) and a boolean mask (B,). Where the slot lacks an example, the mask is False and
+                x and y are 0.
+
+        Raises:
+            DataError: The rows have no ids.
         """
         all_ids = (self._rows.ids(slot) if ids is None else ids).cpu().numpy()
         index, is_present = self._rows.find_by_ids(slot, all_ids[self.aligned_positions(step, len(all_ids))])
@@ -87,11 +98,11 @@ class Batches:
         return *padded, mask
 
     def clear_permutations(self) -> None:
-        """The slots have other rows."""
+        """Drop the cached row orders, after the slots' rows have changed."""
         self._permutations.clear()
 
     def aligned_positions(self, step: int, row_count: int) -> Index:
-        """Places of the batch that all slots have at `step` in the list of the job's `row_count` ids."""
+        """Return the positions of the shared batch for `step` in the job's list of `row_count` example ids."""
         return self._batch_indices(ALL_SLOTS, step, row_count)
 
     def _fetch_batch(
@@ -105,7 +116,7 @@ class Batches:
         return rows.take(torch.from_numpy(index), seeds)
 
     def _batch_indices(self, slot: int, step: int, row_count: int, stream_name: str = "") -> Index:
-        """Rows of the batch at `step`, out of so many."""
+        """Return the row indices of the batch for `step`. A retraining job mixes old and captured rows in each."""
         size = self._job.train.batch_size
         if row_count <= size:
             return np.arange(row_count, dtype=np.int64)

@@ -1,4 +1,7 @@
-"""A node's captured rows as a data set, in the form in which the version's own data set was stored. Torch-free."""
+"""Turns a node's captured serving examples into a data set for retraining. This module does not import torch.
+
+The rows get the same form as the data on which the served model version was trained.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,13 @@ Array = np.ndarray[Any, Any]
 
 
 def captured_dataset(job: JobFile, path: str, inputs: Inputs, weight_files: Mapping[str, str]) -> Dataset | None:
-    """Return None without rows. inputs: of the version. files: as of `find_base`. DataError if the rows are those of another model."""
+    """Return the captured examples in the file `path` as a data set, or None if there are none.
+
+    `inputs` describes the inputs of the version to retrain. `weight_files` is used to find a pretrained base.
+
+    Raises:
+        DataError: The examples were captured for another model.
+    """
     arrays, y = read_captured(path)
     if not len(y):
         return None
@@ -59,7 +68,7 @@ def captured_dataset(job: JobFile, path: str, inputs: Inputs, weight_files: Mapp
 
 
 def _to_raw_rows(columns: Sequence[InputColumn], arrays: Sequence[Array]) -> Array:
-    """As `Dataset.columns` describes. A word that the version does not know counts as missing, as it does in a request."""
+    """Build raw rows as `Dataset.columns` describes them. An unknown category counts as missing, as in serving."""
     columns_by_is_word, parts = {each.dtype == object: iter(np.moveaxis(each, 1, 0)) for each in arrays}, []
     for column in columns:
         values, word_indices = (
@@ -71,7 +80,7 @@ def _to_raw_rows(columns: Sequence[InputColumn], arrays: Sequence[Array]) -> Arr
 
 
 def read_captured_only(dataset: Dataset | None, *_: Any) -> Dataset:
-    """In place of the reader of a job with `old_rows: 0`."""
+    """Return the captured data set. This replaces the data reader in a job with `old_rows: 0`."""
     if dataset is None:
         raise NoData(
             public(
@@ -82,7 +91,7 @@ def read_captured_only(dataset: Dataset | None, *_: Any) -> Dataset:
 
 
 def read_matching_version(inputs: Inputs, read: Callable[[Data], Dataset], data: Data) -> Dataset:
-    """Read the old rows. DataError unless their columns and labels mean what those of the version do."""
+    """Read the old rows, and raise DataError unless their columns, shape and classes match the version's."""
     dataset = read(data)
     for aspect, actual, expected in (
         ("columns", dataset.features, inputs.features),

@@ -1,4 +1,4 @@
-"""The data sets of one node, or of a simulated fleet: most jobs have one, sources may see others (`data.views`)."""
+"""The data sets of one node or of a simulated fleet. Most jobs have one, but each of `data.views` may name another."""
 
 from __future__ import annotations
 
@@ -16,7 +16,11 @@ from fog_learning.training.backends.row_sources import Examples, FileRows, Index
 
 
 class NodeRows:
-    """Rows by slot: those of the data set that its source sees. read: the data set that a `data` section names, as the job limits it."""
+    """Gives access to rows by slot, and forwards each call to the FileRows of the data set that the slot uses.
+
+    `read_dataset` loads the data set that a `data` section names, with the job's limits applied. `holds_out_rows` is
+    passed on to FileRows.
+    """
 
     def __init__(
         self,
@@ -26,13 +30,12 @@ class NodeRows:
         read_dataset: Callable[[Data], Dataset],
         holds_out_rows: bool = True,
     ) -> None:
-        """withholds: as of FileRows."""
 
         def rows(data: Data) -> FileRows:
             return FileRows(replace(job, data=data), roster_size, device, lambda: read_dataset(data), holds_out_rows)
 
         self.main = rows(job.data)
-        """Those of the job's `data.name`."""
+        """The rows of the job's main data set, `data.name`."""
         view_sections = [job.data.for_slot(slot) for slot in range(len(job.data.views))]
         self._rows_by_dataset = {
             job.data.name: self.main,
@@ -44,7 +47,10 @@ class NodeRows:
         return self._rows_by_slot.get(slot, self.main)
 
     def slots_by_dataset(self, slots: Collection[int]) -> dict[str, tuple[FileRows, set[int]]]:
-        """Name of a data set -> (its rows, those of the slots that see it); '' for the job's `data.name`, which comes first, and without slots."""
+        """Map each data set in use to its rows and to those of `slots` that use it.
+
+        The main data set comes first, under the name ''. It is the only entry if `slots` is empty.
+        """
         slots_by_name = {
             name: {slot for slot in slots if self.for_slot(slot) is rows}
             for name, rows in self._rows_by_dataset.items()

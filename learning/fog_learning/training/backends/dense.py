@@ -1,7 +1,7 @@
-"""The passes of a network of linear layers and ReLUs, and the gradients of its cross entropy, without a graph.
+"""A fast path for networks of linear layers and ReLUs: cross-entropy gradients without an autograd graph.
 
-These are the kernels that autograd calls, so that the results are bit-equal; on a small model its bookkeeping costs more than they do.
-The kernels are private to torch. If it lacks one, models train with autograd: the same bits, in more time.
+It calls the same kernels as autograd, so the results are bit-identical. On a small model, autograd's bookkeeping costs
+more than the kernels do. The kernels are private to torch. If one is missing, training falls back to autograd.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class _Kernels(NamedTuple):
 
 @cache
 def _kernels() -> _Kernels:
-    """AttributeError if this torch lacks one."""
+    """Look up torch's private kernels. Raises AttributeError if one is missing."""
     aten = torch.ops.aten
     return _Kernels(
         aten.nll_loss_forward.default,
@@ -40,14 +40,17 @@ def _kernels() -> _Kernels:
 
 
 def _allocate_gradient(template: Tensor) -> Tensor:
-    """Memory for a gradient. The heap keeps none from MMAP_THRESHOLD_BYTES on, and torch would take it page by page in every step."""
+    """Allocate a gradient, in a recycled buffer if it is large.
+
+    The heap does not keep blocks of MMAP_THRESHOLD_BYTES or more, so torch would fault in their pages on every step.
+    """
     if template.nbytes < MMAP_THRESHOLD_BYTES:
         return torch.empty_like(template)
     return torch.frombuffer(allocate_recycled(template.nbytes), dtype=template.dtype).view(template.shape)
 
 
 class DenseNetwork:
-    """Linear layers with a ReLU between each two, in the memory of `parameters`: weight and bias of each layer in turn."""
+    """Linear layers with ReLUs between them. It shares the memory of `parameters`: each layer's weight and bias."""
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         detached = [each.detach() for each in parameters]
@@ -59,7 +62,7 @@ class DenseNetwork:
 
     @classmethod
     def from_module(cls, module: nn.Module) -> DenseNetwork | None:
-        """None if this module of the zoo has other layers, or torch lacks a kernel."""
+        """Wrap a built-in module. Return None if it has other kinds of layers, or if torch lacks a kernel."""
         try:
             _kernels()
         except AttributeError:
@@ -72,7 +75,7 @@ class DenseNetwork:
         )
 
     def forward(self, x: Tensor) -> tuple[Tensor, list[Tensor]]:
-        """(output (B, classes), the input of each layer) for x (B, *input_shape)."""
+        """Return the output (B, classes) for x (B, *input_shape), and the input of each layer."""
         inputs: list[Tensor] = []
         for _, transposed, bias in self._layers:
             inputs.append(x.relu_() if inputs else x.flatten(1))
@@ -80,8 +83,10 @@ class DenseNetwork:
         return x, inputs
 
     def gradients(self, x: Tensor, y: Tensor) -> tuple[Tensor, list[Tensor | None]]:
-        """(mean loss, its gradients in the order of the module's parameters). x (B, *input_shape), y (B,) int64, or (B, classes): the
-        weight of each class."""
+        """Return the mean loss, and its gradients in the order of the module's parameters.
+
+        `x` is (B, *input_shape). `y` holds either class indices (B,) as int64, or soft labels (B, classes).
+        """
         x, inputs = self.forward(x)
         log_probs = x.log_softmax(1)
         if y.dim() == 2:
@@ -97,7 +102,10 @@ class DenseNetwork:
         )
 
     def backward(self, inputs: list[Tensor], grad_output: Tensor) -> list[Tensor | None]:
-        """The gradients in the order of the parameters. inputs: of `forward`; they are used up. slope: dloss/doutput."""
+        """Backpropagate `grad_output`, and return the gradients in the order of the parameters.
+
+        `inputs` is the list that `forward` returned. This call empties it.
+        """
         gradients: list[Tensor | None] = []
         for weight, _, _ in reversed(self._layers):
             x = inputs.pop()

@@ -14,7 +14,7 @@ log = logging.getLogger(__name__)
 
 
 class Device:
-    """wanted: auto, cpu or cuda; '': as the job says."""
+    """The torch device and dtype of a job. `requested` is auto, cpu or cuda, by default the job's `nodes.device`."""
 
     def __init__(self, job: JobFile, requested: str = "") -> None:
         self.dtype = torch.float64 if job.train.dtype == "float64" else torch.float32
@@ -29,9 +29,8 @@ class Device:
                 "cuda" if self._requested == "cuda" or uses_gpu(torch, self._requested) else "cpu"
             )
             if self._torch_device.type == "cuda":
-                os.environ.setdefault(
-                    "CUBLAS_WORKSPACE_CONFIG", ":4096:8"
-                )  # without it cuBLAS may sum in another order each time
+                # Without this setting, cuBLAS may sum in another order each time.
+                os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
                 torch.use_deterministic_algorithms(True, warn_only=True)
             elif (warning := gpu_problem(torch, self._requested)) is not None:
                 log.warning("%s", warning)
@@ -39,5 +38,5 @@ class Device:
 
     @property
     def problem(self) -> str | None:
-        """Why a job that insists on a GPU cannot run on this node."""
+        """The reason why a job that requires a GPU cannot run on this node, or None."""
         return gpu_problem(torch, self._requested) if self._requested == "cuda" else None

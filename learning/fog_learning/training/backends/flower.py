@@ -15,7 +15,11 @@ from fog_learning.validation.flower_app import ServerAppInfo, read_server_app_in
 
 
 class FlowerServer:
-    """Does nothing in a job without a Flower app. Its texts come from the app's code, not from its rows, so they are public."""
+    """Reads the settings of a Flower ServerApp, and warns about those that the job ignores.
+
+    It does nothing in a job without a Flower app. Its texts come from the app's code and not from rows, so they are
+    marked public.
+    """
 
     def __init__(self, job: JobFile, warn: Callable[[str], None]) -> None:
         self._job, self._warn = job, warn
@@ -23,13 +27,17 @@ class FlowerServer:
 
     @property
     def strategy(self) -> FlowerStrategy | UnsetType:
-        """What this node reports to the coordinator."""
+        """The app's strategy, as this node reports it to the coordinator."""
         return UNSET if self._server_side is None else self._server_side.built_in_strategy or FlowerStrategy("FedAvg")
 
     def read_from_app(
         self, call: Callable[..., tuple[dict[str, Any], Any]], node_count: int, job_started: bool
     ) -> None:
-        """Ask the Learner's process, unless that has been done. call: sends it a request. OpError if the app cannot run in this job."""
+        """Fetch the ServerApp's settings once, through `call`, which sends a request to the Learner's process.
+
+        Raises:
+            OpError: The app cannot run in this job.
+        """
         if self._server_side is not None or self._job.learner is UNSET or not self._job.learner.flower:
             return
         client = self._job.learner.flower.partition(":")[0]
@@ -46,6 +54,6 @@ class FlowerServer:
         self.report_warnings(job_started)
 
     def report_warnings(self, job_started: bool) -> None:
-        """Report what is ignored. begun: the coordinator can no longer add the app's strategy to the job."""
+        """Warn about ignored settings. Once the job has started, the coordinator cannot add the app's strategy."""
         for text in server_warnings(self._job, self._server_side, job_started) if self._server_side is not None else ():
             self._warn(public(text))

@@ -1,8 +1,9 @@
-"""The frozen base of a user's module: tensors that every node has, so that they need neither travel nor be checkpointed. Imports no torch.
+"""The frozen base of a custom module: the tensors that training does not change. This module does not import torch.
 
-A worker reports the base's digest after its preflight. If the coordinator then names that digest in `Inputs.frozen`, the backend's ops leave
-the base out of their outputs, and the root's host puts it back when it hands in the result. Tensors that training changes after all do travel
-(fog_learning.training.backends.unfreezing).
+Every node already has them, so they need not be sent or checkpointed. A worker reports the base's digest after its
+preflight. If the coordinator then names that digest in `Inputs.frozen`, the ops leave the base out of their outputs,
+and the root's host adds it back when it submits the result. Tensors that are unfrozen later are sent like any others
+(see `fog_learning.training.backends.unfreezing`).
 """
 
 from __future__ import annotations
@@ -25,9 +26,10 @@ from fog_learning.training.backends.model_outline import method_problems
 
 
 class FrozenBase:
-    """The tensors `names` of the first weights `initial_weights`.
+    """The tensors of `initial_weights` that `names` lists as frozen.
 
-    omits: False if the job only records their digest, and leaves nothing out. may_change: False if a job must fail when training changes one.
+    If `omit_from_messages` is False, the job only records their digest and still sends them. If `may_change` is False,
+    the job fails when training changes one.
     """
 
     def __init__(
@@ -43,16 +45,16 @@ class FrozenBase:
             hasher.update(f"{name} {TYPE_NAMES[tensor.dtype]} {tensor.shape}\n".encode())
             hasher.update(tensor.ravel().view(np.uint8).data)
         self.digest: str | UnsetType = hasher.hexdigest(8) if self.names else UNSET
-        """UNSET if nothing is frozen."""
+        """The digest of the frozen tensors, or UNSET if there are none."""
 
     def omitted_names(self, inputs: Inputs | None) -> frozenset[str]:
         """Return the names that a job with these inputs leaves out of its weights."""
         return self.omittable_names if inputs is not None and inputs.frozen == self.digest else frozenset()
 
     def missing_tensors(self, model_tensor_names: Collection[str], names: Collection[str]) -> Arrays:
-        """Return the first values of those of the base's tensors `names` that a model lacks.
+        """Return the initial values of those tensors in `names` that a model lacks.
 
-        A model that leaves out whole blocks, as with `method.deep`, does not miss their tensors.
+        If the model leaves out entire blocks, as with `method.deep`, their tensors do not count as missing.
         """
         absent_blocks = self._sent_blocks - {_block_of(name) for name in model_tensor_names}
         return Arrays(
@@ -65,7 +67,7 @@ class FrozenBase:
         )
 
     def complete(self, content: Buffer) -> bytearray | memoryview | None:
-        """Join encoded weights with the base. Returns the whole model, encoded; None if the weights lack nothing of the base."""
+        """Add the base to encoded weights, and return the encoded full model. Return None if nothing is missing."""
         if not self.omittable_names or self.omittable_names <= (arrays := Arrays.decode(content)).keys():
             return None
         return Arrays(
@@ -92,9 +94,10 @@ def may_have_frozen_base(job: JobFile) -> bool:
 
 
 def frozen_base(job: JobFile, initial_weights: Arrays, names: Collection[str]) -> FrozenBase:
-    """Return the base of a job that `may_have_frozen_base`; NO_FROZEN_BASE if the method's settings need blocks that are frozen.
+    """Return the base of a job for which `may_have_frozen_base` holds.
 
-    If nodes keep blocks of their own (`method.layers`), the job leaves nothing out: their models are laid over the shared blocks.
+    It is NO_FROZEN_BASE if the method's settings need blocks that are frozen. If nodes keep personalised blocks
+    (`method.layers`), nothing is omitted, because their models are overlaid on the shared blocks.
     """
     method, plan = plan_of(job)
     if method.shared(plan):
@@ -102,13 +105,12 @@ def frozen_base(job: JobFile, initial_weights: Arrays, names: Collection[str]) -
     unfrozen_names = [name for name in initial_weights if name not in names]
     if method_problems(job, model_name(job.model), unfrozen_names):
         return NO_FROZEN_BASE
-    return FrozenBase(
-        initial_weights, names, may_change=not job.privacy.is_enabled
-    )  # masks and noise cover a fixed set of tensors
+    # Secure aggregation's masks and DP noise cover a fixed set of tensors.
+    return FrozenBase(initial_weights, names, may_change=not job.privacy.is_enabled)
 
 
 def drop_tensors(arrays: Arrays, names: Collection[str]) -> Arrays:
-    """Return the arrays that have none of these names, in the same memory."""
+    """Return the arrays whose names are not in `names`, without copying them."""
     return (
         Arrays({name: array for name, array in arrays.items() if name not in names}, arrays.frozen) if names else arrays
     )

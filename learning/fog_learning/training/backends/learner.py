@@ -1,4 +1,7 @@
-"""The backend of a job with a Learner: the user's code trains and evaluates in a process of its own, and numpy does the rest (ADR 52)."""
+"""The backend of a job with a Learner (ADR 52).
+
+The user's code trains and evaluates in a separate process. All other ops run here, with numpy.
+"""
 
 from __future__ import annotations
 
@@ -48,11 +51,11 @@ from fog_learning.training.process.parent import LearnerProcess
 DRY_RUN_TIMEOUT_S: Final = 10.0
 """The preflight interrupts a training or an evaluation that takes longer."""
 DRY_RUN_DP_STEPS: Final = 2
-"""Of DP-SGD in the preflight."""
+"""The number of DP-SGD steps in the preflight."""
 MAX_STATE_COPIES: Final = 5
-"""Of `round.state` that a worker may hold, so that rounds can be repeated."""
+"""The number of copies of `round.state` that a worker may hold so that rounds can be repeated."""
 MAX_WARNINGS: Final = 8
-"""Of one slot."""
+"""The maximum number of warnings for one slot."""
 UNCHANGED_WEIGHTS_WARNING: Final = (
     "a round of training changed no weight; check that train returns the new weights, that the optimiser steps the model's parameters, "
     "and that the learning rate is above 0"
@@ -61,11 +64,25 @@ EVALUATE_ELSEWHERE_HINT: Final = "this node only evaluates; to leave that to nod
 
 
 class LearnerBackend(BackendDefaults):
-    """slots, roster_size, paths, weights, allow_models, env: as of TorchBackend. project: as of LearnerProcess.
+    """Runs a job's ops by calling the user's Learner.
 
-    roles: of the tasks here; None: all, as in the simulator. trial: the preflight trains and evaluates once, which a job that has begun
-    does not need. on_unfit: is told why a task that came later cannot run here, before its op fails. try_export: the trial on slot 0 also
-    exports the Learner, within the `memory_bytes` of the node's workers (0: no limit).
+    The preflight builds a Learner for each local slot, reads the initial weights, and does a dry run of training and
+    evaluation. It then rebuilds the Learner so that the dry run leaves no trace. The process starts on first use, so a
+    node that only aggregates never runs the user's code. A task that arrives after the preflight builds the Learner
+    then.
+
+    The Learner's `round.state` is the input and output `own` of the ops, so it is checkpointed with the task. In the
+    process's replies, `numbers` holds the metrics.
+
+    See TorchBackend for `slots`, `roster_size`, `paths`, `weights`, `allow_models` and `env`.
+
+    Args:
+        project: The folder with the user's code, as in LearnerProcess.
+        roles: The roles of the tasks on this node. None means all roles, as in the simulator.
+        trial: Whether the preflight does the dry run. A job that has already started does not need it.
+        on_unfit: Called with the reason why a later task cannot run here, before its op fails.
+        try_export: Whether the dry run on slot 0 also tries to export the model.
+        memory_bytes: The memory limit of the node's workers, which that export must respect. 0 means no limit.
     """
 
     def __init__(
@@ -103,20 +120,20 @@ class LearnerBackend(BackendDefaults):
         self._process: LearnerProcess | None = None
         self._flower = FlowerServer(job, self._warn)
         self._initial_weights: Arrays | None = None
-        """Taken before the Learner trains; None on a node that does not run it."""
+        """The weights before any training, or None on a node that does not run the Learner."""
         self._shared_weights: SharedWeights | None = None
         self._examples_by_slot: dict[int, int] = {}
         self._opened_weight_names: list[str] = []
-        """The weights that a process which has ended asked for."""
+        """The names of the weight files that an earlier, now closed process has opened."""
         self._declaration_digests: dict[int, str] = {}
         self._data_sets: set[str] = set()
         self._problems: list[str] | None = None
         self.warnings: dict[str, set[int]] = {}
-        """What the user should know although the job goes on -> the slots that it concerns."""
+        """Maps each warning to the slots that it concerns."""
         self.unfit_slot: int | None = None
-        """The slot to which the preflight's problem belongs, if others here do not have it."""
+        """The slot that failed the preflight, if the problem does not affect the other local slots."""
         self.dry_run_seconds: dict[str, float] = {}
-        """Op -> its time in the preflight's trial, on the lowest slot."""
+        """The duration of each op in the dry run, measured on the lowest slot."""
 
     # -- Backend ---------------------------------------------------------------------------
 
@@ -131,7 +148,7 @@ class LearnerBackend(BackendDefaults):
         return self._problems
 
     def speed(self) -> NodeSpeed:
-        """Without figures of ops, because the standard op needs torch."""
+        """Return an empty measurement, because the benchmark needs torch."""
         return NodeSpeed()
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
@@ -209,7 +226,7 @@ class LearnerBackend(BackendDefaults):
             self._process.close()
 
     def complete(self, content: Any) -> bytearray | memoryview | None:
-        """The job's result, without what its strategy sends beside the model."""
+        """Return the job's result without the strategy's extra arrays, or None if it has none."""
         if self.job.strategy is UNSET:
             return None
         return None if len(model := model_of(weights := Arrays.decode(content))) == len(weights) else model.encode()
@@ -240,7 +257,7 @@ class LearnerBackend(BackendDefaults):
         return self._initial_weights
 
     def dtype_of(self, name: str) -> np.dtype[Any]:
-        """A name that the model does not have is that of a slice through all its arrays."""
+        """Return an array's dtype. The empty name stands for a slice through all of the model's arrays."""
         if self.job.strategy is not UNSET and name.startswith(SIDECAR_PREFIX):
             return sidecar_dtype(name)
         dtypes = self.shared.dtypes
@@ -259,7 +276,10 @@ class LearnerBackend(BackendDefaults):
 
     @property
     def _rounds_to_grid(self) -> bool:
-        """The grid makes sums independent of their order. A single node does without it, and so computes what a plain script does."""
+        """Whether weights are rounded to a fixed grid, which makes sums independent of their order.
+
+        A job on a single node skips this, and so computes the same as a plain script.
+        """
         return self._roster_size > 1
 
     # -- the Learner -----------------------------------------------------------------------
@@ -301,7 +321,10 @@ class LearnerBackend(BackendDefaults):
         return {name: value for name, value in metrics.items() if name not in undefined}
 
     def _build_and_describe(self, slot: int = 0, central: bool = False, count_examples: bool = False) -> None:
-        """Build an instance. The first one gives the first weights. count: also of a Flower client, which must train to tell its examples."""
+        """Build a Learner instance and record its description. The first instance supplies the initial weights.
+
+        `count_examples` forces a count even for a Flower client, which has to train in order to report one.
+        """
         self._flower.read_from_app(
             partial(self._call, slot=slot, central=central), self._roster_size, job_started=not self._dry_run
         )
@@ -362,7 +385,7 @@ class LearnerBackend(BackendDefaults):
         return weights if self.job.strategy is UNSET else model_of(weights)
 
     def _in_initial_order(self, weights: Arrays) -> Arrays:
-        """In the order of `initial_weights`, on which the user's code may rely."""
+        """Check the weights, and put them in the order of `initial_weights`, on which the user's code may rely."""
         initial_weights = self.initial_arrays()
         require_matching_tensors(self._model_tensors(weights), initial_weights)
         return Arrays({name: weights[name] for name in initial_weights})
@@ -376,7 +399,7 @@ class LearnerBackend(BackendDefaults):
         dry_run_timeout_s: float = 0.0,
         mechanism: object = None,
     ) -> tuple[dict[str, Any], dict[str, Arrays]]:
-        """(the answer, the outputs of the op); no outputs of a trial that was interrupted."""
+        """Return the process's reply and the op's outputs. An interrupted dry run has no outputs."""
         model, input_groups = self._model_tensors(weights), {"weights": self._in_initial_order(weights), "state": state}
         sidecar = Arrays({name: array for name, array in weights.items() if name not in model})
         input_groups |= {"extras": extras_of(sidecar)} if sidecar else {}
@@ -419,7 +442,10 @@ class LearnerBackend(BackendDefaults):
         return self._call(request, groups, slot=slot, central=central, trial_s=dry_run_timeout_s)[0]
 
     def _is_unchanged(self, weights: Arrays, start_weights: Arrays) -> bool:
-        """Running statistics change without any training, so they do not count. What goes back to a Strategy does."""
+        """Whether training has changed no array.
+
+        Running statistics change even without learning, so they are ignored unless the job has a Strategy.
+        """
         buffers = frozenset(self.shared.buffers if self.job.strategy is UNSET else ())
         return all(
             np.array_equal(array, start_weights[name])
@@ -437,7 +463,7 @@ class LearnerBackend(BackendDefaults):
         return math.sqrt(squared_norm)
 
     def _check_initial_weights(self, initial_weights: Arrays) -> Arrays:
-        """The first weights of another node, once they are checked."""
+        """Validate initial weights that another node has sent, and return them read-only."""
         if _layout_digest(initial_weights) != self.shared.layout:
             raise OpError(
                 "the initial weights have other names, shapes or dtypes than the nodes reported in the preflight"
@@ -450,9 +476,8 @@ class LearnerBackend(BackendDefaults):
     def _run_preflight(self) -> None:
         slots, state_bytes = sorted(set(self._slots.values())), 0
         self._describe_all(slots)
-        training_slots = [
-            slot for slot in slots if self._examples_by_slot.get(slot, 1)
-        ]  # a Flower client has not told its examples yet
+        # A Flower client has not reported its example count yet.
+        training_slots = [slot for slot in slots if self._examples_by_slot.get(slot, 1)]
         for slot in sorted({*slots} - {*training_slots}):
             self._exclude_empty_slot(slot, all_slots_empty=not training_slots)
         if slots and self.job.privacy.dp:
@@ -507,7 +532,7 @@ class LearnerBackend(BackendDefaults):
         return bool(slots)
 
     def _exclude_empty_slot(self, slot: int, all_slots_empty: bool) -> None:
-        """Let the others train without a node that has no examples. alone: no other slot here has any."""
+        """Warn that the job trains without a slot that has no examples, or raise OpError if it cannot."""
         job = self.job
         if conflicting_key := "privacy.dp" if job.privacy.dp else "rounds: async" if job.rounds is not None else None:
             self.unfit_slot = None if all_slots_empty else slot
@@ -519,7 +544,11 @@ class LearnerBackend(BackendDefaults):
         self._warn(public("num_examples is 0, so the job trains without this node"), slot)
 
     def _check_weights_opened(self, slot: int) -> None:
-        """`learner.weights` only delivers a file. Someone who expects the job to start from it must not get a start from scratch."""
+        """Warn or fail if the Learner has not opened a file in `learner.weights`.
+
+        That key only delivers the file. A user who expects the job to start from it must not silently start from
+        scratch.
+        """
         references = self._learner_section.weight_references
         opened = {*self._opened_weight_names, *self._call("opened_weights")[0]["names"]} if references else ()
         for reference in (each for each in references if local_name(each) not in opened):
@@ -543,7 +572,11 @@ class LearnerBackend(BackendDefaults):
         return not self.job.retrain and _layout_digest(stored) == self.layout
 
     def _dry_run_training(self, slot: int) -> int:
-        """Returns the bytes of the Learner's state. The strategy runs elsewhere, so a trial that misses its config or extras proves nothing."""
+        """Time a short training run, and return the size of the Learner's state in bytes.
+
+        The strategy runs elsewhere, so its config and extras are missing here. A KeyError is therefore tolerated in a
+        job that has one.
+        """
         mechanism, fraction = None, 1.0
         if self.job.privacy.per_row_dp:
             from fog_learning.privacy.noise import dry_run_mechanism
@@ -561,7 +594,10 @@ class LearnerBackend(BackendDefaults):
         return outputs.get("own", Arrays()).size_bytes
 
     def _reset_after_dry_run(self, slots: Sequence[int]) -> None:
-        """Build the Learner anew. In a private job its process ends, because a module's globals, such as an optimiser, would outlive the instance."""
+        """Rebuild the Learner.
+
+        A private job restarts the whole process, because globals such as an optimiser would outlive the instance.
+        """
         if self._process is not None and (self.job.privacy.dp or self._process.secret_seeds):
             self._opened_weight_names = self._call("opened_weights")[0]["names"]
             self.close()
@@ -592,12 +628,15 @@ class LearnerBackend(BackendDefaults):
 
 
 def _nan_to_zero(metrics: Mapping[str, float]) -> dict[str, float]:
-    """A metric that is undefined for the initial weights is returned all the same."""
+    """Replace NaN by 0, so that a metric that is undefined for the initial weights still counts as returned."""
     return {name: 0.0 if math.isnan(value) else value for name, value in metrics.items()}
 
 
 def _has_grown(weights: Mapping[str, Any], start_weights: Arrays) -> bool:
-    """Whether there are more values than before, as in a pickled forest. A changed dtype or name is an ordinary mistake."""
+    """Whether there are more values than before, as in a pickled forest.
+
+    A changed dtype or name is an ordinary mistake.
+    """
     return sum(array.size for array in weights.values()) > sum(array.size for array in start_weights.values())
 
 
@@ -613,7 +652,10 @@ def _require_finite(arrays: Arrays, buffers: Collection[str], description: str) 
 
 
 def _describe_shared_weights(initial_weights: Arrays, declared_buffers: Collection[str]) -> SharedWeights:
-    """named: by `Learner.buffers`. Arrays of whole numbers are buffers in any case."""
+    """Validate and summarise the arrays that the nodes share.
+
+    `declared_buffers` comes from `Learner.buffers`. Arrays that are not floating point always count as buffers.
+    """
     if unknown := sorted(set(declared_buffers) - initial_weights.keys()):
         raise OpError(public(f"buffers names {unknown[0][:80]!r}, which initial_weights does not return"))
     buffers = {*declared_buffers, *(name for name, array in initial_weights.items() if array.dtype.kind != "f")}

@@ -1,4 +1,4 @@
-"""The outline of a job's model, which every backend finds out in the same way: its spec on the job's data, the layout of its result. No torch."""
+"""Helpers that all backends share for loading a job's data set and deriving its model spec, without torch."""
 
 from __future__ import annotations
 
@@ -23,16 +23,19 @@ from fog_learning.models import ModelSpec, Shape, resolve_model
 from fog_learning.models.exits import parse_exit_keys
 
 ReadDataset = Callable[[str, Mapping[str, str], Mapping[str, str], LoadOptions], Dataset]
-"""As fog_learning.data.loading.load_dataset."""
+"""The signature of `fog_learning.data.loading.load_dataset`."""
 SET_SHAPE_HINT: Final = "or set model.input_shape and model.classes, which a node without the data cannot know"
 
 
 def job_dataset(
     job: JobFile, read_dataset: ReadDataset, paths: Mapping[str, str], env: Mapping[str, str], data: Data
 ) -> Dataset:
-    """The data set that a `data` section names, as the job limits it, and without the rows that it holds out for side heads or makes public.
+    """Load the data set that a `data` section names, with the job's row limits applied.
 
-    DataError if this node does not have it.
+    Rows that are held out for early exits or made public are removed from the training rows.
+
+    Raises:
+        DataError: This node does not have the data set.
     """
     dataset, exit_settings = full_dataset(job, read_dataset, paths, env, data), parse_exit_keys(job.model)
     if exit_settings.exits:
@@ -47,7 +50,7 @@ def job_dataset(
 def full_dataset(
     job: JobFile, read_dataset: ReadDataset, paths: Mapping[str, str], env: Mapping[str, str], data: Data
 ) -> Dataset:
-    """As job_dataset, with all rows."""
+    """Load the data set that a `data` section names, with all of its rows."""
     columns = LoadOptions(
         data.label,
         tuple(data.features),
@@ -76,8 +79,11 @@ def full_dataset(
 def model_spec(
     job: JobFile, shape_of_slot: Callable[[int], tuple[Shape, int]], allow_models: Sequence[str] | None
 ) -> ModelSpec:
-    """The job's model on its first plain view. shape: slot -> (input shape, classes) of the data here, asked only if neither the name of the
-    data set nor the job tells them. allow and errors: as of resolve_model."""
+    """Resolve the job's model for the default view of its data.
+
+    `shape_of_slot` returns the input shape and class count of a slot's local data. It is called only if neither the
+    data set catalogue nor the job gives them. See `resolve_model` for `allow_models` and the errors.
+    """
     if not method_of(job).reads_data:
         return resolve_model(job.model, None, None, allow_models)
     catalogue_shape = known_shape(job.data.name, job.regression, job.data.view(job.data.default_view_slot))
@@ -87,7 +93,7 @@ def model_spec(
 
 
 def encoded_spec(job: JobFile, raw_spec: ModelSpec, inputs: Inputs | None) -> ModelSpec:
-    """The job's model on the numbers that its columns give. raw: as of `model_spec`."""
+    """Return the model's spec for the encoded columns, which may be wider than the raw row of `raw_spec`."""
     return (
         resolve_model(with_encoded_input_shape(job.model, inputs), None, raw_spec.classes)
         if encoding_changes_shape(inputs)
@@ -96,7 +102,10 @@ def encoded_spec(job: JobFile, raw_spec: ModelSpec, inputs: Inputs | None) -> Mo
 
 
 def method_problems(job: JobFile, model: str, tensor_names: Iterable[str], blocks: tuple[str, ...] = ()) -> list[str]:
-    """ConfigError or sentences if the job's method cannot train a model with tensors of these names. blocks: as in ModelFacts."""
+    """Return the reasons why the job's method cannot train a model with these tensors. It may also raise ConfigError.
+
+    `blocks` is passed on to ModelFacts.
+    """
     method, plan = plan_of(job)
     return method.preflight(
         ModelFacts(model, tuple(dict.fromkeys(tensor.split(".")[0] for tensor in tensor_names)), blocks), plan

@@ -1,4 +1,4 @@
-"""The model of a job on one node: its spec, its modules by range of blocks, its first weights."""
+"""The model of a job on one node: its spec, its torch modules and its initial weights."""
 
 from __future__ import annotations
 
@@ -33,18 +33,30 @@ from fog_learning.training.backends.model_outline import encoded_spec, model_spe
 
 
 class ModuleTensors(NamedTuple):
+    """References to the tensors of one module."""
+
     state: dict[str, Tensor]
-    """All of them, detached, in the module's own memory."""
+    """All tensors, detached but sharing the module's memory."""
     trainable: dict[str, Tensor]
     """The parameters that get gradients."""
     dense: DenseNetwork | None = None
-    """A shorter way to the gradients of the cross entropy, if the module has one."""
+    """The autograd-free fast path for cross-entropy gradients, if the module supports it."""
 
 
 class Models:
-    """shape: slot -> (input shape, classes) of the data on this node, for a job whose file does not say them; DataError without the data.
+    """Builds and caches a job's torch modules, and copies weights into and out of them.
 
-    allow: factories and modules that `model.import` may name here. files: the agent's `weights:`; env: for FOGLEARN_DATA.
+    A model is a sequence of named blocks, and there is one module for each range of blocks in use. Modules are reused
+    between ops, so each op loads its weights first and copies the result out afterwards.
+
+    Args:
+        job: The job.
+        device: The device and dtype of the modules.
+        shape_of_slot: Returns the input shape and class count of a slot's data, for a job that does not state them. It
+            raises DataError if the node lacks the data.
+        allow_models: The factories and modules that `model.import` may name on this node.
+        weight_files: The section `weights:` of the agent's configuration.
+        env: The environment, from which FOGLEARN_DATA is read.
     """
 
     def __init__(
@@ -68,15 +80,15 @@ class Models:
         self._dtypes: dict[str, torch.dtype] = {}
         self._names_in_file: frozenset[str] = frozenset()
         self._frozen_sizes: dict[str, int] = {}
-        """Values of each frozen parameter; a tied one is there once."""
+        """The number of values in each frozen parameter. A tied parameter is listed once."""
         self.omitted_names: frozenset[str] = frozenset()
         """Names of the frozen tensors that this job's weights lack."""
         self.weights_file_digest = ""
-        """Of the file that `model.weights` names; '' before the first weights are asked for, and without that key."""
+        """The digest of the `model.weights` file. It is empty without that key, and until the file is loaded."""
 
     @property
     def spec(self) -> ModelSpec:
-        """Of the job's model on the job's data, as its first plain view has it. ConfigError or Refused."""
+        """The spec of the job's model for the default view of its data. Raises ConfigError or Refused."""
         if self._spec is None:
             self._spec = with_weight_files(
                 encoded_spec(
@@ -87,8 +99,11 @@ class Models:
         return self._spec
 
     def branch_spec(self, slot: int, first: int) -> ModelSpec:
-        """The blocks on the source of a slot (data.views), if those of the job's model from `first` on are shared. DataError if only the data tells
-        the shape of its examples, and this node does not have it."""
+        """Return the spec of the branch that processes one slot's view, when the blocks from `first` on are shared.
+
+        Raises:
+            DataError: Only the data can give the input shape, and this node does not have it.
+        """
         shape = source_input_shape(self._job, self.spec, slot)
         return branch_spec(
             self._job.data.view(slot), self._job.model, self.spec, shape or self._shape_of_slot(slot)[0], first
@@ -96,23 +111,26 @@ class Models:
 
     @property
     def block_names(self) -> tuple[str, ...]:
-        """In the order of the forward pass; those of a user's own module come from running it once. ConfigError if it cannot be cut."""
+        """The block names in forward order.
+
+        A custom module is run once to find them, which raises ConfigError if it cannot be split into blocks.
+        """
         if not self.spec.factory:
             return self.spec.block_names
         return block_names(self.module(), self.spec.input_shape)
 
     def build_module(self, first: int = 0, last: int | None = None) -> nn.Module:
-        """A new module of blocks first..last-1 in CPU memory, with the weights that the job's seed gives."""
+        """Build a new module of the blocks `first` to `last - 1` on the CPU, initialised from the job's seed."""
         return build_module(self.spec, first, last, self._job.seed, self._device.dtype)
 
     def module(self, first: int = 0, last: int | None = None) -> nn.Module:
-        """Blocks first..last-1 on the device, one module per range: load weights before use, copy them out after."""
+        """Return the cached module of the blocks `first` to `last - 1`, on the device. Load weights before using it."""
         if (first, last) not in self._modules:
             self._modules[first, last] = self.build_module(first, last).to(self._device.torch_device)
         return self._modules[first, last]
 
     def initial_weights(self) -> Weights:
-        """Of the whole model: those that `model.weights` names, and where that has none, a function of the job's seed."""
+        """Return the full model's initial weights: those in `model.weights`, and the rest from the job's seed."""
         if self._initial_weights is None:
             module = self.build_module()
             state = module.state_dict()
@@ -133,7 +151,10 @@ class Models:
         return self._initial_weights
 
     def release_initial_weights(self) -> None:
-        """Free large first weights, which are made again if they are needed. Frozen ones are needed in every round, so they stay."""
+        """Free the initial weights if they are large. They are rebuilt on demand.
+
+        A job with a frozen base keeps them, because it needs them in every round.
+        """
         if (
             self._initial_weights is not None
             and is_large(self._initial_weights.size_bytes)
@@ -143,13 +164,17 @@ class Models:
             return_freed_memory()
 
     def dtype_of(self, name: str) -> torch.dtype:
-        """Of a tensor of the model; the job's for any other name."""
+        """Return the dtype of one of the model's tensors, or the job's dtype for any other name."""
         if self.spec.factory and not self._dtypes:
             self.initial_weights()
         return self._dtypes.get(name, self._device.dtype)
 
     def load_named_weights(self, name: str) -> Weights:
-        """The first weights, with those in their place that this node has under the name. ConfigError if the file is missing or does not fit."""
+        """Return the initial weights, overridden by the local weights file of that name.
+
+        Raises:
+            ConfigError: The file is missing or does not fit the model.
+        """
         stored = load_weights(name, self._weight_files, self._env)
         return as_weights(
             merge_stored_weights(name, stored, as_arrays(self.initial_weights()), self.spec.name, self._untrained)
@@ -157,7 +182,9 @@ class Models:
 
     @property
     def untrained(self) -> frozenset[str]:
-        """Names of the model's tensors that no optimiser changes: buffers (running statistics, masks, counters) and frozen parameters."""
+        """Names of the model's tensors that no optimiser changes: buffers (running statistics, masks, counters) and
+        frozen parameters.
+        """
         if self.spec.factory and not self._dtypes:
             self.initial_weights()
         return self._untrained
@@ -169,7 +196,10 @@ class Models:
 
     @cached_property
     def frozen_base(self) -> FrozenBase:
-        """The frozen tensors that this job can leave out. Those that the seed does not determine are not among them: a restart would lose them."""
+        """The frozen tensors that this job can leave out of its weights.
+
+        Tensors that come from neither the seed nor the weights file are excluded, because a restart would lose them.
+        """
         if not may_have_frozen_base(self._job):
             return NO_FROZEN_BASE
         initial = self.initial_weights()
@@ -184,7 +214,7 @@ class Models:
         )
 
     def count_parameters(self, frozen: Collection[str]) -> int:
-        """Count the values of the parameters among these tensors of the base."""
+        """Count the values in the frozen parameters with these names."""
         return sum(size for name, size in self._frozen_sizes.items() if name in frozen)
 
     def apply_inputs(self, inputs: Inputs) -> None:
@@ -192,7 +222,7 @@ class Models:
         self.omitted_names = self.frozen_base.omitted_names(inputs) if inputs.frozen else frozenset()
 
     def widen_for_inputs(self, inputs: Inputs) -> None:
-        """Build the model anew if the job's columns give more numbers than the raw row with which the preflight has tried it."""
+        """Rebuild the model if the encoded columns are wider than the raw row that the preflight used."""
         if encoding_changes_shape(inputs) and self._widened_inputs is None:
             self._widened_inputs, self._spec, self._initial_weights, self._modules, self._tensors = (
                 inputs,
@@ -203,7 +233,7 @@ class Models:
             )
 
     def tensors(self, module: nn.Module) -> ModuleTensors:
-        """Those of the zoo's modules are looked up once; a user's own module may replace its tensors at any time."""
+        """Return a module's tensors. Only built-in modules are cached, as a custom one may replace its tensors."""
         if (tensors := self._tensors.get(module)) is None:
             tensors = ModuleTensors(
                 module.state_dict(), {name: each for name, each in module.named_parameters() if each.requires_grad}
@@ -213,14 +243,15 @@ class Models:
         return tensors
 
     def training_module(self) -> nn.Module:
-        """The module of the whole model, in training mode."""
+        """Return the module of the full model, in training mode."""
         module = self.module()
         return module if module.training and not self.spec.factory else module.train()
 
     def load(self, module: nn.Module, *weight_overlays: Mapping[str, Tensor] | None) -> None:
-        """Put weights into a module; of several mappings the last that has a name wins, the first weights where none has.
+        """Copy weights into a module. Later mappings override earlier ones, and initial weights fill any gaps.
 
-        OpError for a name that the model lacks or a shape that differs: the module is unchanged then.
+        Raises:
+            OpError: A name is unknown or a shape differs. The module is then unchanged.
         """
         state, merged = self.tensors(module).state, {}
         for weights in weight_overlays:
@@ -240,16 +271,19 @@ class Models:
                 record_bytes_read(tensor.nbytes)
 
     def weights_of(self, module: nn.Module, packed: bool = False) -> Weights:
-        """A copy of a module's tensors, in CPU memory, row by row whatever the module's memory format is: ops that add weights up need that.
+        """Copy a module's tensors to contiguous CPU memory, which the ops that sum weights require.
 
-        The `omitted` ones are left out while they stay frozen. OpError if one has changed although the job does not allow that.
-        packed: large weights are made as by `Arrays.packed`, for a caller that adds and removes no tensor.
+        The tensors in `omitted_names` are left out while they stay frozen. With `packed`, large weights are allocated
+        by `Arrays.packed`, and the caller must not add or remove a tensor.
+
+        Raises:
+            OpError: A frozen tensor has changed, and the job does not allow that.
         """
         weights, tensors = Weights(), self.tensors(module)
         left_out = self.omitted_names - self._unfrozen_names(tensors)
         state = {name: tensor for name, tensor in tensors.state.items() if name not in left_out}
         if packed and is_large(sum(tensor.nbytes for tensor in state.values())):
-            return_freed_memory()  # of the gradients
+            return_freed_memory()  # the memory that the gradients used
             dtypes_and_shapes = {
                 name: (ARRAY_TYPES[DTYPE_NAMES[tensor.dtype]], tuple(tensor.shape)) for name, tensor in state.items()
             }
@@ -262,7 +296,7 @@ class Models:
         return weights
 
     def _unfrozen_names(self, tensors: ModuleTensors) -> set[str]:
-        """Return the names of the `omitted` tensors that get gradients now, or differ from their first values."""
+        """Return those of `omitted_names` that now get gradients, or differ from their initial values."""
         omitted = {name: tensor for name, tensor in tensors.state.items() if name in self.omitted_names}
         unfrozen = {
             name
@@ -277,14 +311,17 @@ class Models:
         return unfrozen
 
     def with_unfrozen(self, weights: Mapping[str, Tensor], names: Collection[str]) -> dict[str, Tensor]:
-        """Return the weights, with the first values of those of the tensors `names` that they lack because they were frozen."""
+        """Return the weights, plus the initial values of any tensors in `names` that were omitted as frozen."""
         return {
             **weights,
             **as_weights(self.frozen_base.missing_tensors(weights, self.omitted_names.intersection(names))),
         }
 
     def seed_module_rng(self, *stream_key: int | str) -> None:
-        """Random numbers of a user's module (dropout) become a function of (seed, name) from here on, so that a computation repeated
-        after a Save gives the same result. name: purpose, slot, step. Models of the zoo draw none."""
+        """Seed a custom module's random numbers, such as dropout, from the job's seed and `stream_key`.
+
+        The key is (purpose, slot, step), so a step that is repeated after restoring a checkpoint gives the same result.
+        Built-in models draw no random numbers.
+        """
         if self.spec.factory:
             torch.manual_seed(int(stream(stream_key[0], self._job.seed, *stream_key[1:]).randint(2**31)))

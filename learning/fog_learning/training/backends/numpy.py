@@ -1,4 +1,8 @@
-"""The backend of a light worker: averages, mixes and checks with numpy, and opens another engine when the first op needs it (ADR 25)."""
+"""The backend of a light worker, which starts without importing torch (ADR 25).
+
+It runs the `plain` ops, such as averaging, with numpy. It opens another engine (the backend for another kind of op)
+only when an op first needs it.
+"""
 
 from __future__ import annotations
 
@@ -42,9 +46,10 @@ from fog_learning.validation.job_reader import missing_shape_reason
 
 
 class PlainBackend(BackendDefaults):
-    """Arguments as of TorchBackend; an engine that is opened later gets the same, and must take Arrays as inputs.
+    """Runs plain ops with numpy, and forwards all others to engines that it opens on demand.
 
-    on_unfit: is told why such an engine cannot run on this node, before the op fails.
+    It takes the arguments of TorchBackend and passes them on to those engines, which must accept Arrays as inputs. If
+    an engine cannot run on this node, `on_unfit` is called with the reason before the op fails.
     """
 
     def __init__(
@@ -64,12 +69,16 @@ class PlainBackend(BackendDefaults):
             options.get("inherited"),
         )
         self._engines: dict[Engine, tuple[Backend, object]] = {}
-        """Each with the assignment that it knows. Only the thread of the ops changes them."""
+        """Each open engine with the assignment that it last received. Only the thread that runs ops changes this."""
         self._frozen_base = NO_FROZEN_BASE
 
     @property
     def knows_model(self) -> bool:
-        """False for a user's own module, unless `model.weights` names a file of `fogctl models init`. ConfigError if that file is missing."""
+        """Whether the model's tensors are known without torch.
+
+        For a custom module, `model.weights` must name a file from `fogctl models init`. Raises ConfigError if that file
+        is missing.
+        """
         return not is_custom_model(self.job.model) or (
             self._stored_weights is not None and self._stored_weights.untrained is not None
         )
@@ -89,14 +98,18 @@ class PlainBackend(BackendDefaults):
             return [problem_of(error, reads_rows=False)]
 
     def speed(self) -> NodeSpeed:
-        """Without figures of ops, because the standard op needs torch."""
+        """Return an empty measurement, because the benchmark needs torch."""
         return NodeSpeed()
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
         self._assignment = (dict(slots), roster_size, inputs or self._assignment[2])
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
-        """Once torch is open it runs the plain ops too, since their inputs may be its tensors. Only torch knows the models of groups."""
+        """Run an op with numpy if possible, and otherwise on its engine.
+
+        Once torch is open it also runs the plain ops, since their inputs may be its tensors. Ops on a group's model
+        always need torch.
+        """
         op_spec = self._method.op(op)
         if op_spec.engine == "plain" and "torch" not in self._engines and MODEL_GROUP_PARAM not in params:
             return run_aligned(
@@ -138,7 +151,7 @@ class PlainBackend(BackendDefaults):
         return drop_tensors(self._build_initial_weights(), self._frozen_base.omitted_names(self._assignment[2]))
 
     def _build_initial_weights(self) -> Arrays:
-        """Of the whole model. Made anew each time, since a job asks once."""
+        """Build the full model's initial weights. They are not cached, since a job asks for them once."""
         stored = self._stored_weights
         custom_arrays = stored.arrays if stored is not None and is_custom_model(self.job.model) else None
         shapes = (
@@ -209,16 +222,15 @@ class PlainBackend(BackendDefaults):
                 self._build_initial_weights(),
                 self._stored_weights.frozen & self.untrained_tensors & self._stored_weights.arrays.keys(),
             )
-        if not any(role.light for role in self._method.roles):  # the node only hands Saves over
+        if not any(role.light for role in self._method.roles):  # the node only hands checkpoints over
             return []
         shapes = (
             self._spec.parameter_shapes()
             if self._stored_weights is None
             else {name: array.shape for name, array in self._build_initial_weights().items()}
         )
-        if self._method.segments is not None or any(
-            op.result for op in self._method.ops
-        ):  # the workers with torch know cuts and results
+        # The workers with torch know cut points and results.
+        if self._method.segments is not None or any(op.result for op in self._method.ops):
             return []
         self.layout = shared_layout(
             self.job, {name: (TYPE_NAMES[self.dtype_of(name)], shape) for name, shape in shapes.items()}
@@ -226,7 +238,7 @@ class PlainBackend(BackendDefaults):
         return method_problems(self.job, self._model_name, shapes)
 
     def _engine(self, name: Engine) -> Backend:
-        """The backend of that engine, with the newest assignment. OpError if it cannot run here."""
+        """Return that engine's backend, updated to the latest assignment. Raises OpError if it cannot run here."""
         assignment = self._assignment
         engine, known_assignment = self._engines.get(name) or (self._open_engine(name), None)
         if known_assignment is not assignment:

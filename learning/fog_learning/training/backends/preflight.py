@@ -1,4 +1,7 @@
-"""The checks of a job on one node, before it starts."""
+"""The preflight: the checks of a job's model and data on one node, before the job starts.
+
+A problem is a sentence for the user. `public(...)` marks one that reveals nothing about the node's rows.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,11 @@ from fog_learning.validation.job_reader import missing_shape_reason
 
 
 def check_module_on_zeros(module: nn.Module, spec: ModelSpec, dtype: torch.dtype) -> None:
-    """Rate a user's module on two examples of zeros, and find its gradients. ConfigError, whose text goes on after `model NAME`."""
+    """Run a custom module forwards and backwards on two all-zero examples.
+
+    Raises:
+        ConfigError: The module fails. The text is written to follow the words `model NAME`.
+    """
     with torch.random.fork_rng(devices=[]):
         for training in (False, True):
             try:
@@ -80,7 +87,10 @@ def check_module_on_zeros(module: nn.Module, spec: ModelSpec, dtype: torch.dtype
 
 
 def dry_run_training_step(backend: TensorBackend, slot: int) -> str | None:
-    """Train on two rows of the slot as the job's method does, and rate a user's module on them. A sentence for a person if that fails."""
+    """Train on two of the slot's rows as the job's method would, and evaluate a custom module on them.
+
+    Return the problem if that fails, and otherwise None.
+    """
     small_batch_backend, spec = backend.with_batch_size(2), backend.models.spec
     x, _ = small_batch_backend.batches.batch_at(slot, 0)
     custom_module = backend.models.build_module().to(backend.device).eval() if spec.factory else None
@@ -103,9 +113,8 @@ def dry_run_training_step(backend: TensorBackend, slot: int) -> str | None:
             if op.trial:
                 resolve_function(op.trial)(small_batch_backend, slot)
         release_spare_buffer()
-        if (
-            spec.factory and not backend.job.privacy.per_row_dp
-        ):  # a module could keep what it sees outside the private step
+        # A module could keep what it sees outside the private step.
+        if spec.factory and not backend.job.privacy.per_row_dp:
             custom_module = (
                 backend.models.build_module().to(backend.device).eval() if custom_module is None else custom_module
             )
@@ -129,7 +138,7 @@ def dry_run_training_step(backend: TensorBackend, slot: int) -> str | None:
 
 
 def column_problems(job: JobFile, dataset: Dataset, examples: ExampleSummary) -> list[str]:
-    """Sentences for a person about keys of the job that cannot work with `Dataset.columns`."""
+    """Return the problems with job keys that cannot work with the data set's typed columns (`Dataset.columns`)."""
     if not dataset.columns:
         return []
     method, models = method_of(job), model_sections(job).values()
@@ -169,24 +178,25 @@ def column_problems(job: JobFile, dataset: Dataset, examples: ExampleSummary) ->
 
 
 MAX_REPORTED_NAMES: Final = 20
-"""Names of classes that are reported."""
+"""The maximum number of class or column names in a report."""
 MAX_NOTES: Final = 5
 MAX_NOTE_CHARS: Final = 300
-"""Characters."""
 
 
 @dataclass(slots=True)
 class PreflightFindings:
+    """What the preflight has found out, for the worker to report to the coordinator."""
+
     problems: list[str] = field(default_factory=list)
-    """Each a sentence for a person; [] if the job runs here."""
+    """The reasons why the job cannot run here. The list is empty if it can."""
     classes: ClassSet | None = None
-    """Meaning of the labels of this node's data; None where no data is needed."""
+    """The meaning of the labels in this node's data, or None if the node needs no data."""
     examples: ExampleSummary | None = None
-    """Form and numbers of this data, as far as the coordinator may know them."""
+    """The shape and statistics of the data, as far as the coordinator may know them."""
     layout: str = ""
-    """Digest of names, types and shapes of the tensors that the job's result has."""
+    """A digest of the names, dtypes and shapes of the tensors in the job's result."""
     blocks: tuple[BlockReport, ...] = ()
-    """Of a user's own module, if no task here owns data (one node needs to look)."""
+    """The blocks of a custom module. One report is enough, so only a node without data slots measures them."""
     frozen_base: FrozenBase = NO_FROZEN_BASE
 
 
@@ -197,10 +207,14 @@ def run_preflight(
     evaluates: bool | None,
     group_backends: Sequence[TensorBackend] = (),
 ) -> PreflightFindings:
-    """slots: of the tasks here that own data. evaluates: the central evaluation happens here (None: if no task here owns data).
-    others: the same backend with further models that tasks here have.
+    """Check the model and then the data. The first problem ends the checks, since later ones build on earlier ones.
 
-    The first check that finds a problem is the last one, since later checks build on it.
+    Args:
+        backend: The backend to check.
+        device: The job's device on this node.
+        slots: The data slots of the local tasks.
+        evaluates: Whether central evaluation runs here. With None, it does if there are no slots.
+        group_backends: Views of the same backend with the other models that local tasks use.
     """
     findings, slots = PreflightFindings(), set(slots)
     model_checks: tuple[Callable[[], list[str]], ...] = (
@@ -241,7 +255,7 @@ def run_preflight(
 def _check_model(
     backend: TensorBackend, findings: PreflightFindings, has_no_data_slots: bool, needs_no_data: bool
 ) -> list[str]:
-    """alone: no task here owns data; idle: none needs any."""
+    """Check that the model can be built and suits the method, and record its layout in `findings`."""
     try:
         spec = backend.models.spec
     except NoData as error:
@@ -284,7 +298,11 @@ def _check_model_for_dp(backend: TensorBackend) -> list[str]:
 
 
 def _result_layout(backend: TensorBackend, tensors: Mapping[str, tuple[str, Iterable[int]]]) -> str:
-    """tensors: name -> (type, shape) of the whole model, of which the job's result may have some blocks only, or other tensors."""
+    """Return the layout digest of the job's result.
+
+    `tensors` maps the full model's tensor names to (dtype, shape). The result may hold only some of them, or different
+    tensors altogether.
+    """
     if result_function := next((op.result for op in method_of(backend.job).ops if op.result), ""):
         default_dtype = DTYPE_NAMES[backend.dtype]
         other_dtypes = {
@@ -313,7 +331,7 @@ def _method_cuts_model(backend: TensorBackend) -> bool:
 
 
 def _build_segments(backend: TensorBackend) -> None:
-    """Build the segments of a user's own module that the method cuts: ConfigError if the module cannot be cut there."""
+    """Build the segments into which the method splits a custom module. Raises ConfigError if it cannot be split."""
     method, plan = plan_of(backend.job)
     if method.segments is None:
         return
@@ -375,7 +393,10 @@ def _check_dataset(
     slots: set[int],
     evaluates_here: bool,
 ) -> list[str]:
-    """name: as ExampleSummary.data. slots: of the sources here that see it."""
+    """Check one data set against the job and its model, load the rows that stay, and summarise them in `findings`.
+
+    `name` is empty for the job's main data set. `slots` are the local slots that use this data set.
+    """
     job = backend.job
     try:
         dataset = rows.dataset()
@@ -460,7 +481,11 @@ def _check_dataset(
 
 
 def _too_few_outputs_problem(job: JobFile, dataset: Dataset, max_label: int, outputs: int) -> Problem:
-    """The agent announces the number of a data set's own classes in any case. The maximum of a column that the job chooses is a value."""
+    """Describe a label that is too large for the model.
+
+    The agent announces a data set's class count anyway. If the job chooses the label column, however, its maximum is a
+    value from the data, and must not be disclosed.
+    """
     text = f"data set {dataset.name} has labels up to {max_label}, the model has {outputs} outputs; set model.classes: {max_label + 1} or more"
     where = f" in column {job.data.label}" if job.data.label and dataset.features else ""
     return Problem(
@@ -471,7 +496,7 @@ def _too_few_outputs_problem(job: JobFile, dataset: Dataset, max_label: int, out
 
 
 def _dp_leak_problem(job: JobFile, dataset: Dataset) -> str | None:
-    """Return what the job would have to be told about private rows; None if nothing."""
+    """Return the problem if the job needs statistics of private rows that would get no noise, and otherwise None."""
     if column := next((each.name for each in dataset.columns if each.kind == "word"), ""):
         return f"privacy.dp: the vocabulary of column {column} would get no noise; leave it out with data.ignore, or write it as numbers"
     return (
@@ -482,7 +507,10 @@ def _dp_leak_problem(job: JobFile, dataset: Dataset) -> str | None:
 
 
 def _precision_problems(backend: TensorBackend, dataset: Dataset, slot: int) -> tuple[list[str], list[str]]:
-    """(a sentence about columns whose differences the job's own scale loses, one about those that it carries beyond the job's dtype)"""
+    """Check the job's fixed scaling against its dtype, and return a list of notes and a list of problems.
+
+    A column whose values all become equal gives a note. A column that overflows gives a problem.
+    """
     names = backend.job.data.view(slot).select_channels(
         dataset.features or tuple(map(str, range(dataset.input_shape[0])))
     )
@@ -510,7 +538,7 @@ def _precision_problems(backend: TensorBackend, dataset: Dataset, slot: int) -> 
 
 
 def _check_training_step(backend: TensorBackend, slots: set[int]) -> list[str]:
-    """Of several slots, in a simulated fleet, that with the fewest rows."""
+    """Try a training step. With several slots, as in a simulation, use the one with the fewest rows."""
     if not (slots and method_of(backend.job).reads_data):
         return []
     problem = dry_run_training_step(backend, min(slots, key=lambda slot: len(backend.rows.train(slot))))
@@ -518,7 +546,11 @@ def _check_training_step(backend: TensorBackend, slots: set[int]) -> list[str]:
 
 
 def _redact_examples(examples: ExampleSummary, data: Data, owns_data: bool) -> ExampleSummary:
-    """The examples without moments that say much of single rows, and without moments and words of rows on which nobody trains."""
+    """Remove the statistics of local data that the coordinator should not see.
+
+    Moments are removed if there are so few rows that they reveal individual ones. Moments and vocabularies are removed
+    if no task trains on these rows.
+    """
     moments = examples.moments
     if data.local and not owns_data:
         examples = with_vocabulary(examples, None)
@@ -528,7 +560,7 @@ def _redact_examples(examples: ExampleSummary, data: Data, owns_data: bool) -> E
 
 
 def _class_counts(job: JobFile, rows: FileRows, slots: set[int]) -> dict[int, tuple[int, ...]]:
-    """As ExampleSummary.class_counts; without a node's own rows if they are so few that the counts say much of single ones."""
+    """Count each slot's rows by class. Local data with fewer than `data.min_rows` rows is left out for privacy."""
     if job.regression or job.finds_anomalies or rows.shape(job.data.default_view_slot)[1] > MAX_COUNTED_CLASSES:
         return {}
     min_rows = job.data.min_rows if job.data.local else 1
@@ -540,7 +572,7 @@ def _class_counts(job: JobFile, rows: FileRows, slots: set[int]) -> dict[int, tu
 
 
 def class_set(dataset: Dataset, outputs: int) -> ClassSet:
-    """Meaning of the labels, for the coordinator to compare, and what a person should know of the data."""
+    """Describe the data set's labels for the coordinator to compare across nodes, along with notes for the user."""
     digest = hashlib.sha256("\n".join(dataset.class_names).encode()).hexdigest()[:16] if dataset.has_class_names else ""
     notes = tuple(note[:MAX_NOTE_CHARS] for note in dataset.notes[:MAX_NOTES])
     public_rows = UNSET if dataset.public_x is None else public_digest(dataset.public_x)
@@ -548,7 +580,10 @@ def class_set(dataset: Dataset, outputs: int) -> ClassSet:
 
 
 def describe_blocks(module: nn.Module, input_shape: tuple[int, ...], is_cut: bool) -> tuple[BlockReport, ...]:
-    """The blocks of a user's module, or (cuts: False) all of it as one. () if torch cannot tell: the job runs all the same."""
+    """Measure a custom module block by block, or as a single block if `is_cut` is False.
+
+    The result is empty if torch cannot measure it, which does not stop the job.
+    """
     try:
         blocks = measure_blocks(module, input_shape)[0] if is_cut else (measure_as_one_block(module, input_shape),)
     except Exception:  # whatever torch raises when it counts

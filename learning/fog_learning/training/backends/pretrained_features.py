@@ -1,4 +1,7 @@
-"""The rows of a job with `train: head`: features that the frozen base computes when a batch first needs them."""
+"""Feature extraction for jobs with `train: head`, which train only a head on a frozen pretrained base.
+
+The job's rows are the base's outputs. They are computed when a batch first needs them.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +29,13 @@ from fog_learning.training.backends.model_outline import ReadDataset
 log = logging.getLogger(__name__)
 Array = np.ndarray[Any, Any]
 MAX_CACHED_ROWS: Final = 50_000
-"""In a node's cache. The oldest give way."""
+"""The maximum number of rows in a node's cache. The oldest are evicted first."""
 CHUNK_ROWS: Final = 32
-"""Examples that are decoded, and whose features are stored, at a time."""
+"""The number of examples that are decoded, and whose features are stored, at a time."""
 
 
 class FeatureCache:
-    """Features on a node's disk, for a restarted worker and for later jobs. Without a file, or with a faulty one, it holds nothing."""
+    """An SQLite cache of features, for restarted workers and later jobs. It is a no-op without a usable file."""
 
     def __init__(self, file: Path | None) -> None:
         self._file = file
@@ -59,7 +62,7 @@ class FeatureCache:
 
 
 class FeatureExtractor:
-    """files: as of `find_base`. cache: the file of a FeatureCache."""
+    """Computes features with a pretrained base from `weight_files`, and caches them in the file `cache`."""
 
     def __init__(
         self, section: Pretrained, weight_files: Mapping[str, str], device: Device, cache: Path | None
@@ -72,7 +75,7 @@ class FeatureExtractor:
         )
 
     def read_as_features(self, read: ReadDataset, *arguments: Any) -> Dataset:
-        """Read a set, with features in place of its pixels or token ids. ConfigError if the base cannot run here."""
+        """Read a data set, and replace its inputs by features. Raises ConfigError if the base cannot run here."""
         _, raw = self._backbone, read(*arguments)
         train, test = (
             lazy_rows(_FeatureReader(x, self._section.pinned.width, self), len(x)) for x in (raw.train_x, raw.test_x)
@@ -80,12 +83,16 @@ class FeatureExtractor:
         return replace(raw, train_x=train, test_x=test)
 
     def compute(self, example: Array) -> Array:
-        """One at a time: the last bits of a batch depend on its size, and a resumed job must get the same ones."""
+        """Compute the features of one example.
+
+        Examples are not batched, because the last bits depend on the batch size and a resumed job must get the same
+        ones.
+        """
         with torch.no_grad():
             return self._backbone(torch.tensor(example[None], device=self._device.torch_device))[0].cpu().numpy()
 
     def get_or_compute(self, examples: Array) -> list[Array]:
-        """The features of these examples, from the cache as far as it has them."""
+        """Return the features of these examples, and compute only those that are not cached."""
         keys = [blake3(self._cache_key_prefix + example.tobytes()).digest(16) for example in examples]
         cached = self._cache.get(keys)
         if computed := {
@@ -102,7 +109,7 @@ class FeatureExtractor:
 
     @cached_property
     def _cache_key_prefix(self) -> bytes:
-        """All that decides the bits of the features, besides the example."""
+        """Everything besides the example that determines the exact bits of the features."""
         software = [version(name) for name in ("torch", "transformers")]
         return repr(
             (
@@ -116,7 +123,7 @@ class FeatureExtractor:
 
 
 class _FeatureReader:
-    """A RowReader. It keeps the features of examples that are not augmented."""
+    """A RowReader that returns features, and keeps those of unaugmented examples in memory."""
 
     dtype: np.dtype[Any] = np.dtype(np.float32)
 

@@ -1,4 +1,4 @@
-"""A data set as the pixels or token ids that a pretrained model takes. Torch-free."""
+"""Converts a data set to the pixels or token ids that a pretrained model takes. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ Array = np.ndarray[Any, Any]
 def wrap_reader_for_pretrained(
     section: Pretrained | None, weight_files: Mapping[str, str], read: ReadDataset
 ) -> ReadDataset:
-    """Wrap `read`, unless the job has no pretrained model. It then raises DataError for data of the wrong kind. files: as of `find_base`."""
+    """Wrap `read` so that it returns the inputs of the pretrained model. Return it unchanged if there is none.
+
+    The wrapper raises DataError for data of the wrong kind. `weight_files` is used to find the model's tokeniser.
+    """
     if section is None:
         return read
 
@@ -73,7 +76,7 @@ def _as_pixels(dataset: Dataset, image: ImageInput, source: str) -> Dataset:
 
 
 class _ResizedImageReader:
-    """A RowReader over the images of an array."""
+    """A RowReader that resizes the images in an array as they are read."""
 
     dtype: np.dtype[Any] = np.dtype(np.uint8)
     augments = False
@@ -94,7 +97,7 @@ class _ResizedImageReader:
 
 
 def _as_tokens(dataset: Dataset, tokenizer: TextTokenizer, source: str) -> Dataset:
-    """The reader of tables holds a text as its place among the words of its column."""
+    """Tokenise the table's text column, which the table reader stores as indices into its list of distinct texts."""
     texts = [column for column in dataset.columns if column.kind == "word"]
     texts = [column for column in texts if column.name.lower() == "text"] or texts
     if not texts:

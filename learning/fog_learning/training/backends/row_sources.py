@@ -1,4 +1,7 @@
-"""Training rows, and where they come from (RowSource)."""
+"""A node's training and evaluation rows, and the sources that they come from: local files or other nodes.
+
+A slot is a numbered share of a job's training data. A view (`data.views`) is what one slot sees of each example.
+"""
 
 from __future__ import annotations
 
@@ -29,57 +32,69 @@ from fog_learning.models.layers import Shape
 from fog_learning.training.backends.device import Device
 
 Index = np.ndarray[Any, Any]
-"""Numbers of rows."""
+"""An array of row indices."""
 CPU_DEVICE: Final = torch.device("cpu")
 
 
 @dataclass(slots=True)
 class Examples:
-    """Rows as stored, in memory or not. A batch is scaled and moved when it is taken, so that neither the device nor the job's dtype needs a copy of all."""
+    """Rows in their stored form, either in memory or read lazily, together with their scaling.
+
+    Each batch is scaled and moved when it is taken, so the full set is never copied to the device or the job's dtype.
+    """
 
     x: Tensor | LazyRows
     y: Tensor
     shift: Tensor
-    """With divide: scale of the inputs, in the dtype in which they are scaled (see `scaling_dtype`): of all rows, or (rows, …) of each."""
+    """Inputs are scaled as (x - shift) / divide, in the dtype that `scaling_dtype` gives. Both tensors either apply to
+    all rows or have one entry per row.
+    """
     divide: Tensor
     dtype: torch.dtype
-    """Of the inputs, as the model takes them."""
+    """The dtype in which the model takes its inputs."""
     target_scale: tuple[Tensor, Tensor] | None = None
-    """(shift, divide) of the targets of a regression."""
+    """The (shift, divide) of a regression's targets."""
     device: torch.device = CPU_DEVICE
-    """Where the model is."""
+    """The device that the model is on."""
     raw_rows: Index | None = None
-    """Raw rows (`Dataset.columns`) that wait for the job's vocabulary. Until then x only serves the preflight."""
+    """Unencoded rows (`Dataset.columns`), kept until the job's vocabulary arrives. Until then `x` is only good for the
+    preflight.
+    """
 
     def __len__(self) -> int:
         return len(self.y)
 
     def unscaled_inputs(self, index: Any, seeds: Index | None = None) -> Tensor:
-        """x of these rows. index: a slice, or int64 in host memory. seeds: as of RowReader."""
+        """Return the stored inputs at `index`, a slice or an int64 CPU tensor. `seeds` drive any augmentation."""
         if not isinstance(self.x, LazyRows):
             return self.x[index]
         return torch.from_numpy(self.x[index.numpy() if isinstance(index, Tensor) else index].read(seeds))
 
     def take(self, index: Any, seeds: Index | None = None) -> tuple[Tensor, Tensor]:
-        """A batch: `scaled_batch`, on the device."""
+        """Return `scaled_batch`, moved to the model's device."""
         x, y = self.scaled_batch(index, seeds)
         return (x, y) if self.device == CPU_DEVICE else (x.to(self.device), y.to(self.device))
 
     def scaled_batch(self, index: Any, seeds: Index | None = None) -> tuple[Tensor, Tensor]:
-        """(x, y) of these rows, in host memory: x (B, *input_shape) in the job's dtype, y (B,) int64, or scaled targets in the job's dtype."""
+        """Return the scaled x and y of these rows, in host memory.
+
+        x is (B, *input_shape) in the job's dtype. y holds int64 class indices, or scaled targets in the job's dtype.
+        """
         stored, y = self.unscaled_inputs(index, seeds), self.y[index]
         x = stored.to(self.shift.dtype)
         shift, divide = (each[index] if each.dim() == self.x.ndim else each for each in (self.shift, self.divide))
-        x = (x.sub if x is stored else x.sub_)(
-            shift
-        )  # without a conversion x may be a view: the rows themselves must stay as they are
+        # Without a conversion x may be a view: the rows themselves must stay as they are.
+        x = (x.sub if x is stored else x.sub_)(shift)
         x = x.div_(divide).to(self.dtype)
         return x, y if self.target_scale is None else y.to(torch.float64).sub(self.target_scale[0]).div_(
             self.target_scale[1]
         ).to(self.dtype)
 
     def precision_loss_columns(self) -> tuple[list[int], list[int]]:
-        """(channels or columns whose different values are all the same once they are scaled and in the job's dtype, those beyond its range)."""
+        """Return two lists of the columns or channels that scaling to the job's dtype destroys.
+
+        In the first, distinct values all become equal. In the second, values overflow.
+        """
         extremes = self.unscaled_inputs(slice(1)).reshape(self.x.shape[1], -1)[:, 0].expand(2, -1)
         for block in map(torch.from_numpy, iter_row_blocks(self.x)) if isinstance(self.x, LazyRows) else [self.x]:
             values = block.reshape(len(block), block.shape[1], -1)
@@ -89,7 +104,7 @@ class Examples:
         return (collapsed & ~overflowing).nonzero().flatten().tolist(), overflowing.nonzero().flatten().tolist()
 
     def in_original_unit(self, outputs: Tensor) -> tuple[Tensor, Tensor]:
-        """(a model's outputs for all rows, y), those of a regression as float64 in the unit in which the targets are stored."""
+        """Return the model's outputs for all rows, and y. A regression's outputs are unscaled, in float64."""
         if self.target_scale is None:
             return outputs, self.y
         shift, divide = self.target_scale
@@ -97,17 +112,20 @@ class Examples:
 
 
 def scaling_dtype(stored_dtype: torch.dtype, dtype: torch.dtype) -> torch.dtype:
-    """The dtype in which stored values are scaled: of bytes the model's own, of all others float64, since a large offset would swallow the rest."""
+    """Return the dtype in which stored values are scaled: the model's for bytes, and float64 for all others.
+
+    In a narrower dtype, a large offset would swallow the differences between values.
+    """
     return dtype if stored_dtype == torch.uint8 else torch.float64
 
 
 def to_wire_targets(y: Tensor, outputs: int) -> Tensor:
-    """Targets as they travel: a class in one byte where that holds all classes, numbers as they are."""
+    """Convert class indices to the compact dtype in which they are sent. Regression targets stay unchanged."""
     return y if y.is_floating_point() else y.to(torch.uint8 if outputs <= 256 else torch.int32)
 
 
 class BatchSource(Protocol):
-    """Rows of which batches are taken."""
+    """Rows from which batches can be taken."""
 
     def __len__(self) -> int: ...
 
@@ -117,7 +135,7 @@ class BatchSource(Protocol):
         ...
 
     def take(self, index: Any) -> tuple[Tensor, Tensor]:
-        """As of Examples. index: int64, in host memory."""
+        """Return a scaled batch on the device, like `Examples.take`. `index` is an int64 CPU tensor."""
         ...
 
 
@@ -130,7 +148,7 @@ class RowSource(Protocol):
 
 
 class ReceivedRows:
-    """Rows that other nodes sent, by slot. OpError for a label that the model has no output for."""
+    """A RowSource of rows that other nodes have sent. Raises OpError for a label outside the model's classes."""
 
     def __init__(
         self, rows_by_slot: Mapping[int, Mapping[str, Tensor]], device: torch.device, dtype: torch.dtype, classes: int
@@ -153,10 +171,17 @@ class ReceivedRows:
 
 
 class FileRows:
-    """Rows of the data set that this node has, divided over the slots of the roster; or all of them in the view of each slot (`data.views`).
-    read: the data set, as the job limits it.
+    """The rows of one data set that this node reads from its files.
 
-    A node keeps the rows of its own slots; the rest of the data set is let go. Before the job's scale is told (`apply_inputs`), it is that of the rows here.
+    The rows are partitioned over the job's `roster_size` slots. With `data.views`, every slot instead has all rows, in
+    its view. `read_dataset` loads the data set with the job's limits applied. With `holds_out_rows`, each slot sets
+    rows aside if the job uses federated evaluation.
+
+    The data set is loaded on demand. `retain_rows` keeps the parts that this node needs and releases the rest. Parts
+    are stored under (name, slot): "train" and "held" (held out) for each slot, and "test" and "public" under slot -1.
+    Asking for a missing part reads the data set again.
+
+    Until `apply_inputs` supplies the job's scale, rows are scaled by their local statistics.
     """
 
     def __init__(
@@ -167,36 +192,40 @@ class FileRows:
         read_dataset: Callable[[], Dataset],
         holds_out_rows: bool = True,
     ) -> None:
-        """withholds: each slot holds rows of its own out if the job evaluates on the nodes."""
         self._job, self._roster_size, self._device, self._read_dataset = job, roster_size, device, read_dataset
         self._holds_out_rows = holds_out_rows and job.evaluation.where == "federated" and not job.data.views
         self._dataset: Dataset | None = None
         self._dataset_facts: tuple[Shape, int, int, str | None] | None = None
-        """(input shape, classes, test rows, why rows have no ids) of the data set."""
+        """The data set's input shape, class count and test row count, and the reason why its rows have no ids."""
         self._example_set: ExampleSummary | None = None
         self._job_inputs: Inputs | None = None
         self._columns: tuple[InputColumn, ...] = ()
-        """Of the data set as it was last read."""
+        """The columns of the data set when it was last read."""
         self._scales: dict[Hashable, tuple[Tensor, Tensor, tuple[Tensor, Tensor] | None]] = {}
-        """Kind of rows -> (shift, divide, targets) as in Examples, which all slots without views share."""
+        """Caches (shift, divide, target_scale) by the rows' dtypes and ranks. Slots without views share them."""
         self._partition: list[Index] | None = None
         self.custom_split: Sequence[tuple[Index, Index]] = ()
-        """(training rows, held-out rows) of each slot, for an experiment that divides the set itself; (): as the job says."""
+        """Each slot's (training rows, held-out rows), for an experiment that splits the data itself. If it is empty,
+        the job's settings apply.
+        """
         self.captured: Dataset | None = None
-        """Its rows follow the training rows of each slot here. Set it after `apply_inputs`."""
+        """Captured examples to append to each local slot's training rows. Set this after `apply_inputs`."""
         self._rows: dict[tuple[str, int], Examples] = {}
         self._ids: dict[int, tuple[Index, Index]] = {}
-        """slot -> (ids of its training rows in rising order, the rows that have them); without an entry for rows that have none."""
+        """For each slot whose rows have ids: the sorted ids of its training rows, and the matching row indices."""
 
     def train(self, slot: int) -> Examples:
         return self._get_part("train", slot)
 
     def held_out(self, slot: int) -> Examples:
-        """The slot's held-out part, empty unless the job evaluates on the nodes; with views the data set's test part, as the slot sees it."""
+        """Return the slot's held-out rows, which are empty unless evaluation is federated.
+
+        With views, they are the data set's test part in the slot's view.
+        """
         return self._get_part("held", slot)
 
     def test(self) -> Examples:
-        """The data set's test part; with views once for each, one after another. DataError for views of different shapes."""
+        """Return the data set's test part, once for each view. Raises DataError if the views differ in shape."""
         if mismatch := self._view_shape_mismatch():
             raise DataError(
                 f"data.views: the examples of the views have different shapes ({mismatch}), so no single model can be evaluated on all of them"
@@ -204,32 +233,35 @@ class FileRows:
         return self._get_part("test", -1)
 
     def public(self) -> Examples:
-        """The rows of `data.public`, which the job must have. All have the label 0."""
+        """Return the rows of `data.public`, which the job must set. They all have the label 0."""
         return self._get_part("public", -1)
 
     def prefetch_evaluation_rows(self) -> None:
-        """Read the rows that are kept here for evaluations, for a reader that remembers them."""
+        """Read all retained evaluation rows once, to fill the cache of a lazy reader."""
         for (part, _), rows in self._rows.items():
             if part in ("held", "test"):
                 rows.unscaled_inputs(slice(None))
 
     def test_count(self) -> int:
-        """Rows of the test part, in all views."""
+        """Return the number of test rows, summed over all views."""
         return self._get_dataset_facts()[2] * max(1, len(self._job.data.views))
 
     def ids(self, slot: int) -> Tensor:
-        """int64 (rows,), in rising order: ids of the slot's training rows, by which all nodes know the same example. DataError for rows without ids."""
+        """Return the sorted int64 ids of the slot's training rows. Raises DataError if they have none.
+
+        An id identifies the same example on all nodes.
+        """
         return torch.from_numpy(self._id_index(slot)[0])
 
     def find_by_ids(self, slot: int, ids: Index) -> tuple[Index, Index]:
-        """(the slot's training rows with these ids, bool (ids,): whether it has them). DataError as of `ids`."""
+        """Return the indices of the slot's training rows with these ids, and a mask of the ids that it has."""
         slot_ids, rows = self._id_index(slot)
         positions = np.minimum(np.searchsorted(slot_ids, ids), len(slot_ids) - 1)
         is_present = slot_ids[positions] == ids
         return rows[positions[is_present]], is_present
 
     def dataset(self) -> Dataset:
-        """The whole data set, until `retain_rows`. DataError if this node does not have it."""
+        """Return the full data set, which stays cached until `retain_rows`. Raises DataError if the node lacks it."""
         if self._dataset is None:
             self._dataset = dataset = self._read_dataset()
             self._dataset_facts = (dataset.input_shape, dataset.classes, len(dataset.test_y), dataset.no_ids_reason)
@@ -237,23 +269,23 @@ class FileRows:
         return self._dataset
 
     def shape(self, slot: int = 0) -> tuple[Shape, int]:
-        """(input shape, classes) of the data set, as the slot sees it. DataError if this node does not have it."""
+        """Return the input shape in the slot's view, and the class count. Raises DataError without the data set."""
         full_shape, classes, *_ = self._get_dataset_facts()
         return self._job.data.view(slot).shape(full_shape), classes
 
     def examples(self) -> ExampleSummary:
-        """Form and numbers of the data set, before any view."""
+        """Return a summary of the data set's shape and statistics, before any view is applied."""
         if self._example_set is None:
             self._example_set = describe_examples(self.dataset(), self._job.data)
         return self._example_set
 
     def refresh(self) -> None:
-        """Read the training rows again when they are asked for: the files may have more of them now."""
+        """Drop the cached training rows, so that the next access picks up rows that were added to the files."""
         self._dataset = None
         self._rows = {key: rows for key, rows in self._rows.items() if key[0] != "train"}
 
     def apply_inputs(self, inputs: Inputs) -> None:
-        """Scale all rows as the job says."""
+        """Apply the job's agreed scale and column encoding to all rows."""
         if inputs != self._job_inputs:
             self._job_inputs, self._scales = inputs, {}
             self._rows = {
@@ -265,7 +297,10 @@ class FileRows:
             }
 
     def assign(self, slots: Collection[int], roster_size: int) -> None:
-        """Drop rows of other slots; of all slots if the roster has another size. Views of the test part stay: the root rates with all of them."""
+        """Drop the rows of slots that are not in `slots`, or of all slots if the roster's size has changed.
+
+        The views of the test part are kept, because the root evaluates on all of them.
+        """
         if roster_size != self._roster_size:
             self._roster_size, self._partition = roster_size, None
             slots = ()
@@ -278,7 +313,7 @@ class FileRows:
         self._ids = {slot: ids for slot, ids in self._ids.items() if slot in retained_slots}
 
     def retain_rows(self, slots: Collection[int], test: bool) -> None:
-        """Rows of these slots, and of the test part; then the data set is let go."""
+        """Keep the rows of these slots, and the test part if `test` is set. Then release the data set."""
         dataset, data = self.dataset(), self._job.data
         if slots and self._partition is None and not (data.local or data.views):
             self._partition = partition(dataset.train_y, max(1, self._roster_size), data.partition, self._job.seed)
@@ -298,9 +333,8 @@ class FileRows:
                 self._rows_in_view(slot, dataset.train_x, dataset.ids) if data.views else dataset.train_x,
                 dataset.train_y,
             )
-            if not (dataset.columns or data.views) and (
-                data.local or len(slots) == self._roster_size
-            ):  # otherwise a copy lets the rest go
+            # Otherwise copy the rows, so that the rest can be freed.
+            if not (dataset.columns or data.views) and (data.local or len(slots) == self._roster_size):
                 x = lazy_if_large(x)
             parts = (
                 ((x, y), (test_x_by_slot[slot], dataset.test_y))
@@ -350,7 +384,7 @@ class FileRows:
         return self._dataset_facts
 
     def _view_shape_mismatch(self) -> str | None:
-        """The views' channels if their shapes differ, for a person; None if not."""
+        """Describe the views for an error message if their shapes differ. Otherwise return None."""
         return describe_shape_mismatch(self._job.data.resolved_views, self._get_dataset_facts()[0])
 
     def _id_index(self, slot: int) -> tuple[Index, Index]:
@@ -366,13 +400,13 @@ class FileRows:
         )
 
     def _rows_in_view(self, slot: int, x: Index, ids: Index | None) -> Index:
-        """Rows of the data set in the slot's view."""
+        """Apply the slot's view to rows of the data set."""
         if ids is None:
             raise self._missing_ids_error()
         return apply_view(x, ids, self._job.data.view(slot), "view", self._job.seed, list(self._job.data.views)[slot])
 
     def _split_train_holdout(self, slot: int, dataset: Dataset) -> tuple[Index, Index]:
-        """(training rows, held-out rows) of a slot; at least one row trains."""
+        """Return the indices of a slot's training rows and held-out rows. At least one row is left for training."""
         if self.custom_split:
             return self.custom_split[slot]
         parts = self._job.data.views or self._partition
@@ -384,9 +418,8 @@ class FileRows:
         if dataset.train_spans is not None:
             return split_slot_by_time(dataset, rows, self._job.evaluation.holdout)
         holdout_count = min(len(rows) - 1, max(1, round(self._job.evaluation.holdout * len(rows))))
-        if (
-            self._job.evaluates_privately and self._job.data.local
-        ):  # see `fog_learning.data.private_sets.load_in_hash_order`
+        # See `fog_learning.data.private_sets.load_in_hash_order`.
+        if self._job.evaluates_privately and self._job.data.local:
             return rows[holdout_count:], rows[:holdout_count]
         shuffled = stream("holdout", self._job.seed, slot).permutation(rows)
         return np.sort(shuffled[holdout_count:]), np.sort(shuffled[:holdout_count])
@@ -412,13 +445,13 @@ class FileRows:
         return examples
 
     def _has_expected_columns(self) -> bool:
-        """Whether the rows here have the kinds of columns that the job expects, as far as it has told them."""
+        """Whether the local columns are of the kinds that the job expects. True until the job's inputs arrive."""
         return self._job_inputs is None or [each.kind for each in self._job_inputs.columns or ()] == [
             each.kind for each in self._columns
         ]
 
     def _attach_scale(self, x: Tensor | LazyRows, y: Tensor, slot: int) -> Examples:
-        """slot: whose view the rows are; -1: all views, one after another."""
+        """Wrap rows as Examples with the scale of the slot's view. Slot -1 means all views, concatenated."""
         dtype = _to_tensor(np.empty(0, x.dtype)).dtype if isinstance(x, LazyRows) else x.dtype
         cache_key = (dtype, x.ndim, y.dtype, y.dim())
         if (cached_scale := self._scales.get(cache_key)) is not None:
@@ -459,7 +492,7 @@ def _to_tensor(x: Index) -> Tensor:
 
 
 def _scale_tensor_for_views(views: Sequence[Sequence[float]], rows: Tensor | LazyRows, dtype: torch.dtype) -> Tensor:
-    """As _column, for rows in several views one after another: one for all rows if the views agree, otherwise one per row."""
+    """Like `_scale_tensor`, for concatenated views. If the views' values differ, each row gets its own."""
     if all(values == views[0] for values in views):
         return _scale_tensor(views[0], rows, dtype)
     return torch.stack([_scale_tensor(values, rows, dtype) for values in views]).repeat_interleave(
@@ -468,5 +501,5 @@ def _scale_tensor_for_views(views: Sequence[Sequence[float]], rows: Tensor | Laz
 
 
 def _scale_tensor(values: Sequence[float], rows: Tensor | LazyRows, dtype: torch.dtype) -> Tensor:
-    """One value per channel or feature, in the shape in which it meets `rows`."""
+    """Return one value per channel or feature, shaped to broadcast against `rows`."""
     return torch.tensor(values, dtype=dtype).reshape(-1, *(1,) * (rows.ndim - 2))

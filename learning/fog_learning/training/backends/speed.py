@@ -1,9 +1,9 @@
-"""The speed of a worker on this node, measured with the standard op.
+"""Measures a worker's speed on this node with a small benchmark.
 
-The standard op is a training step of the zoo's `cnn` on 28x28 images (forward, backward, optimiser; float32, the worker's threads):
-nodes train small convolutions, on which they are far slower than their peak on large matrices. Timed with a
-batch of 32, it gives FLOP/s, and its forward pass alone those of an evaluation. The same step on one image of 8x8, which has next to no
-FLOPs, gives the overhead that every op has.
+The benchmark is a float32 training step of the built-in `cnn` on 28x28 images, on the worker's threads. Nodes train
+small convolutions, on which they are far slower than their peak on large matrices. A batch of 32 gives the training
+FLOP/s, and its forward pass alone gives the evaluation FLOP/s. The same step on a single 8x8 image, which has almost no
+FLOPs, gives the fixed overhead of an op.
 """
 
 from __future__ import annotations
@@ -25,13 +25,16 @@ from fog_learning.training.optimizers import optimizer_step, prepare_optimizer_s
 BATCH_SIZE: Final = 32
 BUDGET_S: Final = 0.05
 MIN_TIMED_RUNS: Final = 4
-"""Steps that are timed of each size."""
+"""The minimum number of runs in each measurement."""
 FORWARD_PASSES_PER_STEP: Final = 3
-"""A training step in forward passes."""
+"""The cost of a training step, in forward passes."""
 
 
 def measure_speed() -> NodeSpeed:
-    """Within about BUDGET_S. One thread is timed by its processor time: load by other processes at this moment says little about later."""
+    """Run the benchmark, which takes about BUDGET_S seconds.
+
+    A single thread is timed by its CPU time, because the current load from other processes says little about later.
+    """
     large, small = _BenchmarkModel(28, BATCH_SIZE), _BenchmarkModel(8, 1)
     step_s, forward_s = min(_time_runs(large.step, 0.6 * BUDGET_S)), min(_time_runs(large.forward, 0.2 * BUDGET_S))
     op_overhead_s = min(median(_time_runs(small.step, 0.2 * BUDGET_S)), step_s / 2)
@@ -46,7 +49,7 @@ class _BenchmarkModel:
     def __init__(self, image_side: int, batch_size: int) -> None:
         spec = resolve_model({"name": "cnn"}, (1, image_side, image_side), 10)
         self.flops = spec.flops * batch_size
-        """Of the forward pass."""
+        """The FLOPs of one forward pass over the batch."""
         self._module, self._state = build_module(spec), prepare_optimizer_state(None)
         self._x = torch.randn(batch_size, *spec.input_shape, generator=torch.Generator().manual_seed(0))
         self._x[..., : image_side // 2, :] = 0.0  # pooling is slow on noise and fast on flat areas; pictures have both
@@ -63,7 +66,7 @@ class _BenchmarkModel:
 
 
 def _time_runs(work: Callable[[], object], budget_s: float) -> list[float]:
-    """Of each of several runs."""
+    """Run `work` repeatedly for about `budget_s` seconds, and return the duration of each run."""
     clock = time.thread_time if torch.get_num_threads() == 1 else time.perf_counter
     times: list[float] = []
     deadline = clock() + budget_s

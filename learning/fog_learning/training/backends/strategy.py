@@ -1,4 +1,7 @@
-"""A job's own Strategy, as the root's ops see it: it runs in a process of its own, as a Learner does (ADR 52)."""
+"""The worker's side of a custom Strategy: the user's aggregation code, which runs in a separate process (ADR 52).
+
+Only the job's root task, such as the server of `fedavg`, calls it.
+"""
 
 from __future__ import annotations
 
@@ -30,13 +33,14 @@ from fog_learning.training.process.pipe import PipeMessage
 from fog_learning.training.process.strategy_child import ENTRY_POINT_GROUP
 
 MAX_DRY_RUN_UPDATES: Final = 32
-"""The preflight makes up one update for each slot, but no more than this."""
+"""The preflight aggregates one synthetic update for each slot, up to this number."""
 
 
 class StrategyProcess(Strategy):
-    """Passes each call on to the user's Strategy. OpError, for a person, whatever that does wrong.
+    """A proxy that forwards each call to the user's Strategy. Any fault in that code raises a readable OpError.
 
-    project: the folder of the code, which the caller trusts; without one the Strategy must be installed, and among `allow_models`.
+    `project` is the folder with the code, which the caller trusts. Without it, the Strategy must be installed and
+    listed in `allow_models`.
     """
 
     def __init__(self, job: JobFile, project: Path | None = None, allow_models: Sequence[str] = ()) -> None:
@@ -53,7 +57,7 @@ class StrategyProcess(Strategy):
         )
 
     def start(self) -> None:
-        """Build the Strategy. Refused if it is not installed, or may not run here."""
+        """Build the Strategy. Raises Refused if it is not installed, or not allowed on this node."""
         self.needs_each_update = self._call("describe")[0]["needs_each_update"]
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
@@ -85,7 +89,7 @@ class StrategyProcess(Strategy):
         return self._call("extras", {"weights": weights, "state": state})[1]["extras"]
 
     def reset_instance(self) -> None:
-        """Let a new instance answer the next call."""
+        """Discard the Strategy's instance, so that the next call builds a new one."""
         self._call("forget")
 
     def close(self) -> None:
@@ -136,7 +140,7 @@ class StrategyProcess(Strategy):
 
 
 class _BackendWithStrategy:
-    """A backend that passes everything on to `inner`, and gives the root's ops the input `strategy`. Arguments as of `with_strategy`."""
+    """Wraps the backend `inner`, and adds the input `strategy` to the root's ops. See `with_strategy`."""
 
     def __init__(
         self,
@@ -149,9 +153,8 @@ class _BackendWithStrategy:
     ) -> None:
         self._inner, self._job, self._roster_size = inner, job, roster_size
         self._method, plan = plan_of(job)
-        self._has_cluster_rounds: bool = getattr(
-            plan, "has_blocks", False
-        )  # the clusters of fog run rounds of their own
+        # In the method `fog`, clusters may run local rounds.
+        self._has_cluster_rounds: bool = getattr(plan, "has_blocks", False)
         self._strategy, self._dry_run, self._on_unfit = strategy, dry_run, on_unfit
 
     def __getattr__(self, name: str) -> Any:
@@ -191,7 +194,7 @@ class _BackendWithStrategy:
         return result
 
     def complete(self, content: Buffer) -> Any:
-        """Spelt out, because the check for the protocol `CompletingCodec` does not ask `__getattr__`."""
+        """Forward explicitly, because the check for the protocol `CompletingCodec` ignores `__getattr__`."""
         return self._inner.complete(content)
 
     def close(self) -> None:
@@ -200,7 +203,10 @@ class _BackendWithStrategy:
         getattr(self._inner, "close", lambda: None)()
 
     def _dry_run_aggregation(self, strategy: StrategyProcess) -> None:
-        """Aggregate made-up updates near the first weights. A root that does not run the job's Learner has none yet, and only configures."""
+        """Aggregate synthetic updates that lie close to the initial weights.
+
+        A root that does not run the job's Learner has no weights yet, so it only calls `configure`.
+        """
         if not self._inner.layout:
             strategy.configure(1, {})
         else:
@@ -258,9 +264,14 @@ def with_strategy(
     dry_run: bool = True,
     on_unfit: Callable[[], None] = lambda: None,
 ) -> Backend:
-    """Return the backend of a job with the section `strategy`.
+    """Wrap the backend of a job that has the section `strategy`.
 
-    slots: of the whole job. strategy: None on a node without the root. trial: the preflight calls it once, which a job that has begun does not
-    need. on_unfit: is called if the root has come to a node without the Strategy, before its op fails.
+    Args:
+        backend: The backend to wrap.
+        job: The job.
+        roster_size: The number of data slots in the whole job.
+        strategy: The Strategy's process, or None on a node that does not run the root.
+        dry_run: Whether the preflight tries the Strategy once. A job that has already started does not need that.
+        on_unfit: Called if the root has moved to a node without the Strategy, before its op fails.
     """
     return cast(Backend, _BackendWithStrategy(backend, job, roster_size, strategy, dry_run, on_unfit))

@@ -1,4 +1,4 @@
-"""The backend, as an op may use it."""
+"""The interface through which a torch op uses its backend."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class TensorBackend(Backend, Protocol):
 
     @property
     def roster_size(self) -> int:
-        """Data slots of the whole job."""
+        """The number of data slots in the whole job."""
         ...
 
     @property
@@ -47,9 +47,9 @@ class TensorBackend(Backend, Protocol):
         ...
 
     def with_batch_size(self, size: int) -> TensorBackend:
-        """The same backend with batches of at most `size` rows."""
+        """Return a view of this backend whose batches have at most `size` rows."""
         ...
 
     def slot_of(self, task: str, params: Arguments) -> int:
-        """The data slot of a task. OpError if it owns none."""
+        """Return a task's data slot. Raises OpError if it has none."""
         ...

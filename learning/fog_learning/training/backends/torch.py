@@ -1,4 +1,4 @@
-"""The backend that trains: ops on tensors, with the model and the rows of one job on one node."""
+"""The torch backend, which runs a job's ops with its model and the node's rows."""
 
 from __future__ import annotations
 
@@ -47,12 +47,29 @@ Operation = Callable[[TensorBackend, str, dict[str, Any], Arguments], OpResult]
 
 
 class TorchBackend:
-    """slots: task -> slot of the tasks here that own data; roster_size: slots of the whole job. paths: the agent's `datasets:`; weights:
-    its `weights:`. allow_models: factories and modules that `model.import` may name here. device, threads: None = as the job says.
-    evaluates: the job's central evaluation happens here (None: if no task here owns data). read: as load_dataset.
-    groups: of the job's section `models` whose models the preflight tries, '' for the job's own; None: all.
-    feature_cache: the file in which this node keeps the features of pretrained bases. inherited: the inputs of the version in `retrain`.
-    Everything is a function of (job, seed, slot, step): equal on every run with one thread count on one kind of processor.
+    """Runs the ops of one job on one node with torch.
+
+    It combines the node's rows, their batches and the model. The worker calls `preflight` to check that the job can
+    run, `assign` whenever the node's slots or the job's inputs change, and `run` for each op. Results are a function of
+    the job, its seed, the slot and the step. They are identical on every run with the same thread count and kind of
+    processor, so an op can be repeated after a crash.
+
+    Args:
+        job: The job.
+        slots: The data slot of each local task that has one. A slot is a numbered share of the training data.
+        roster_size: The number of slots in the whole job.
+        paths: The section `datasets:` of the agent's configuration.
+        weights: The section `weights:` of the agent's configuration.
+        allow_models: The factories and modules that `model.import` may name on this node.
+        device: Overrides `nodes.device`.
+        threads: Overrides `resources.threads`.
+        env: Replaces the process's environment variables.
+        evaluates: Whether central evaluation runs here. With None, it does if no local task has a slot.
+        read: Loads a data set, with the signature of `load_dataset`.
+        groups: The groups in the job's section `models` that the preflight checks, with '' for the main model. None
+            means all.
+        feature_cache: The file in which this node caches the features of pretrained bases.
+        inherited: The input description of the model version that `retrain` names.
     """
 
     def __init__(
@@ -167,7 +184,7 @@ class TorchBackend:
         return measure_speed()
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
-        """Rows of slots that left are dropped."""
+        """Take on a new assignment of slots, and drop the rows of those that have left this node."""
         if inputs is not None:
             self.rows.apply_inputs(inputs)
             for models in (self.models, *self._models_by_group.values()):
@@ -179,13 +196,13 @@ class TorchBackend:
         self.rows.assign(self.slots.values(), roster_size)
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
-        """An op that the job's method names. A plain one works on the memory of the tensors; inputs may be Arrays, too.
+        """Run one of the method's ops. Weights among the inputs may be torch tensors or Arrays.
 
-        Values that are no dicts, the `argument` and the `result` pass as they are.
+        An op of the `plain` engine runs with numpy on the tensors' memory. Values that are not dicts, the input
+        `argument` and the output `result` are not converted.
         """
-        if (
-            self._needs_feature_prefetch and op != "init"
-        ):  # in the first round, so that no later one is slow and misses a deadline
+        # Compute the evaluation features in the first round, so that no later round is slow and misses a deadline.
+        if self._needs_feature_prefetch and op != "init":
             self._needs_feature_prefetch = False
             self.rows.main.prefetch_evaluation_rows()
         op_spec, backend = self._method.op(op), self.for_group(params.get(MODEL_GROUP_PARAM, ""))
@@ -260,7 +277,7 @@ class TorchBackend:
         return self._device.dtype
 
     def for_group(self, group: str) -> TorchBackend:
-        """The same backend with the model of a group; '' for the job's."""
+        """Return a view of this backend with a group's model. The empty name selects the job's main model."""
         if not group:
             return self
         if group not in self._models_by_group:

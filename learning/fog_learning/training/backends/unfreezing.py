@@ -1,7 +1,11 @@
-"""Plain ops on models of which only some hold a tensor of the frozen base. Imports no torch.
+"""Runs numpy ops on models that hold different subsets of the frozen base. This module does not import torch.
 
-A module may unfreeze a layer during training, on each node at another time. A model then holds the tensors of the base that have changed, and
-a tensor that it lacks has its first value. The ops expect the same names in all their inputs, so `run_aligned` fills in what is missing.
+A module may unfreeze a layer during training, at a different time on each node. A model then holds the base tensors
+that have changed, and a tensor that it lacks still has its initial value. The ops expect the same names in all their
+inputs, so `run_aligned` fills in what is missing.
+
+Three ops need special handling. In a cluster's consensus, `settle` computes one member's slice of the averaged model,
+and `join` concatenates the slices. `code_change` compresses the difference from a reference model.
 """
 
 from __future__ import annotations
@@ -24,13 +28,13 @@ from fog_learning.training.backends.frozen import FrozenBase, drop_tensors
 MODEL_INPUTS: Final = frozenset(
     {"add", "base", "before", "like", "mean", "own", "public", "reference", "trained", "weights"}
 )
-"""Names of the inputs that are models, without their numbers."""
+"""The names of the op inputs that are models, without any numeric suffix."""
 
 
 def run_aligned(
     backend: ArrayBackend, base: FrozenBase, op_spec: Op, task: str, inputs: Mapping[str, Any], params: Arguments
 ) -> OpResult:
-    """Run a plain op of a job that leaves `base` out of its weights. Other arguments as of `run_numpy_op`."""
+    """Run an op with `run_numpy_op`, after giving all of its inputs the same unfrozen tensors of `base`."""
     unfrozen = _unfrozen_in(base, inputs) if base.omittable_names and base.may_change else set()
     if not unfrozen:
         return run_numpy_op(backend, op_spec, task, inputs, params)
@@ -54,7 +58,10 @@ def run_aligned(
 
 
 def _unfrozen_in(base: FrozenBase, inputs: Mapping[str, Any]) -> set[str]:
-    """Return the names of the base's tensors that any input holds. A page of coded changes calls them `INDEX/NAME`."""
+    """Return the names of the base tensors that any input holds.
+
+    An input `page…` is a batch of compressed changes, whose tensors are named `INDEX/NAME`.
+    """
     names: set[str] = set()
     for key, value in inputs.items():
         if isinstance(value, Arrays):
@@ -65,24 +72,26 @@ def _unfrozen_in(base: FrozenBase, inputs: Mapping[str, Any]) -> set[str]:
 def _fill_missing_tensors(
     backend: ArrayBackend, base: FrozenBase, key: str, value: Any, params: Arguments, unfrozen: Collection[str]
 ) -> Any:
-    """Return the input `key` with the unfrozen tensors that it lacks. A coded change needs none: it holds only what differs from its reference."""
+    """Return the input `key` with the unfrozen tensors that it lacks.
+
+    A compressed change needs none, because it holds only what differs from its reference.
+    """
     if (
         not isinstance(value, Arrays)
         or PAYLOAD_TENSOR in value
         or not (missing := base.missing_tensors(value, unfrozen))
     ):
         return value
-    initial = round_to_grid(
-        missing.own()
-    )  # as in an update that holds them, so that sums do not depend on the order of arrival
+    # Round them as in an update that holds them, so that sums do not depend on the order of arrival.
+    initial = round_to_grid(missing.own())
     kind = key.rstrip(digits)
     if kind in MODEL_INPUTS:
         added = initial
     elif kind == "sum":
         added = _scale_arrays(initial, float(value[EXAMPLE_COUNT_KEY]))
-    elif kind == "value":  # of a consensus, which mixes models times their masses
+    elif kind == "value":  # a consensus value: a model multiplied by its mass `m`
         added = _scale_arrays(initial, float(params.get("m", 1)))
-    elif kind in ("sent", "from"):  # such values as they travel: this node's, and its neighbours'
+    elif kind in ("sent", "from"):  # consensus values as sent by this node and by its neighbours
         shares = _scale_arrays(initial, float(params["m" + key.removeprefix(kind)]))
         added = Arrays(
             {
@@ -99,7 +108,8 @@ def _scale_arrays(tensors: Arrays, factor: float) -> Arrays:
     return Arrays({name: np.asarray(to_float64(tensor) * factor) for name, tensor in tensors.items()})
 
 
-# The members of a cluster may hold different tensors. So that their slices still fit together, each unfrozen tensor is sliced by itself.
+# The members of a cluster may hold different tensors. So that their slices still fit together, each unfrozen tensor is
+# sliced by itself.
 
 
 def _settle_slice(
@@ -121,7 +131,7 @@ def _join_slices(
     params: Arguments,
     unfrozen: Collection[str],
 ) -> OpResult:
-    """Raises OpError for a part that does not fit its tensor."""
+    """Join the members' slices into a full model. Raises OpError for a slice that does not fit its tensor."""
     weights = run_numpy_op(backend, op_spec, task, {**inputs, "like": drop_tensors(inputs["like"], unfrozen)}, params)[
         0
     ]["weights"]

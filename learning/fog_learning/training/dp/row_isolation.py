@@ -1,7 +1,10 @@
-"""Keeps a module from carrying anything of one private row to the next, or into the result. Also runs in the user's environment.
+"""Stops a module from carrying information from one private row to the next, or into the result.
 
-Clipping bounds only the gradients. A forward pass can also write to a weight, as `nn.Embedding(max_norm=…)` does, or keep a running mean in an
-attribute. Changed weights and buffers are refused. Attributes are put back after each row, because most are harmless: caches, or values for a plot.
+Clipping bounds only the gradients. A forward pass can also write to a weight, as `nn.Embedding(max_norm=…)` does, or
+keep a running mean in an attribute. Changes to weights and buffers are refused. Attributes are restored after each row
+instead, because most are harmless, such as caches or values for a plot.
+
+This module also runs in the user's environment.
 """
 
 from __future__ import annotations
@@ -27,24 +30,29 @@ _DICTS: Final = (dict, OrderedDict, defaultdict, Counter)
 _COLLECTIONS: Final = (list, set, deque)
 
 _refused_modules: Final[WeakKeyDictionary[nn.Module, str]] = WeakKeyDictionary()
-"""Modules that a row has changed, each with the reason. They stay refused, because a second attempt might find nothing left to change."""
+"""Modules that a row has changed, each with the reason.
+
+They stay refused, because a second attempt might find nothing left to change.
+"""
 
 
 @contextmanager
 def isolate_rows(module: nn.Module, loss: object = None) -> Iterator[Callable[[], str | None]]:
     """Watch a module and its loss while they compute on private rows.
 
-    The block calls the function that it gets after each row. That puts the attributes back, and returns the name of one that had changed.
+    The block calls the function that it gets after each row. That puts the attributes back, and returns the name of one
+    that had changed.
 
     Raises:
         ConfigError: A weight, a buffer or another array of theirs has changed.
     """
     if module in _refused_modules:
         raise ConfigError(_refused_modules[module])
+    # The checksums would notice max_norm only once a row has a token whose embedding exceeds it.
     for (
         name,
         layer,
-    ) in module.named_modules():  # the checksums would notice it only once a row has a token with a long vector
+    ) in module.named_modules():
         if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm is not None:
             raise ConfigError(
                 f"privacy.dp: layer {name} has max_norm, which changes the weights of the rows' tokens without noise; remove max_norm"
@@ -58,7 +66,7 @@ def isolate_rows(module: nn.Module, loss: object = None) -> Iterator[Callable[[]
 
 
 class _Snapshot:
-    """All that can be reached through the attributes of a module and its loss: the contents of the containers, and checksums of the arrays."""
+    """The state that is reachable from a module and its loss: copies of containers, and checksums of arrays."""
 
     def __init__(self, module: nn.Module, loss: object) -> None:
         self._module = module
@@ -70,11 +78,12 @@ class _Snapshot:
         self._arrays: list[tuple[str, Any, int]] = []
         """(name, tensor or numpy array, checksum)"""
         self._registered_tensors: list[tuple[str, dict[str, Any], str, Tensor]] = []
-        """(name, the dict of a layer that holds it, its key there, tensor) of the parameters and the persistent buffers."""
+        """The parameters and persistent buffers, each as (name, the layer's dict that holds it, its key, tensor)."""
         self._visit(module, "")
         self._visit(loss, "loss")
 
     def restore(self) -> str | None:
+        """Restore the attributes, and return the name of one that had changed. Refuse a replaced weight or buffer."""
         replaced = [
             name
             for name, holder, key, tensor in self._registered_tensors
@@ -146,7 +155,7 @@ class _Snapshot:
 
 
 def _is_user_package(module: str | None) -> bool:
-    """Classes, loggers and the inner objects of torch lead to everything else in the process, so they are left alone."""
+    """Whether a module is outside torch and the standard library, whose objects lead to the entire process."""
     package = str(module).partition(".")[0]
     return package != "torch" and package not in sys.stdlib_module_names
 
@@ -166,7 +175,10 @@ def _is_same(current: Tensor | None, original: Tensor) -> bool:
 
 
 def _checksum(array: Tensor | np.ndarray[Any, Any]) -> int:
-    """A copy would double the memory of a large frozen base, and a tensor's version counter misses writes through `.data`."""
+    """Return a CRC of the values.
+
+    A copy would double the memory of a large frozen base, and a tensor's version counter misses writes through `.data`.
+    """
     if isinstance(array, Tensor):
         values = array.detach().to_dense().cpu().contiguous()
         return (

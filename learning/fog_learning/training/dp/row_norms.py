@@ -1,7 +1,8 @@
-"""The fast path of DP-SGD: the norms of all rows' gradients from one pass over the batch, by the ghost clipping of Opacus.
+"""The fast path of DP-SGD: per-row gradient norms from one pass over the batch, with Opacus's ghost clipping.
 
-Opacus is silently wrong on a module that mixes or reorders rows, or uses a weight twice, and no trial on a few rows can rule that out. So it gets only
-a chain of layers that are known to do neither. This module also runs in the environment of a user's Learner.
+Opacus is silently wrong for a module that mixes or reorders rows, or uses a weight twice, and a test on a few rows
+cannot rule that out. It is therefore used only for a chain of layers that are known to do neither. This module also
+runs in the environment of a user's Learner.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ _POOLS: Final = (nn.MaxPool1d, nn.MaxPool2d, nn.AvgPool1d, nn.AvgPool2d, nn.Adap
 
 
 def _is_supported_convolution(layer: Any, x: Tensor) -> bool:
-    """Without a dimension for the batch, torch takes the rows for channels. Opacus pads with zeros, and assumes the default strides."""
+    """Whether Opacus computes this convolution's norms correctly.
+
+    Without a batch dimension, torch treats the rows as channels. Opacus pads with zeros, and assumes contiguous input.
+    """
     return (
         x.dim() == layer.weight.dim()
         and layer.padding_mode == "zeros"
@@ -49,7 +53,9 @@ KNOWN_LAYERS: Final[dict[type[nn.Module], Callable[[Any, Tensor], bool]]] = {
         layer.padding_idx is None and layer.max_norm is None and not (layer.scale_grad_by_freq or layer.sparse)
     ),
 }
-"""Layer -> whether, on this input, it keeps the rows apart and in their order, and Opacus has its norms right. Subclasses do not count."""
+"""For each supported layer type, a check that on a given input it keeps the rows separate and in order, and that Opacus
+computes its norms correctly. Subclasses are not supported.
+"""
 
 
 class GhostClippingUnavailable(Exception):
@@ -77,7 +83,11 @@ def supports_ghost_clipping(module: nn.Module) -> bool:
 
 @contextmanager
 def row_norms(module: nn.Module, compute_losses: Callable[[], Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
-    """Give the losses of a batch's rows, whose graph serves a second backward pass, and the norms of their gradients. Raises GhostClippingUnavailable."""
+    """Yield the loss and the gradient norm of each row. The losses' graph is kept for a second backward pass.
+
+    Raises:
+        GhostClippingUnavailable: The fast path does not work for this batch.
+    """
     from opacus.grad_sample import GradSampleModuleFastGradientClipping
 
     with warnings.catch_warnings(), ExitStack() as cleanup:

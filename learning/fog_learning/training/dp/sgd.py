@@ -1,7 +1,7 @@
-"""The gradients of DP-SGD (Abadi et al. 2016): Poisson batches, each row's gradient clipped, Gaussian noise on their sum.
+"""The gradients of DP-SGD (Abadi et al. 2016): Poisson sampling, per-row clipping, and Gaussian noise on the sum.
 
-Each row goes through the module alone, unless `row_norms` knows the module. The noise is ours, because the secure mode of Opacus needs `torchcsprng`.
-This module also runs in the environment of a user's Learner.
+Each row goes through the module alone, unless `row_norms` supports the module. We draw the noise ourselves, because the
+secure mode of Opacus needs `torchcsprng`. This module also runs in the environment of a user's Learner.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from fog_learning.training.dp.row_norms import GhostClippingUnavailable, row_nor
 from fog_learning.training.seeding import seed_from_secret
 
 RowLosses = Callable[[Array], Tensor]
-"""Numbers of rows -> the loss of each, from one forward pass of the module."""
+"""Takes row indices, and returns the loss of each row from one forward pass of the module."""
 
 
 def require_opacus() -> None:
@@ -32,7 +32,9 @@ def require_opacus() -> None:
 
 
 def refuse_batch_norm(module: nn.Module) -> None:
-    """Raise ConfigError if a module in training mode has layers that mix the rows of a batch, or keep statistics of them."""
+    """Raise ConfigError if a module in training mode has layers that mix the rows of a batch, or keep statistics of
+    them.
+    """
     for name, layer in module.named_modules():
         if layer.training and (isinstance(layer, _BatchNorm) or getattr(layer, "track_running_stats", False)):
             raise ConfigError(
@@ -49,12 +51,17 @@ def noisy_gradients(
     separable: bool = False,
     loss: object = None,
 ) -> Iterator[list[Tensor]]:
-    """Yield the gradients of the module's trainable parameters for each step. The caller changes the weights in between.
+    """Yield the gradients of the module's trainable parameters for each step. The caller updates the weights in
+    between.
 
     Args:
-        rows: How many the node has.
-        separable: `compute_losses` calls the module once, and outside it neither mixes rows nor uses a weight. Only then can a batch go in one pass.
-        loss: The user's loss, which may keep nothing of a row either.
+        module: The module to train.
+        compute_losses: Computes the per-row losses of a batch.
+        row_count: The number of training rows on this node.
+        mechanism: The steps, sampling rate, clipping norm, noise multiplier and secret key.
+        separable: True if `compute_losses` calls the module once, and otherwise neither mixes rows nor uses a weight.
+            Only then can a batch be processed in one pass.
+        loss: The user's loss, which must not keep anything of a row either.
 
     Raises:
         ConfigError: The forward pass changes the module.
@@ -66,9 +73,8 @@ def noisy_gradients(
     )
     in_one_pass, needs_state_check = separable and supports_ghost_clipping(module), True
     for _ in range(mechanism.steps):
-        seed_from_secret(
-            stream.uniform(1).tobytes()
-        )  # with a public seed, one more row would shift the dropout and augmentation of the others
+        # With a public seed, one more row would shift the dropout and augmentation of the others.
+        seed_from_secret(stream.uniform(1).tobytes())
         batch = np.flatnonzero(stream.uniform(row_count) < mechanism.rate)
         totals = (
             _sum_in_one_pass(module, parameters, compute_losses, batch, mechanism.clip)
@@ -118,7 +124,10 @@ def _sum_row_by_row(
 def _refuse_stateful_forward(
     compute_losses: RowLosses, first_row: Array, second_row: Array, restore_state: Callable[[], str | None]
 ) -> None:
-    """Raise ConfigError if the code relies on the attributes that are undone after each row. It would leak nothing, but train wrongly."""
+    """Raise ConfigError if the code relies on attributes that are restored after each row.
+
+    Such code would leak nothing, but it would train incorrectly.
+    """
 
     def second_loss() -> Tensor:
         seed_from_secret(b"")  # the same dropout each time; these losses are only compared
@@ -144,7 +153,7 @@ def _gradients(loss: Tensor, parameters: list[Tensor]) -> list[Tensor]:
 
 
 def _to_full_precision(tensor: Tensor) -> Tensor:
-    """In 16 bits, the rounding of a sum would move it by more than one row does."""
+    """Widen 16-bit floats, whose rounding would change a sum by more than one row does."""
     return tensor.float() if tensor.dtype in (torch.float16, torch.bfloat16) else tensor
 
 

@@ -1,4 +1,7 @@
-"""A Flower client as a Learner: this side plays Flower's server to it (docs/how-to/flower.md). Runs in the Learner's process."""
+"""Adapts a Flower client to the Learner interface, by acting as its Flower server (docs/how-to/flower.md).
+
+This runs in the Learner's process.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,15 @@ MESSAGE_TTL_S: Final = 7 * 86_400.0
 
 
 class FlowerLearner(Learner):
-    """client: a ClientApp, a `client_fn`, or a NumPyClient or its class. arguments, config: of the job's `learner`. folder: of the project."""
+    """A Learner that turns each call into a Flower message for the user's client.
+
+    Args:
+        context: Where the Learner runs.
+        client: A ClientApp, a `client_fn`, or a NumPyClient instance or class.
+        arguments: The job's `learner.arguments`.
+        config: The job's `learner.config`.
+        folder: The project's folder.
+    """
 
     def __init__(
         self, context: Context, client: Any, arguments: Mapping[str, Any], config: Mapping[str, Any], folder: str
@@ -50,7 +61,7 @@ class FlowerLearner(Learner):
             )
         self._app, self._config = _as_client_app(client), config
         self._uses_legacy_api = getattr(self._app, "_call", None) is not None
-        """The app was made of a `client_fn`, and takes the messages of Flower's older API."""
+        """Whether the app was built from a `client_fn`, and so takes the messages of Flower's older API."""
         self._project = FlowerProject(folder, arguments.get("run_config", {}), arguments.get("initial", ""))
         self._node_config = {
             "partition-id": context.slot,
@@ -72,12 +83,12 @@ class FlowerLearner(Learner):
         self._examples: int | None = None
 
     def server_side(self, client: str) -> dict[str, Any]:
-        """Return the fields of `fog_learning.validation.flower_app.ServerAppInfo`. client: the module of the ClientApp."""
+        """Return the fields of `fog_learning.validation.flower_app.ServerAppInfo`. `client` is the app's module."""
         description = self._project.describe(client, self.context.slots)
         return description | {"private": [*description["private"], *self._private_mods]}
 
     def num_examples(self) -> int:
-        """A Flower client tells this only when it trains, so it does so once if it has not yet."""
+        """Return the example count. A Flower client reports it only by training, so this may train once."""
         if self._examples is None:
             self.train(self.initial_weights(), Round())
             self._state = {}
@@ -152,7 +163,7 @@ class FlowerLearner(Learner):
         return examples, _normalise_metric_names(metrics, "eval_")
 
     def _send(self, message_type: str, content: Any, state: Arrays) -> Any:
-        """Return the content of the client's reply. `state` holds its Context.state before and after."""
+        """Send the client a message, and return its reply's content. Its Context.state is kept in `state`."""
         node_id = self.context.slot + 2  # 1 is Flower's server
         records = (
             serde.recorddict_from_proto(StoredRecords.FromString(state["flower"].tobytes()))
@@ -179,13 +190,12 @@ class FlowerLearner(Learner):
         return reply.content
 
     def _build_content(self, weights: Arrays, config: dict[str, Any]) -> Any:
-        arrays = ArrayRecord(
-            OrderedDict((name, Array(array)) for name, array in weights.items())
-        )  # older releases take no plain dict
+        # Older releases take no plain dict.
+        arrays = ArrayRecord(OrderedDict((name, Array(array)) for name, array in weights.items()))
         return RecordDict({self._project.arrays_key: arrays, self._project.config_key: ConfigRecord(config)})
 
     def _parse_metrics(self, reply: Any) -> tuple[int, dict[str, Any]]:
-        """(the reply's weight in the mean, its other metrics)"""
+        """Return the reply's weight in the average, and its other metrics."""
         key, metrics = (
             self._project.weight_key,
             {name: value for record in reply.metric_records.values() for name, value in record.items()},
@@ -198,7 +208,7 @@ class FlowerLearner(Learner):
 
 
 def server_side(learner: FlowerLearner, arrays: Arrays, client: str) -> tuple[Arrays, dict[str, Any]]:
-    """`FlowerLearner.server_side`, as the worker calls functions of this process."""
+    """Call `FlowerLearner.server_side`, with the signature that the worker's `function` request expects."""
     return {}, learner.server_side(client)
 
 
@@ -223,7 +233,7 @@ def _require_success(result: Any) -> Any:
 
 
 def _normalise_metric_names(metrics: Mapping[str, Any], prefix: str) -> dict[str, float]:
-    """The single numbers, under names that a job's history takes, and without the prefix: `train_loss` is `loss`."""
+    """Keep the scalar metrics, under names that a job's history accepts and without `prefix`."""
     renamed = {}
     for original_name, value in metrics.items():
         name = re.sub(r"\W", "_", original_name, flags=re.ASCII).removeprefix(prefix)

@@ -1,4 +1,7 @@
-"""The torch module that a job names for its Flower app, so that the result can be exported and served. Runs in the Learner's process."""
+"""The torch module that a job names for its Flower app, so that the result can be exported and served.
+
+This runs in the Learner's process.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ EXAMPLE_HINT: Final = (
 
 
 class FlowerModule:
-    """arguments: of the job's `learner`, with the key `module`. folder: of the project."""
+    """Builds the module that `learner.arguments.module` names in the project `folder`, and loads weights into it."""
 
     def __init__(self, arguments: Mapping[str, Any], folder: str) -> None:
         self._reference, example = arguments["module"], arguments.get("example_input")
@@ -64,7 +67,10 @@ class FlowerModule:
         return self._example() if callable(self._example) else torch.rand(self._example)
 
     def _match_tensor_names(self, module: Any, shared_names: list[str]) -> list[str]:
-        """The module's name for each shared array. Arrays without names are in the order of its state_dict, or of its parameters."""
+        """Return the module's name for each shared array.
+
+        Unnamed arrays are matched by position, to the module's state_dict or else to its parameters.
+        """
         state, parameters = list(module.state_dict()), [name for name, _ in module.named_parameters()]
         if shared_names == [str(index) for index in range(len(shared_names))] and set(shared_names) != set(state):
             if len(shared_names) == len(state):

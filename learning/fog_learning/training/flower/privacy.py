@@ -1,6 +1,7 @@
-"""Finds the parts of a Flower app that protect its clients only together with Flower's server. Runs in the Learner's process.
+"""Finds the privacy components of a Flower app that work only with Flower's server. Runs in the Learner's process.
 
-Each is described by a dict with the fields of `fog_learning.validation.flower_app.PrivacyComponent`.
+Each is described by a dict with the fields of `fog_learning.validation.flower_app.PrivacyComponent`. A mod is Flower's
+term for middleware around a client.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ _PRIVACY_CLASS_PATTERNS: Final = {
     "secure_aggregation": r"SecAgg\w*Workflow",
 }
 _NOISE_FUNCTION_PATTERN: Final = r"add_gaussian_noise\w+"
-"""Flower's functions from which a strategy of one's own can make central differential privacy."""
+"""Matches the Flower functions with which a custom strategy can implement central differential privacy."""
 _PRIVACY_KEY_BY_MOD: Final = {
     "fixedclipping_mod": "dp",
     "adaptiveclipping_mod": "dp",
@@ -49,7 +50,7 @@ def describe_privacy_part(server_object: object) -> dict[str, Any] | None:
 
 
 class _SkippedMod:
-    """Stands for a mod whose work the job's section `privacy` does."""
+    """A pass-through that replaces a mod whose work is done by the job's section `privacy`."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -59,9 +60,10 @@ class _SkippedMod:
 
 
 def skip_private_mods(app: Any, keep_clipping: bool) -> list[dict[str, Any]]:
-    """Take the mods that need Flower's server out of a ClientApp, and describe them. keep_clipping: the config has the norm that they need.
+    """Disable the mods of a ClientApp that need Flower's server, and describe them.
 
-    Flower chains an app's mods in closures (`make_ffn`), each of which holds a mod and the rest of the chain.
+    With `keep_clipping`, the clipping mods stay, because the job's config supplies their norm. Flower chains an app's
+    mods in closures (`make_ffn`), each of which holds a mod and the rest of the chain.
     """
     names = []
     for chain in (app._call, *app._registered_funcs.values()):
@@ -79,7 +81,10 @@ def skip_private_mods(app: Any, keep_clipping: bool) -> list[dict[str, Any]]:
 
 
 def find_privacy_parts_in_source(files: Iterable[Path], folder: Path, used: bool) -> list[dict[str, Any]]:
-    """Describe the private parts that these files name, or the project's modules that they import. used: nothing shows that they are unused."""
+    """Describe the privacy components that are named in these files, or in the project modules that they import.
+
+    `used` says whether to assume that the app uses them, because nothing shows otherwise.
+    """
     names = sorted({name for tree in _parse_with_imports(files, folder) for name in _identifiers(tree)})
     parts = [{"name": name, "key": key, "used": used} for name in names if (key := _privacy_key_of(name))]
     return parts + [

@@ -1,4 +1,7 @@
-"""What differs between Flower's releases. Import this before any other part of Flower, which an old release may lack."""
+"""Hides the differences between Flower's releases.
+
+Import this before any other part of Flower, which an old release may lack.
+"""
 
 from __future__ import annotations
 

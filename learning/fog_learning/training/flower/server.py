@@ -1,4 +1,7 @@
-"""What a Flower client expects from the rest of its project: the run config, the first weights, and the config of each round."""
+"""Reads what a Flower client needs from its project: the run config, the initial weights and each round's config.
+
+The project's ServerApp is run until it has built its strategy, and is stopped before the first round.
+"""
 
 from __future__ import annotations
 
@@ -38,20 +41,24 @@ from fog_learning.training.project_code import import_project_callable
 
 @dataclass(eq=False)
 class _ServerStarted(BaseException):
-    """Ends a ServerApp where it would begin its rounds."""
+    """Raised to stop a ServerApp where it would begin its rounds. It carries what the app has built by then."""
 
     strategy: Any = None
-    """None: the ServerApp has a loop of its own."""
+    """The app's strategy, or None if the ServerApp has a custom loop."""
     arguments: Mapping[str, Any] = field(default_factory=dict)
-    """Those of `Strategy.start`, by name."""
+    """The arguments of `Strategy.start`, by name."""
     drivers: Mapping[str, Any] = field(default_factory=dict)
-    """In the older API, the server or the workflows that would run the strategy, by what a person calls them."""
+    """In the older API, the server or workflows that would run the strategy, by their names in warnings."""
 
 
 class FlowerProject:
-    """folder: has the pyproject.toml, if there is one. run_config: replaces values of that file.
+    """The settings of a Flower project, from its pyproject.toml and its ServerApp.
 
-    initial: "module:function" that returns a model or its arrays. If it is given, the job also runs if its ServerApp fails on a node.
+    Args:
+        folder: The folder with the pyproject.toml, if there is one.
+        run_config: Overrides the run config in that file.
+        initial: A "module:function" that returns a model or its arrays. If it is given, the job runs even if the
+            ServerApp fails on a node.
     """
 
     def __init__(self, folder: str, run_config: Mapping[str, Any], initial: str) -> None:
@@ -92,7 +99,10 @@ class FlowerProject:
         return dict(config) | (proximal_config(self._settings_strategy) if kind == "train" else {})
 
     def describe(self, client: str, node_count: int) -> dict[str, Any]:
-        """Return the fields of `fog_learning.validation.flower_app.ServerAppInfo`. client: its module. nodes: with data."""
+        """Return the fields of `fog_learning.validation.flower_app.ServerAppInfo`.
+
+        `client` is the ClientApp's module, and `node_count` is the number of nodes with data.
+        """
         started, files = self._server_start, self._server_files(client)
         if started.strategy is None:
             return {
@@ -122,7 +132,7 @@ class FlowerProject:
         return None if parameters is None else named_arrays(parameters_to_ndarrays(parameters))
 
     def _server_files(self, client: str) -> list[Path]:
-        """Those of the ServerApp. A project without one may have a script for `start_server`, which is read but never run."""
+        """Return the ServerApp's source files, or else any `start_server` scripts, which are read but never run."""
         if not self._folder:
             return []
         folder = Path(self._folder)
@@ -137,7 +147,7 @@ class FlowerProject:
         )
 
     def _unreadable_server_text(self, files: list[Path]) -> str | None:
-        """What has kept the strategy from being read; None if the project has no server."""
+        """Return a phrase that says why the strategy could not be read, or None if the project has no server."""
         if self._failure:
             return f"ServerApp, which raised {self._failure} on the node,"
         if self._server_app_reference:
@@ -191,13 +201,17 @@ def _stop_at_start(strategy: Any, start: Any, /, *values: Any, **keywords: Any) 
 
 
 class _NoGrid:
+    """A stub for Flower's Grid. Using it stops the ServerApp, which evidently has a custom loop."""
+
     def __getattr__(self, name: str) -> Any:
-        """A ServerApp with a loop of its own cannot be asked."""
         raise _ServerStarted
 
 
 def named_arrays(model: Any) -> Arrays:
-    """Return the arrays of a torch module, an ArrayRecord, a dict or a list. Those of a list are named 0, 1, … as in Flower."""
+    """Return the arrays of a torch module, an ArrayRecord, a dict or a list.
+
+    Those of a list are named 0, 1, … as in Flower.
+    """
     model = model.state_dict() if hasattr(model, "state_dict") else model
     pairs = model.items() if isinstance(model, Mapping) else enumerate(model)
     tensors = {str(name): each.detach().cpu() if hasattr(each, "detach") else each for name, each in pairs}
@@ -210,7 +224,7 @@ def _import_reference(reference: str) -> Any:
 
 
 def _flatten_config(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Flower joins the keys of nested tables with dots."""
+    """Flatten nested tables by joining their keys with dots, as Flower does."""
     parts = (
         _flatten_config(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": value}
         for key, value in table.items()

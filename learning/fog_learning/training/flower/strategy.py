@@ -26,7 +26,7 @@ _ARGUMENTS_BY_STRATEGY: Final = {
     "MultiKrum": ("num_malicious_nodes", "num_nodes_to_select"),
     "Bulyan": ("num_malicious_nodes",),
 }
-"""Flower's class -> the attributes that its namesake in `fog_learning.strategies.flower` takes."""
+"""For each Flower class, the attributes that its counterpart in `fog_learning.strategies.flower` takes."""
 _FEDAVG_EQUIVALENTS: Final = ("FedOpt", "FaultTolerantFedAvg")
 _AGGREGATING_METHODS: Final = ("aggregate_train", "aggregate_fit", "_compute_deltat_and_mt", "_check_and_log_replies")
 _OTHER_METHODS: Final = (
@@ -49,11 +49,14 @@ _WEIGHTED_MEAN_FUNCTIONS: Final = ("aggregate_metricrecords", "weighted_average"
 """Flower's default function for metrics, and that of its quickstarts. A job computes the same."""
 MAX_DEPTH: Final = 8
 MAX_ITEMS: Final = 64
-"""Of a list or dict that is searched for strategies."""
+"""The maximum number of items or attributes of one object that are searched for strategies."""
 
 
 def reachable_objects(*roots: object) -> list[Any]:
-    """Return these objects and all that they hold, the nearest first. That finds the strategies and workflows inside wrappers of any kind."""
+    """Return these objects and everything reachable from them, breadth first.
+
+    This finds the strategies and workflows inside wrappers of any kind.
+    """
     found: dict[int, Any] = {}
     level = list(roots)
     for _ in range(MAX_DEPTH):
@@ -90,7 +93,10 @@ def proximal_config(settings: Any) -> dict[str, float]:
 
 
 def describe_strategy(strategy: Any, node_count: int) -> dict[str, Any]:
-    """Return fields of `fog_learning.validation.flower_app.ServerAppInfo`. nodes: with data."""
+    """Return the strategy's fields of `fog_learning.validation.flower_app.ServerAppInfo`.
+
+    `node_count` is the number of nodes with data.
+    """
     ignored: list[str] = []
     while describe_privacy_part(strategy):  # the job's section `privacy` stands for such a wrapper
         ignored += _overridden_methods(strategy, _AGGREGATING_METHODS + _OTHER_METHODS)
@@ -121,7 +127,7 @@ def describe_strategy(strategy: Any, node_count: int) -> dict[str, Any]:
 
 
 def _built_in_equivalent(strategy: Any) -> dict[str, Any] | None:
-    """The name and arguments of the nearest of Flower's classes from which it derives; None if foglearn lacks that one."""
+    """Return the name and arguments of the strategy's nearest Flower base class, or None if foglearn lacks it."""
     name = next((base.__name__ for base in type(strategy).__mro__ if is_defined_by_flower(base)), "")
     values = dict(getattr(strategy, "__dict__", {}))
     if name in _FEDAVG_EQUIVALENTS or (name == "FedAvgM" and not values.get("server_opt")):
@@ -145,7 +151,7 @@ def _built_in_equivalent(strategy: Any) -> dict[str, Any] | None:
 
 
 def _overridden_methods(strategy: Any, methods: tuple[str, ...]) -> list[str]:
-    """Those of the methods that the user's code has replaced, in a class or on the instance, as `Class.method`."""
+    """Return, as `Class.method`, the methods that the user has overridden in a class or on the instance."""
     overridden = (
         name for name in methods if hasattr(strategy, name) and not is_defined_by_flower(getattr(strategy, name))
     )

@@ -1,6 +1,7 @@
-"""Inside the process of a user's code: makes `breakpoint()` and pdb talk to the simulator's terminal. The other end is terminal.py.
+"""Connects `breakpoint()` and pdb in the user's process to the simulator's terminal. The other end is terminal.py.
 
-pdb is adapted only once the user's code imports it, because its own imports would hide a user's module named `code` or `cmd`.
+pdb is patched only once the user's code imports it, because pdb's imports would shadow a user's module named `code` or
+`cmd`.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ NOT_MAIN_THREAD_ERROR: Final = (
 
 
 def install(socket_fd: int, has_terminal: bool) -> None:
-    """Let pdb ask for its commands over the socket to the worker. Without a terminal there, a breakpoint raises OpError."""
+    """Let pdb ask for its commands over the socket to the worker.
+
+    Without a terminal there, a breakpoint raises OpError.
+    """
     console = _RemoteConsole(socket.socket(fileno=os.dup(socket_fd)) if has_terminal else None)
     if "pdb" in sys.modules:
         _adapt_pdb(console)
@@ -59,7 +63,7 @@ class _RemoteConsole:
         return len(text)
 
     def flush(self) -> None:
-        """The text travels with the next request for a line."""
+        """Do nothing, because the output is sent with the next request for a line."""
 
     def isatty(self) -> bool:
         return False
@@ -113,9 +117,8 @@ def _adapt_pdb(console: _RemoteConsole) -> None:
             super().set_trace(frame or sys._getframe(1), **options)
 
         def interaction(self, frame: FrameType | None, traceback: Any) -> None:
-            if (
-                frame is not None and frame.f_globals.get("__name__") == CALLER_MODULE
-            ):  # a step has left the user's code
+            # Stepping in the debugger has left the user's code.
+            if frame is not None and frame.f_globals.get("__name__") == CALLER_MODULE:
                 console.pending_output = ""
                 self.set_continue()
                 return

@@ -1,6 +1,10 @@
-"""Inside the process of a user's code: answers the worker, builds the user's Learners, calls them, checks what they return, and words their errors.
+"""The child side of the process that runs a user's code. The other end is parent.py.
 
-Imports only numpy and the standard library beside the user's code. The other end is parent.py.
+It answers the worker's requests: it builds the user's Learners, calls them, validates what they return, and turns their
+exceptions into readable errors. Besides the user's code, it imports only numpy and the standard library.
+
+A request or reply consists of JSON values and named groups of arrays. A request's `trial_s` is the time limit of a dry
+run, and is 0 otherwise. A reply's `numbers` holds the metrics.
 """
 
 from __future__ import annotations
@@ -58,7 +62,7 @@ from fog_learning.training.seeding import (
 
 MAX_EXAMPLES: Final = 2**32 - 1
 MAX_ERROR_CHARS: Final = 600
-"""Characters of an exception's text that are reported; the log has all of it."""
+"""The number of characters of an exception's text that are reported. The log has the full text."""
 GROWING_MODELS_HINT: Final = (
     "Models that grow, such as random forests and boosted trees, cannot be federated; train one in one place and serve it "
     "(see `fogctl docs learners`, Models that grow)"
@@ -67,11 +71,11 @@ _T = TypeVar("_T")
 
 
 class InterfaceViolation(Exception):
-    """The user's code breaks the interface. The text is the whole report."""
+    """The user's code has violated the interface. The text is reported as it is, without a traceback."""
 
 
 class _DryRunTimeout(BaseException):
-    """Passes the user's `except Exception`."""
+    """Interrupts a dry run. It is a BaseException so that the user's `except Exception` does not catch it."""
 
 
 class _SeedWasPublic(Exception):
@@ -79,7 +83,7 @@ class _SeedWasPublic(Exception):
 
 
 class _RecordingPaths(Mapping[str, str]):
-    """`Context.weight_files`, which remembers the names that were looked for."""
+    """The mapping behind `Context.weight_files`, which records the names that were looked up."""
 
     def __init__(self, paths: Mapping[str, str]) -> None:
         self._paths = paths
@@ -97,12 +101,12 @@ class _RecordingPaths(Mapping[str, str]):
 
 
 class UserCodeHost:
-    """The user's code in this process. Each public method of a subclass answers a request."""
+    """The base class for hosting a user's code in this process. Each public method of a subclass handles a request."""
 
     def __init__(self, setup: Mapping[str, Any]) -> None:
         self._setup = setup
         self.current_activity = ""
-        """What of the user's code runs, for errors."""
+        """The part of the user's code that is running, for error messages."""
         self.folder: str = setup["project"]
         """Where the user's code is."""
         if self.folder:
@@ -110,7 +114,7 @@ class UserCodeHost:
             sys.path.insert(0, self.folder)
         sys.argv = [setup["reference"]]
         self.secret_seeds = bool(setup.get("secret_seeds") or setup.get("adds_noise"))
-        """The calls that may add privacy noise get their random numbers from the operating system."""
+        """Whether calls that may add privacy noise are seeded by the operating system."""
 
     def _import_reference(self, reference: str) -> Any:
         module, _, name = reference.partition(":")
@@ -136,7 +140,11 @@ class UserCodeHost:
         return function()
 
     def _call_with_noise_seed(self, name: str, function: Callable[[int], _T], seed: int) -> _T:
-        """Call code that may add privacy noise, with the seed for its own generators. That is `seed` only if nothing says that it does."""
+        """Call code that may add privacy noise, and pass it a seed for its generators.
+
+        The public `seed` is used only if nothing indicates that the code adds noise. If the call itself loads a noise
+        library, _SeedWasPublic is raised, and the parent repeats the request in a new process.
+        """
         protect_flower_noise()
         self.secret_seeds |= noise_uses_global_generators()
         if self.secret_seeds:
@@ -151,21 +159,24 @@ class UserCodeHost:
 
 
 class LearnerHost(UserCodeHost):
-    """The instances of one job's Learner, by slot, and one for central evaluation."""
+    """Hosts the instances of one job's Learner: one for each slot, and one for central evaluation."""
 
     def __init__(self, setup: Mapping[str, Any]) -> None:
         super().__init__(setup)
         self._instances: dict[tuple[int, bool], Learner] = {}
         self._weight_files = _RecordingPaths(setup["places"]["weight_files"])
-        self._modules = ProjectModules(
-            "" if setup["flower"] else self.folder
-        )  # Flower's own simulation shares them too
+        # Flower's own simulation also shares a project's modules between clients.
+        self._modules = ProjectModules("" if setup["flower"] else self.folder)
         self._import_rng = ImportRngState()
         self._shapes: dict[str, tuple[int, ...]] | None = None
-        """Of the initial weights of the first instance."""
+        """The shapes of the first instance's initial weights."""
 
     def describe(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
-        """Return, with `count`, the number of examples, and with `reference_shapes` all that is the same on every node. The Learner must not have trained yet."""
+        """Describe a Learner that has not trained yet.
+
+        If the request sets `count`, the reply has the number of examples. If it sets `first`, the reply also has what
+        is the same on all nodes: the initial weights, the buffer names and the base's digest.
+        """
         learner = self._get_learner(request)
         examples = self._count_examples(learner) if request["count"] else 0
         if examples and hasattr(learner, "uses_our_loop") and (check_setup := getattr(learner, "_check_setup", None)):
@@ -184,7 +195,7 @@ class LearnerHost(UserCodeHost):
         return {**description, "buffers": buffers, "base": str(base)}, {"weights": weights}
 
     def _compare_shapes(self, weights: Arrays) -> None:
-        """The coordinator compares the nodes, but the slots of a simulation all live here."""
+        """Check that all instances have the same shapes. In a simulation there is no coordinator to compare them."""
         shapes = {name: array.shape for name, array in weights.items()}
         reference_shapes = self._shapes = self._shapes or shapes
         if name := next(
@@ -215,7 +226,7 @@ class LearnerHost(UserCodeHost):
 
         started_at = time.perf_counter()
         with _time_limit(request["trial_s"]):
-            if mechanism := request.get("mechanism"):  # which brings its own secret
+            if mechanism := request.get("mechanism"):  # the mechanism carries a secret key for its noise
                 returned = self._call_seeded(
                     "train",
                     partial(_require_built_in_loop(learner).train_privately, mechanism, groups["weights"], round_),
@@ -247,9 +258,8 @@ class LearnerHost(UserCodeHost):
         learner, started_at = self._get_learner(request), time.perf_counter()
         with _time_limit(request["trial_s"]):
             self._call_seeded("restore", lambda: learner.restore(groups["state"]))
-            if self._setup.get(
-                "secret_seeds"
-            ):  # only if the job asks: code that draws its held-out rows here needs the same seed each time
+            # Use a secret seed only if the job asks, because code that samples held-out rows needs a fixed one.
+            if self._setup.get("secret_seeds"):
                 returned = self._call_with_noise_seed(
                     "evaluate", lambda seed: learner.evaluate(groups["weights"]), self._setup["seed"]
                 )
@@ -278,12 +288,13 @@ class LearnerHost(UserCodeHost):
         return {"names": sorted(self._weight_files.requested_names)}, {}
 
     def forget(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
-        """Drop an instance, so that a trial leaves no trace in it."""
+        """Drop an instance, so that a dry run leaves no trace."""
         self._instances.pop((request["slot"], request["central"]), None)
         gc.collect()
         return {}, {}
 
     def function(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
+        """Call the "module:function" that the request names, with the Learner as its first argument."""
         learner, (module, _, name) = self._get_learner(request), request["function"].partition(":")
         arrays, value = self._call_seeded(
             name, lambda: getattr(import_module(module), name)(learner, groups["arrays"], **request["arguments"])
@@ -291,7 +302,7 @@ class LearnerHost(UserCodeHost):
         return {"value": value}, {"arrays": as_arrays(name, arrays)}
 
     def _count_examples(self, learner: Learner) -> int:
-        if self._setup["flower"]:  # a client trains to find it out
+        if self._setup["flower"]:  # a Flower client has to train in order to count
             return _require_count(
                 "num_examples",
                 self._call_with_noise_seed("num_examples", lambda seed: learner.num_examples(), self._setup["seed"]),
@@ -350,7 +361,11 @@ class LearnerHost(UserCodeHost):
 
 
 def build_learner(factory: Callable[..., Any], context: Context, arguments: Mapping[str, Any]) -> Learner:
-    """Build a Learner under the job's seed, which is the same on all nodes. Mistake if the factory gives something else."""
+    """Build a Learner under the job's seed, which is the same on all nodes.
+
+    Raises:
+        InterfaceViolation: The factory returned something other than a Learner.
+    """
     had_torch = "torch" in sys.modules
     seed_all(context.seed)
     learner = factory(context, **copy.deepcopy(arguments))
@@ -386,10 +401,11 @@ def _resolve_device(requested: str) -> str:
 
 @contextlib.contextmanager
 def _time_limit(seconds: float) -> Iterator[None]:
-    """Leave the block after so many seconds; 0: no limit."""
+    """Leave the block silently after `seconds`. 0 means no limit."""
 
     def interrupt(signal_number: int, frame: FrameType | None) -> None:
-        # An import that is cut off leaves broken modules behind, and torch imports much when the first optimiser is built.
+        # An import that is cut off leaves broken modules behind, and torch imports much when the first optimiser is
+        # built.
         if not any(each.f_code.co_filename.startswith("<frozen importlib") for each, _ in traceback.walk_stack(frame)):
             raise _DryRunTimeout
         signal.setitimer(signal.ITIMER_REAL, 0.1)
@@ -451,7 +467,7 @@ def _require_metrics(method_name: str, metrics: object) -> dict[str, float]:
 
 
 def as_arrays(method_name: str, value: object, what: str = "weights") -> Arrays:
-    """Numpy arrays of what may also be torch tensors or plain numbers."""
+    """Validate a dict of arrays, tensors or numbers from the user's code, and convert it to numpy arrays."""
     if not isinstance(value, Mapping):
         raise InterfaceViolation(
             public(f"{method_name} gave a {type(value).__name__} as {what}; expected a dict of numpy arrays by name")
@@ -484,7 +500,7 @@ def as_arrays(method_name: str, value: object, what: str = "weights") -> Arrays:
 
 
 def _describe_error(error: BaseException, code_host: UserCodeHost) -> Problem:
-    """One line about the error, with the last line of the user's code on the way to it."""
+    """Log the traceback, and return a one-line problem that names the innermost line of the user's code."""
     if isinstance(error, InterfaceViolation):
         return as_problem(error.args[0])
     trace, folder = traceback.TracebackException.from_exception(error), code_host.folder
@@ -492,9 +508,8 @@ def _describe_error(error: BaseException, code_host: UserCodeHost) -> Problem:
     del trace.stack[: trace.stack.index(user_frames[0]) if user_frames else 0]
     raised_by_foglearn = isinstance(error, FogError) and user_frames[-1:] != trace.stack[-1:]
     stack = trace.stack.format() if user_frames else []
-    sys.stderr.writelines(
-        [*stack, f"{problem_of(error).unsealed}\n"] if raised_by_foglearn else trace.format()
-    )  # a log travels unsealed
+    # Logs are sent without end-to-end encryption.
+    sys.stderr.writelines([*stack, f"{problem_of(error).unsealed}\n"] if raised_by_foglearn else trace.format())
     location = (
         f" ({Path(user_frames[-1].filename).name}:{user_frames[-1].lineno}: {(user_frames[-1].line or '')[:120]})"
         if user_frames
@@ -510,9 +525,8 @@ def _describe_error(error: BaseException, code_host: UserCodeHost) -> Problem:
             else Problem(text, f"{code_host.current_activity} called exit{location}")
         )
     if isinstance(error, FogError):
-        problem = (
-            problem_of(error) if raised_by_foglearn else Problem(str(error), type(error).__name__)
-        )  # a user's text may quote anything
+        # A user's text may quote anything.
+        problem = problem_of(error) if raised_by_foglearn else Problem(str(error), type(error).__name__)
         return wrap_problem(f"{code_host.current_activity}: ", _one_line(problem), location)
     wrong_arguments = isinstance(error, TypeError) and trace.stack[-1].name == build_learner.__name__
     about_code = wrong_arguments or (isinstance(error, SyntaxError) and is_user_file(error.filename or "", folder))
@@ -533,7 +547,7 @@ def _one_line(problem: Problem) -> Problem:
 
 
 def _resource_usage() -> dict[str, float]:
-    """CPU seconds of this process and its finished children, and its peak memory in bytes."""
+    """Return the CPU seconds of this process and its finished children, and its peak memory in bytes."""
     process_usage, children = resource.getrusage(resource.RUSAGE_SELF), resource.getrusage(resource.RUSAGE_CHILDREN)
     peak = process_usage.ru_maxrss
     with contextlib.suppress(OSError), open("/proc/self/status") as file:  # on Linux ru_maxrss begins with the parent's
@@ -547,7 +561,7 @@ def _resource_usage() -> dict[str, float]:
 def main(
     open_host: Callable[[Mapping[str, Any]], UserCodeHost], parent_pid: int, socket_fd: int, stack_fd: int
 ) -> None:
-    """Answer requests until the worker closes the socket. stack_fd gets the stack on a crash, and on SIGUSR1."""
+    """Answer requests until the worker closes the socket. On a crash or SIGUSR1, dump the stack to `stack_fd`."""
     die_with_parent(parent_pid)
     raise_oom_score()
     faulthandler.enable(stack_fd, all_threads=False)

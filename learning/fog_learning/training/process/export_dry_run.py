@@ -1,6 +1,7 @@
-"""The preflight's dry run of a Learner's export, as the worker sees it (ADR 78). The other end is serving/export/dry_run.py.
+"""The worker's side of the preflight's export dry run (ADR 78). The other end is serving/export/dry_run.py.
 
-It runs in processes of its own, so that nothing of it reaches the Learner that trains, and no library of it stays in memory.
+The export runs in separate processes, so that it cannot affect the Learner that trains and its libraries do not stay in
+memory.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from fog_learning.job.sections import JobFile
 from fog_learning.training.process.parent import LearnerProcess
 
 ENABLE_ENV_VAR: Final = "FOGLEARN_TRY_EXPORT"
-"""The variable of the environment that turns the dry run off, with the value 0."""
+"""Setting this environment variable to 0 turns the dry run off."""
 TIME_LIMIT_S: Final = 90.0
 MIN_FREE_BYTES: Final = 100_000_000
 """The dry run is stopped when less memory than this is left."""
@@ -48,13 +49,13 @@ def is_enabled() -> bool:
 def export_warnings(
     process: LearnerProcess, job: JobFile, options: Mapping[str, Any], memory_bytes: int = 0
 ) -> list[Problem]:
-    """Export the Learner with its initial weights, discard the file, and return what the user should know. It raises nothing.
+    """Export the Learner with its initial weights, discard the file, and return any warnings. This never raises.
 
     Args:
-        process: Has built the Learner of slot 0. It is only asked whether there is a module.
+        process: The process with the Learner of slot 0. It is only asked whether there is a module.
         job: A job with a Learner.
-        options: The places and permissions of a LearnerProcess.
-        memory_bytes: How much this process and its descendants may use; 0: what the machine has.
+        options: The keyword arguments of LearnerProcess that give paths and permissions.
+        memory_bytes: The memory limit of this process and its descendants. 0 means the machine's memory.
     """
     assert job.learner is not UNSET
     if not is_enabled():
@@ -74,8 +75,9 @@ def export_warnings(
 
 
 def _run_subprocess(folder: str, memory_bytes: int) -> str | None:
-    """Return why the dry run has not ended by itself; None if it has."""
-    # The agent kills a worker whose direct children exceed memory_mb. Behind a shell they do not count, and the dry run is stopped instead.
+    """Run the export, and return the reason if it failed or was stopped. Return None if it finished."""
+    # The agent kills a worker whose direct children exceed memory_mb. Behind a shell they do not count, and the dry run
+    # is stopped instead.
     command = command_tied_to_parent("/bin/sh", "-c", '"$@"; exit $?', "sh", *COMMAND, folder)
     env, devnull = child_environment(TMPDIR=folder, PYTHONBREAKPOINT="0"), subprocess.DEVNULL
     child = subprocess.Popen(command, stdin=devnull, stdout=devnull, stderr=devnull, env=env, start_new_session=True)

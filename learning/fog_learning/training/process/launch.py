@@ -1,7 +1,8 @@
-"""The script with which a Learner's or a Strategy's process starts: `python launch.py PACKAGES_JSON PARENT_PID SOCKET_FD STACK_FD`.
+"""The entry script of a user-code process: `python launch.py PACKAGES_JSON PARENT_PID SOCKET_FD STACK_FD`.
 
-The interpreter need not have foglearn installed. It gets the worker's own packages, and nothing else of the worker's environment.
-This file must be valid in Python 3.6, so that it can tell an old interpreter from a crash.
+The interpreter need not have foglearn installed. It imports foglearn's packages from the worker's installation, and no
+other package from there. This file must be valid Python 3.6, so that an old interpreter reports its version instead of
+crashing.
 """
 
 import json
@@ -13,10 +14,12 @@ from typing import Any
 
 MIN_PYTHON = (3, 10)
 BAD_INTERPRETER_PREFIX = "unfit interpreter: "
-"""Begins the text in STACK_FD if the interpreter cannot run the process."""
+"""The prefix of the text written to STACK_FD when the interpreter cannot run the process."""
 
 
 class _PackageFinder:
+    """An import finder that loads only the listed packages, each from its given folder."""
+
     def __init__(self, folders: "dict[str, str]") -> None:
         self._folders = folders
 
@@ -32,9 +35,8 @@ def _interpreter_problem() -> "str | None":
 
 
 def _run(packages: str, parent_pid: int, socket_fd: int, stack_fd: int) -> None:
-    if sys.path[0] == os.path.dirname(
-        os.path.realpath(__file__)
-    ):  # 3.10 ignores PYTHONSAFEPATH, and our metrics.py would hide a library's
+    # 3.10 ignores PYTHONSAFEPATH, and our metrics.py would hide a library's.
+    if sys.path[0] == os.path.dirname(os.path.realpath(__file__)):
         del sys.path[0]
     problem = _interpreter_problem()
     if problem is not None:

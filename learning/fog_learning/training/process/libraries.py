@@ -1,6 +1,7 @@
-"""Inside the process of a user's code: the versions of Python and of the libraries that it has imported.
+"""Reports the versions of Python and of the libraries that the user's process has imported.
 
-It reads the names of the installers' folders itself. importlib.metadata needs a second to match modules to packages, and on Python 3.10 misses most.
+It reads the names of the .dist-info and .egg-info folders directly. importlib.metadata needs a second to match modules
+to packages, and misses most of them on Python 3.10.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ class _Package(NamedTuple):
 
 
 def imported_libraries() -> dict[str, str]:
-    """Return the versions by the names that pip knows: Python first, then the libraries of which most modules are loaded."""
+    """Return the versions by pip package name: Python first, then the libraries with the most loaded modules."""
     return _versions(len(sys.modules))
 
 
 @lru_cache(maxsize=1)
 def _versions(module_count: int) -> dict[str, str]:
-    """module_count: only renews the cache."""
+    """Collect the versions. `module_count` is only the cache key, so that a new import refreshes the result."""
     versions = {"python": platform.python_version()}
     for module, _ in Counter(name.partition(".")[0] for name in list(sys.modules)).most_common():
         is_library = (

@@ -1,4 +1,4 @@
-"""The process in which a job's Learner or Strategy runs, as its worker sees it (ADR 52). The other end is child.py."""
+"""The worker's side of the process that runs a job's Learner or Strategy (ADR 52). The other end is child.py."""
 
 from __future__ import annotations
 
@@ -35,13 +35,12 @@ from fog_learning.training.throttling import is_throttled, pause_if_throttled
 
 MAX_LINES_PER_CALL: Final = 200
 MAX_LINE_CHARS: Final = 500
-"""Characters."""
 THROTTLE_AFTER_BYTES: Final = 1_000_000
-"""Of one call. Beyond them the pipe is read slowly, so that printing without end does not keep the worker busy."""
+"""After this much output in one call, the pipe is read slowly, so that endless printing cannot occupy the worker."""
 
 
 class OutputForwarder:
-    """Reads a pipe to its end, on a thread of its own, and logs each line after `label`."""
+    """Reads the child's output on a background thread, and logs each line with the prefix `label`."""
 
     def __init__(self, fd: int, label: str) -> None:
         self._fd, self._label = fd, label
@@ -94,7 +93,7 @@ class OutputForwarder:
 
 BUILT_IN_LEARNER: Final = "foglearn:SupervisedLearner"
 PYTHON_ENV_VAR: Final = "FOGLEARN_PYTHON"
-"""Variable of the environment that names another interpreter for Learners and Strategies."""
+"""The environment variable that names a different interpreter for Learners and Strategies."""
 _USER_METHOD_REQUESTS: Final = ("train", "evaluate", "configure", "aggregate")
 """Requests that are named after the user's method."""
 _THREAD_ENV_VARS: Final = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
@@ -102,9 +101,14 @@ _NO_TELEMETRY_ENV: Final = {"FLWR_TELEMETRY_ENABLED": "0", "HF_HUB_DISABLE_TELEM
 
 
 class UserCodeProcess:
-    """Starts with the first request, and again after it has crashed or was killed. One request at a time.
+    """A child process that runs the user's code, and handles one request at a time.
 
-    section: of the job, whose code it runs. setup: for the class in the child that answers.
+    The first request starts the process and sends it `setup`, which configures its UserCodeHost. An exception in the
+    user's code fails only that request. After a timeout, a crash or an interrupt, the whole process group is killed,
+    and the next request starts a new process. A result that turns out to have drawn privacy noise from a public seed is
+    discarded, and the request is repeated in a new process with secret seeds.
+
+    `section` is the section of the job file that names the code.
     """
 
     def __init__(
@@ -118,21 +122,25 @@ class UserCodeProcess:
     ) -> None:
         self._section, self._title = section, f"the {section.capitalize()}"
         self._folder = _absolute_path(str(project or ""))
-        """Of the user's code; of installed code the process tells it."""
+        """The folder of the user's code. For installed code, the child reports it."""
         self._setup: dict[str, Any] = {**setup, "section": section, "project": self._folder}
         self._python, self._threads, self._timeout_s = env.get(PYTHON_ENV_VAR) or sys.executable, threads, timeout_s
         self._child: _Child | None = None
         self.peak_bytes = 0
-        """Memory of the process so far."""
+        """The peak memory of the process so far."""
         self.warnings: list[Problem] = []
-        """Of the newest request."""
+        """The warnings from the latest request."""
         self.libraries: dict[str, str] = {}
         """The versions of foglearn, Python and of the libraries that the process has imported so far."""
         self.secret_seeds = False
-        """The code adds privacy noise of its own, so its random numbers do not follow from the job's seed."""
+        """Whether the code may add privacy noise, so that its random numbers do not follow from the job's seed."""
 
     def request(self, name: str, groups: Mapping[str, Arrays] | None = None, **values: Any) -> pipe.PipeMessage:
-        """Run a method of the class in the child. OpError, for a person, whatever the user's code does wrong."""
+        """Call the method `name` of the child's host, and return the reply's values and groups of arrays.
+
+        Raises:
+            OpError: The user's code failed, crashed or timed out. The text is written for the user.
+        """
         child = self._ensure_running()
         child.output.begin_call()
         try:
@@ -177,7 +185,7 @@ class UserCodeProcess:
             self._child = None
 
     def _receive(self, child: _Child, call: str, values: Mapping[str, Any]) -> pipe.PipeMessage:
-        """Wait for the answer to a request, and meanwhile serve a debugger. KeyboardInterrupt if its user quits."""
+        """Wait for the reply, and relay a debugger's prompts meanwhile. Raises KeyboardInterrupt if the user quits."""
         started_at = time.monotonic()
         child.wait_for_answer(self._timeout_s)
         reply, arrays = pipe.receive(child.socket)
@@ -238,7 +246,7 @@ class UserCodeProcess:
         return Problem(f"{text}; its last output: {child.output.last_line}" if child.output.last_line else text, text)
 
     def _user_code_location(self, stack: str) -> str:
-        """The innermost line of the user's code in a dump of faulthandler, which lists the main thread last."""
+        """Return the innermost line of the user's code in a faulthandler dump, which lists the main thread last."""
         frames = re.findall(r'File "(.+)", line (\d+)', stack.rstrip().rpartition("\n\n")[2])
         user_frames = [frame for frame in frames if self._folder and is_user_file(frame[0], self._folder)] or frames
         return f" ({Path(user_frames[0][0]).name}:{user_frames[0][1]})" if user_frames else ""
@@ -247,8 +255,11 @@ class UserCodeProcess:
 class LearnerProcess(UserCodeProcess):
     """The process of a job's Learner.
 
-    project: the folder of the code, which the caller trusts; without one the Learner must be installed, and among `allow_models`.
-    paths, weights: the agent's `datasets:` and `weights:`. Refused if the Learner may not run here.
+    `project` is the folder with the code, which the caller trusts. Without it, the Learner must be installed and listed
+    in `allow_models`. `paths` and `weights` are the sections `datasets:` and `weights:` of the agent's configuration.
+
+    Raises:
+        Refused: The Learner is not allowed on this node.
     """
 
     def __init__(
@@ -308,17 +319,20 @@ class LearnerProcess(UserCodeProcess):
         central: bool = False,
         **values: Any,
     ) -> pipe.PipeMessage:
-        """Run a method of `child.Learners` on the instance of that slot. OpError, for a person, whatever the user's code does wrong."""
+        """Call a method of `child.LearnerHost` for the slot's instance. Raises OpError if the user's code fails."""
         return self.request(name, groups, slot=slot, slots=slots, central=central, **values)
 
     def call_function(self, function: str, arrays: Arrays, **arguments: Any) -> tuple[Arrays, Any]:
-        """Run "pkg.mod:function" as function(learner, arrays, **arguments) on the instance of slot 0; returns its (arrays, JSON value)."""
+        """Call "pkg.mod:function" in the child as function(learner, arrays, **arguments), with the Learner of slot 0.
+
+        Return the function's result, which is a pair of arrays and a JSON value.
+        """
         reply, groups = self.call("function", {"arrays": arrays}, function=function, arguments=arguments)
         return groups["arrays"], reply["value"]
 
 
 class _Child:
-    """One run of the process."""
+    """One running child process, with its socket, its output pipes and a watchdog that kills it if the worker dies."""
 
     def __init__(self, python: str, threads: int, timeout_s: float, label: str) -> None:
         specs = (find_spec(name) for name in ("fog_common", "fog_learning", "foglearn"))
@@ -353,19 +367,25 @@ class _Child:
             child_socket.close()
             os.close(output_write_fd)
             os.close(stack_write_fd)
+        # However this process ends, the pipe closes, and what the Learner has started is killed.
         watchdog = subprocess.Popen(
             ["/bin/sh", "-c", f"read line; kill -s KILL -- -{self.process.pid}"],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             start_new_session=True,
-        )  # however this process ends, the pipe closes, and what the Learner has started is killed
+        )
         self.terminate = weakref.finalize(
             self, _terminate_child, self.process, watchdog, self.socket, self._stack_fd, self.output, os.getpid()
         )
 
     def wait_for_answer(self, timeout_s: float) -> None:
-        """TimeoutError; EOFError if the process has ended, even while one that it has forked holds the socket open."""
+        """Wait until the reply can be read, and suspend the child as the training throttle requires.
+
+        Raises:
+            TimeoutError: The reply did not arrive in time.
+            EOFError: The process has ended, even if one of its forks still holds the socket open.
+        """
         deadline = time.monotonic() + timeout_s
         while not _is_readable(self.socket.fileno(), min(0.1 if is_throttled() else 1.0, deadline - time.monotonic())):
             if self.process.poll() is not None:
@@ -378,7 +398,7 @@ class _Child:
                 raise TimeoutError
 
     def read_stack_dump(self, wait_s: float = 0.0) -> str:
-        """What faulthandler has written, which it does in many small pieces."""
+        """Return faulthandler's output, which arrives in many small writes."""
         text = b""
         while (
             _is_readable(self._stack_fd, 0.1 if text else wait_s)
@@ -390,7 +410,7 @@ class _Child:
 
 
 def _call_text(call: str, values: Mapping[str, Any]) -> str:
-    """Such as ' in train (slot 1, round 2)'."""
+    """Describe a call for a message, as in ' in train (slot 1, round 2)'."""
     details = ["central" if values["central"] else f"slot {values['slot']}"] if "slot" in values else []
     if values.get("trial_s"):
         details.append("preflight")
@@ -426,5 +446,5 @@ def _terminate_child(
 
 
 def _absolute_path(path: str) -> str:
-    """The process works in the project's folder."""
+    """Make a path absolute, because the child's working directory is the project's folder."""
     return path and os.path.abspath(os.path.expanduser(path))

@@ -30,7 +30,7 @@ def send(sock: socket.socket, values: Mapping[str, Any], groups: Mapping[str, Ar
 
 
 def receive(sock: socket.socket) -> PipeMessage:
-    """Wait for a message, whose arrays are writable. EOFError if the other end has closed the socket."""
+    """Wait for a message, and return it with writable arrays. Raises EOFError if the socket was closed."""
     size = int.from_bytes(_receive_into(sock, np.empty(8, np.uint8)).tobytes(), "little")
     values, array_specs = json.loads(_receive_into(sock, np.empty(size, np.uint8)).tobytes())
     return values, {

@@ -1,4 +1,7 @@
-"""Gives each Learner in a process its own copy of the project's modules, as it has on a node of its own. Imports only the standard library."""
+"""Gives each Learner in a process a separate copy of the project's modules, as it would have on a real node.
+
+This module imports only the standard library.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,11 @@ def is_user_file(file: str, folder: str) -> bool:
 
 
 class ProjectModules:
-    """Scripts keep their loaders and models in globals. If simulated nodes shared those, all would train on the data of one."""
+    """Swaps the project's entries in `sys.modules` according to their owner, which is a Learner instance.
+
+    Scripts keep their loaders and models in globals. If simulated nodes shared those, all would train on one node's
+    data.
+    """
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
@@ -31,7 +38,7 @@ class ProjectModules:
         self._inactive_modules: dict[Hashable, dict[str, ModuleType]] = {}
 
     def switch_to(self, owner: Hashable) -> None:
-        """Put this owner's modules into `sys.modules`. A new owner has none, so it imports them anew."""
+        """Put this owner's modules into `sys.modules`. A new owner has none, so it imports them again."""
         if owner == self._current_owner:
             return
         self._find_new_modules()
@@ -42,7 +49,10 @@ class ProjectModules:
         self._current_owner = owner
 
     def fall_back_to_shared(self) -> bool:
-        """Go back to the modules of the first owner for good, as code needs that cannot be imported twice. Return False if there is none."""
+        """Permanently share the first owner's modules, for code that cannot be imported twice.
+
+        Return False if no earlier owner has any.
+        """
         if (first_owner_modules := next(filter(None, self._inactive_modules.values()), None)) is None:
             return False
         sys.modules.update(first_owner_modules)

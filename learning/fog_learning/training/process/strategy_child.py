@@ -75,7 +75,7 @@ class StrategyHost(UserCodeHost):
         return {}, {"weights": as_arrays("aggregate", new_weights), "state": as_arrays("aggregate", state, "state")}
 
     def forget(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
-        """Drop the instance, so that a trial leaves no trace in it."""
+        """Drop the instance, so that a dry run leaves no trace."""
         self._instance = None
         return {}, {}
 

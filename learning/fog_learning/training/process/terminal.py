@@ -1,4 +1,4 @@
-"""The terminal that a simulation lends to a debugger in the process of a user's code. The other end is breakpoints.py."""
+"""Lets a debugger in the user's process use the simulator's terminal. The other end is breakpoints.py."""
 
 from __future__ import annotations
 

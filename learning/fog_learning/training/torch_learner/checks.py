@@ -1,4 +1,7 @@
-"""Compares the model, optimiser, scheduler and loader of a TorchLearner, which torch never does. Also runs in the user's environment."""
+"""Checks that a TorchLearner's model, optimiser, scheduler and loader belong together, which torch does not do.
+
+This module also runs in the user's environment.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,8 @@ def unoptimised_parameters(model: nn.Module, stateful: Collection[Any]) -> list[
 
     Args:
         model: The module whose parameters the nodes share.
-        stateful: Optimisers, schedulers and extras. The parameters of a module among them stay on the node by the user's choice.
+        stateful: Optimisers, schedulers and extras. The parameters of a module among them stay on the node by the
+            user's choice.
 
     Raises:
         ConfigError: An optimiser trains a parameter that would be neither shared nor kept.
@@ -57,7 +61,10 @@ def _parameters(optimiser: Any) -> Iterable[Any]:
 
 
 def names_with_gradients(model: nn.Module, names: Collection[str]) -> list[str]:
-    """Return those of these parameters that have a gradient. Those of 16 bits are left out, because rounding can undo their steps."""
+    """Return those of these parameters that have a non-zero gradient.
+
+    16-bit parameters are skipped, because rounding can cancel their steps.
+    """
     parameters = ((name, each) for name, each in model.named_parameters() if name in names and each.element_size() > 2)
     return [
         name for name, each in parameters if each.grad is not None and not each.grad.is_sparse and bool(each.grad.any())
@@ -65,7 +72,7 @@ def names_with_gradients(model: nn.Module, names: Collection[str]) -> list[str]:
 
 
 def check_extras(stateful: Mapping[str, Any], model: nn.Module) -> None:
-    """Warn of a trained module among the extras, in a Learner that keeps no state."""
+    """Warn if the optimiser trains a module among the extras. Call this only if the Learner keeps no state."""
     optimised = {
         id(each)
         for optimiser in stateful.values()
@@ -91,7 +98,7 @@ def record_input_shapes(model: nn.Module) -> Iterator[list[tuple[int, ...]]]:
 
 
 def check_input(batch: Any, shapes: Sequence[tuple[int, ...]]) -> None:
-    """Warn if the training loop gives the model another shape than the loader does, from which the export would take it."""
+    """Warn if the training loop gives the model a different shape from the loader's, which the export would use."""
     if isinstance(batch, Tensor) and shapes and (loader_shape := tuple(batch.shape[1:])) not in shapes:
         warn(
             f"train_loader gives examples of shape {loader_shape}, but your loop gives the model {shapes[0]}. What the loop does to a batch is not "
@@ -112,7 +119,10 @@ def check_scheduler(scheduler: Any, model: nn.Module) -> None:
 
 
 def check_loop(optimizer: Any, scheduler: Any, *, private: bool) -> None:
-    """Raise ConfigError if the loop of `loss=` cannot step these. private: the loop runs DP-SGD, which reveals no loss."""
+    """Raise ConfigError if the built-in loop (`loss=`) cannot step this optimiser or scheduler.
+
+    With `private`, the loop runs DP-SGD, which has no loss to pass to them.
+    """
     for kind, component in (("optimiser", optimizer), ("scheduler", scheduler)):
         required = [] if component is None else required_arguments(component.step)
         if not required:
@@ -134,11 +144,10 @@ def check_loop(optimizer: Any, scheduler: Any, *, private: bool) -> None:
 
 
 def check_schedule_length(scheduler: Any, rounds: int, *, keep_state: bool) -> None:
-    """Warn if one step at the end of each round, which is what the loop of `loss=` takes, cannot be what the schedule was made for."""
+    """Warn if the scheduler does not suit the built-in loop (`loss=`), which steps it once per round."""
     name = type(scheduler).__name__
-    planned_steps = (
-        getattr(scheduler, "total_steps", 0) or getattr(scheduler, "total_size", 0) or 0
-    )  # of OneCycleLR and CyclicLR
+    # These are attributes of OneCycleLR and CyclicLR.
+    planned_steps = getattr(scheduler, "total_steps", 0) or getattr(scheduler, "total_size", 0) or 0
     if not keep_state and rounds > 1:
         warn(
             public(
@@ -159,6 +168,5 @@ def required_arguments(step: Any) -> list[str]:
     explicit_parameters = [
         each for each in parameters if each.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
     ]
-    return [
-        each.name for each in explicit_parameters if each.default is Parameter.empty and each.name != "self"
-    ]  # a scheduler wraps the unbound step
+    # Skip `self`, which appears when a scheduler has wrapped the optimiser's unbound step.
+    return [each.name for each in explicit_parameters if each.default is Parameter.empty and each.name != "self"]

@@ -1,4 +1,4 @@
-"""Which parts of a training batch are the inputs of a module. Also runs in the user's environment."""
+"""Finds the parts of a training batch that are a module's inputs. This also runs in the user's environment."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, Final
 from torch import Tensor, nn
 
 TARGET_KEYS: Final = ("label", "labels", "target", "targets", "start_positions", "end_positions", "next_sentence_label")
-"""Models of transformers, and detectors, take these only to compute a loss."""
+"""Batch keys that transformers models and object detectors take only to compute a loss."""
 
 
 class ForwardSignature:

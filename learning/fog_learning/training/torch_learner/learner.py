@@ -1,4 +1,7 @@
-"""A Learner around a torch module, its loaders and the user's training and evaluation functions. Also runs in the user's environment."""
+"""A Learner that wraps a torch module, its loaders and the user's training and evaluation functions.
+
+This module also runs in the user's environment.
+"""
 
 from __future__ import annotations
 
@@ -27,37 +30,42 @@ from fog_learning.training.torch_learner.example_input import batch_inputs
 from fog_learning.training.torch_learner.loaders import DRY_RUN_BATCHES, TruncatedLoader, reseed_loader
 
 STATE_STRUCTURE_KEY: Final = "torch/structure"
-"""Name in `round.state` of the JSON text that holds everything of the kept state but its tensors."""
+"""The key in `round.state` of the JSON that describes the saved optimiser state, apart from its tensors."""
 
 
 class TorchLearner(Learner):
     """Train a torch module with your own functions, and share its trainable parameters and running statistics.
 
-    Pass `train` and `evaluate`, or write a subclass with `train_model` and `evaluate_model`. The module stays on the device that you put it on.
-    With `loss` in place of `train`, a round is one epoch of our loop, which is what `privacy.dp` needs.
+    Pass `train` and `evaluate`, or write a subclass with `train_model` and `evaluate_model`. The module stays on the
+    device that you put it on. With `loss` in place of `train`, a round is one epoch of our loop, which is what
+    `privacy.dp` needs.
 
     Args:
         context: What the job passed to your factory.
         model: The module. Parameters with `requires_grad=False` and constant buffers stay on the node.
-        train_loader: The training batches, or a function without arguments that returns them. A function is called on first use, so a result
-            can be loaded on a machine without the data.
+        train_loader: The training batches, or a function without arguments that returns them. A function is called on
+            first use, so a result can be loaded on a machine without the data.
         test_loader: The held-out batches, or such a function.
-        train: Trains for one round, called as `train(model, loader, optimizer, scheduler)` without the arguments that were not given here.
-            It returns the loss, a dict of metrics or None.
-        loss: In place of `train`: called as `loss(model(inputs), targets)` on each batch `(inputs, targets)`, and returns their mean loss. It
-            needs `optimizer`. The scheduler then takes one step in each round, ReduceLROnPlateau with the round's mean loss.
-        evaluate: Called as `evaluate(model, loader)` in evaluation mode without gradients. It returns a dict of metrics. Under `privacy.dp`,
-            a federated evaluation does not call it: the node counts the right answers on `test_loader` itself.
+        train: Trains for one round, called as `train(model, loader, optimizer, scheduler)` without the arguments that
+            were not given here. It returns the loss, a dict of metrics or None.
+        loss: In place of `train`: called as `loss(model(inputs), targets)` on each batch `(inputs, targets)`, and
+            returns their mean loss. It needs `optimizer`. The scheduler then takes one step in each round,
+            ReduceLROnPlateau with the round's mean loss.
+        evaluate: Called as `evaluate(model, loader)` in evaluation mode without gradients. It returns a dict of
+            metrics. Under `privacy.dp`, a federated evaluation does not call it: the node counts the right answers on
+            `test_loader` itself.
         optimizer: An optimiser of the module's parameters.
         scheduler: Its learning rate scheduler, which your function steps.
-        extras: Further objects with `state_dict` and `load_state_dict` by name, such as a gradient scaler. They are treated like the optimiser.
-            A module among them stays on the node, and with `keep_state` the optimiser may train it.
-        keep_state: Carry the state of optimiser, scheduler and extras from round to round, in the node's checkpoint. Otherwise each round
-            begins with the state that they have now.
-        statistics: Names or shell patterns of the buffers to share. None: the running statistics of normalisation layers.
+        extras: Further objects with `state_dict` and `load_state_dict` by name, such as a gradient scaler. They are
+            treated like the optimiser. A module among them stays on the node, and with `keep_state` the optimiser may
+            train it.
+        keep_state: Carry the state of optimiser, scheduler and extras from round to round, in the node's checkpoint.
+            Otherwise each round begins with the state that they have now.
+        statistics: Names or shell patterns of the buffers to share. None: the running statistics of normalisation
+            layers.
         example_input: A batch of inputs for export. None: the inputs of the first training batch.
-        classes: For export: the names of the classes that the module scores, or their number. For a module with several outputs, say
-            which has them: `{"fault": ["fine", "worn"]}`.
+        classes: For export: the names of the classes that the module scores, or their number. For a module with several
+            outputs, say which has them: `{"fault": ["fine", "worn"]}`.
         features: For export: the names of the columns of its input.
         image: For export: how a photo becomes its input, so that the served model takes a JPEG or PNG.
         sound: For export: how a recording becomes its input, so that the served model takes a WAV file.
@@ -150,7 +158,7 @@ class TorchLearner(Learner):
         """Return the number of examples in one pass over `loader`.
 
         Raises:
-            TypeError: Neither its samplers nor its data set tell their length.
+            TypeError: Neither its samplers nor its data set have a length.
         """
         if (count := loaders.count_examples(loader)) is None:
             raise TypeError(
@@ -263,9 +271,10 @@ class TorchLearner(Learner):
     # -- what the node calls ---------------------------------------------------------------
 
     def _check_setup(self, *, private: bool) -> None:
-        """Compare model, optimiser and loader before the first training, and raise ConfigError if they do not belong together.
+        """Before the first training, raise ConfigError if model, optimiser and loader do not belong together.
 
-        The constructor does not, because it also builds the model of a finished result. private: the job runs DP-SGD.
+        The constructor cannot do this, because it is also used to load a finished result. `private` is True under
+        DP-SGD.
         """
         if self.__unoptimised is not None:
             return
@@ -286,13 +295,20 @@ class TorchLearner(Learner):
         return self.__loss is not None and not any(is_overridden)
 
     def poisson_schedule(self) -> tuple[float, int]:
-        """Return the probability with which DP-SGD takes a row into a batch, and its steps in a round. The node calls this."""
+        """Return the probability with which DP-SGD takes a row into a batch, and its steps in a round.
+
+        The node calls this.
+        """
         return loop.poisson_schedule(self.model.train(), self.train_loader, self.optimizer)
 
     def train_privately(
         self, mechanism: Sequence[Any], weights: Arrays, round: Round
     ) -> tuple[Arrays, dict[str, float]]:
-        """Train with DP-SGD. The node calls this in place of `train`, once its ledger has the entry, and for the trial, which it discards."""
+        """Train with DP-SGD.
+
+        The node calls this instead of `train` once the round is recorded in its privacy ledger. It also calls it for
+        the dry run, whose result it discards.
+        """
         self.__mechanism = mechanism
         try:
             return self.train(weights, round)
@@ -300,7 +316,10 @@ class TorchLearner(Learner):
             self.__mechanism = None
 
     def evaluate_privately(self, weights: Arrays) -> tuple[int, int]:
-        """Return the held-out examples and the right answers among them. The node calls this in place of `evaluate`, and adds noise."""
+        """Return the number of held-out examples and of correct predictions.
+
+        The node calls this instead of `evaluate`, and adds noise.
+        """
         from fog_learning.training.torch_learner.private_evaluation import count_correct
 
         self._write_shared_weights(weights)
@@ -309,7 +328,7 @@ class TorchLearner(Learner):
     # -- moving tensors --------------------------------------------------------------------
 
     def _shared_tensors(self) -> dict[str, torch.Tensor]:
-        """Looked up anew each time, because a module may replace a buffer instead of changing it."""
+        """Look up the shared tensors. They are not cached, because a module may replace a buffer."""
         tensors = dict(self.model.named_parameters()) | dict(self.model.named_buffers())
         return {name: tensors[name] for name in (*self._trainable, *self._statistics)}
 
@@ -336,7 +355,7 @@ class TorchLearner(Learner):
             each.load_state_dict(state[name])
 
     def _check_unshared(self) -> None:
-        """A tensor that changes and is not shared would be missing from the result, and lost in a crash."""
+        """Raise ValueError if training changes an unshared tensor, which the result and checkpoints would lack."""
         for name, parameter in self.model.named_parameters():
             if parameter.requires_grad and name not in self._initial_arrays:
                 raise ValueError(
@@ -366,7 +385,7 @@ class TorchLearner(Learner):
             )
 
     def _count_batches(self, loader: Any) -> float:
-        """0 if unknown."""
+        """Return the number of batches in one pass, or 0 if it is unknown."""
         if (length := loaders.length_or_none(loader)) is not None:
             return length
         return self.num_examples() / size if (size := getattr(loader, "batch_size", None)) else 0
@@ -396,7 +415,7 @@ def _select_statistics(
 
 
 def _to_numpy(tensor: torch.Tensor) -> np.ndarray[Any, Any]:
-    """A copy. Floats of 16 bits become float32: numpy has no bfloat16, and averaging and the codecs work in float32."""
+    """Copy a tensor. 16-bit floats become float32, which averaging and the codecs use. Numpy has no bfloat16."""
     dtype = torch.float32 if tensor.dtype in (torch.bfloat16, torch.float16) else tensor.dtype
     return tensor.detach().to("cpu", dtype, copy=True, memory_format=torch.contiguous_format).numpy()
 
@@ -414,7 +433,10 @@ _SEQUENCES: Final = {"list": list, "tuple": tuple}
 
 
 def _pack_state(states: Mapping[str, Any]) -> Arrays:
-    """One array for each tensor, and STRUCTURE, in which whatever JSON lacks is a list that begins with its kind."""
+    """Convert state dicts to one array per tensor, plus their structure as JSON under STATE_STRUCTURE_KEY.
+
+    In the JSON, every value other than a scalar is a list whose first item names its kind.
+    """
     arrays: Arrays = {}
 
     def store_array(array: np.ndarray[Any, Any]) -> str:
@@ -442,7 +464,7 @@ def _pack_state(states: Mapping[str, Any]) -> Arrays:
 
 
 def _unpack_state(arrays: Arrays) -> dict[str, Any]:
-    """The state dicts, with copies of the arrays: an optimiser changes its tensors in place."""
+    """Rebuild the state dicts from copies of the arrays, because an optimiser changes its tensors in place."""
 
     def build(value: Any) -> Any:
         match value:

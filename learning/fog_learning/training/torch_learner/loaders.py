@@ -16,7 +16,7 @@ from fog_learning.training.job_warnings import warn
 
 DRY_RUN_BATCHES: Final = 2
 MAX_COUNTED_BATCHES: Final = 1_000_000
-"""A batch sampler without a length that gives more is taken to be endless."""
+"""A batch sampler without a length that yields this many batches is assumed to be endless."""
 
 
 def count_examples(loader: Any) -> int | None:
@@ -35,9 +35,8 @@ def count_examples(loader: Any) -> int | None:
 def _count_indices(batches: Any) -> int | None:
     if type(batches).__iter__ is BatchSampler.__iter__ and (count := length_or_none(batches.sampler)) is not None:
         return count
-    if hasattr(batches, "sample_rate") and hasattr(
-        batches, "num_samples"
-    ):  # Opacus draws batches of random sizes from so many rows
+    # Opacus draws batches of random sizes from `num_samples` rows.
+    if hasattr(batches, "sample_rate") and hasattr(batches, "num_samples"):
         return int(batches.num_samples)
     if isinstance(batches, Iterator):  # counting would use it up
         return None
@@ -46,7 +45,7 @@ def _count_indices(batches: Any) -> int | None:
 
 
 def refuse_dropped_examples(loader: Any, examples: int) -> None:
-    """Raise ConfigError if a loader without a batch has examples."""
+    """Given a loader that yields no batches, raise ConfigError if it does have examples."""
     if examples:
         size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
         cause = (
@@ -58,7 +57,7 @@ def refuse_dropped_examples(loader: Any, examples: int) -> None:
 
 
 def check_count(loader: Any, examples: int, first_batch: Any) -> None:
-    """Warn if the loader's batches hold far more or fewer examples than were counted, going by the first."""
+    """Warn if the example count is far from what the batch count and the first batch's size suggest."""
     batches, sizes = (
         length_or_none(loader),
         {len(each) if getattr(each, "ndim", 0) else 0 for each in _batch_parts(first_batch)},
@@ -86,9 +85,8 @@ def _batch_parts(batch: Any) -> list[Any]:
 
 def _count_rows(batch: Any) -> int:
     targets = _batch_parts(batch)[-1]
-    if (
-        isinstance(targets, list | tuple) and targets and isinstance(targets[0], Mapping)
-    ):  # a detector's, with a dict for each image
+    # An object detector's targets have one dict for each image.
+    if isinstance(targets, list | tuple) and targets and isinstance(targets[0], Mapping):
         return len(targets)
     while isinstance(batch, Mapping | list | tuple):
         batch = _batch_parts(batch)[0]
@@ -96,13 +94,17 @@ def _count_rows(batch: Any) -> int:
 
 
 class TruncatedLoader:
-    """A loader whose every pass ends after DRY_RUN_BATCHES batches. Its length, items and attributes are those of the whole loader."""
+    """Wraps a loader for the dry run, and ends each pass after DRY_RUN_BATCHES batches.
+
+    Its length, items and attributes are those of the full loader.
+    """
 
     def __init__(self, loader: Any, batches: float, examples: int) -> None:
         self._loader, self._skipped_batches, self._examples = loader, batches - DRY_RUN_BATCHES, examples
         self.first_batch: Any = None
         self.skipped_s = 0.0
-        """How long the other batches would have taken, going by the last one: the first also pays for warming up."""
+        """The estimated time of the skipped batches. It is based on the last batch, since the first includes warm-up.
+        """
 
     def __iter__(self) -> Iterator[Any]:
         started_at = ended_at = perf_counter()

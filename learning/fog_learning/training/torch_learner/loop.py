@@ -1,4 +1,7 @@
-"""The loop of a TorchLearner that was given a loss: one epoch, plain or with DP-SGD. Also runs in the user's environment."""
+"""The loop of a TorchLearner that was given a loss: one epoch, plain or with DP-SGD.
+
+Also runs in the user's environment.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ Loss = Callable[[Any, Any], Any]
 def train_epoch(
     model: nn.Module, loader: Any, loss: Loss, optimizer: Any, scheduler: Any, mechanism: Sequence[Any] | None
 ) -> float | None:
-    """Train, and return the mean loss of the batches; None with a mechanism, under which it stays private."""
+    """Train for one epoch, and return the mean loss. With a DP-SGD `mechanism` the loss is private, so return None."""
     losses = []
     if mechanism is None:
         takes_closure = bool(required_arguments(optimizer.step))  # as L-BFGS does
@@ -54,14 +57,18 @@ def _backward(model: nn.Module, loss: Loss, optimizer: Any, batch: Any) -> Tenso
 
 
 def poisson_schedule(model: nn.Module, loader: Any, optimizer: Any) -> tuple[float, int]:
-    """Return the sampling rate and the steps that stand for one epoch. ConfigError if DP-SGD cannot train this model on this loader."""
+    """Return the DP-SGD sampling rate and the number of steps that correspond to one epoch.
+
+    Raises:
+        ConfigError: DP-SGD cannot train this model on this loader.
+    """
     from fog_learning.training.dp.row_norms import supports_ghost_clipping
     from fog_learning.training.dp.sgd import refuse_batch_norm, require_opacus
 
     require_opacus()
     refuse_batch_norm(model)
     if supports_ghost_clipping(model):
-        import_module("opacus")  # now, or the trial would take those seconds for the time of its steps
+        import_module("opacus")  # now, so that the dry run does not count the import as step time
     model_parameter_ids = {id(each) for each in model.parameters()}
     for parameter in (each for group in optimizer.param_groups for each in group["params"]):
         if parameter.requires_grad and id(parameter) not in model_parameter_ids:
@@ -94,7 +101,8 @@ def _run_dp_sgd_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, 
     if type(loss).__module__ == nn.CrossEntropyLoss.__module__:  # the mean over one row would cancel its class weight
         loss = copy(loss)
         loss.reduction = "none"
-    # The user's own loss may use the weights, as a penalty does, and the user's own collate function may pad, sort or mix the rows.
+    # The user's own loss may use the weights, as a penalty does, and the user's own collate function may pad, sort or
+    # mix the rows.
     is_torch_loss = getattr(loss, "__module__", "") in (nn.CrossEntropyLoss.__module__, nn.functional.__name__)
     separable = is_torch_loss and loader.collate_fn is default_collate
     items: dict[int, Any] = {}
@@ -102,10 +110,11 @@ def _run_dp_sgd_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, 
     def losses(rows: Array) -> Tensor:
         items.update({row: loader.dataset[row] for row in rows.tolist() if row not in items})
         outputs, targets = forward(model, loader.collate_fn([items[row] for row in rows.tolist()]))
+        # Other losses may broadcast one row's target over the batch.
         if len(rows) == 1 or type(loss) in (
             nn.CrossEntropyLoss,
             nn.NLLLoss,
-        ):  # others may broadcast one row's target over the batch
+        ):
             return loss(outputs, targets).reshape(len(rows), -1).mean(1)
         return torch.stack([loss(*pair).mean() for pair in zip(outputs.split(1), targets.split(1), strict=True)])
 
@@ -121,7 +130,7 @@ def _run_dp_sgd_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, 
 
 
 def forward(model: nn.Module, batch: Any) -> tuple[Any, Tensor]:
-    """Return (outputs, targets)."""
+    """Run the model on a batch of (inputs, targets), and return the outputs and the targets on its device."""
     if not isinstance(batch, tuple | list) or len(batch) != 2:
         raise TypeError(
             public(

@@ -1,4 +1,4 @@
-"""The evaluation of a TorchLearner under `privacy.dp`: a count of right answers, which one row changes by at most 1.
+"""A TorchLearner's evaluation under `privacy.dp`: a count of correct predictions, which has sensitivity 1.
 
 The user's evaluation function has no such bound, so it is not called. This module also runs in the user's environment.
 """
@@ -19,10 +19,12 @@ from fog_learning.training.torch_learner.loop import Loss, forward, reads_each_r
 
 
 def count_correct(model: nn.Module, loader: Any, loss: Loss | None) -> tuple[int, int]:
-    """Return (examples, right answers). The model gets one row at a time, because it or the loader's `collate_fn` may mix the rows of a batch.
+    """Return the number of examples and of correct predictions.
+
+    The model gets one row at a time, because it or the loader's `collate_fn` may mix the rows of a batch.
 
     Raises:
-        ConfigError: The loader is not a plain one, the model is no classifier, or its forward pass changes it.
+        ConfigError: The loader is not a plain one, the model is not a classifier, or its forward pass changes it.
     """
     if not reads_each_row_once(loader):
         raise ConfigError(
@@ -40,7 +42,7 @@ def count_correct(model: nn.Module, loader: Any, loss: Loss | None) -> tuple[int
 
 
 def _is_correct(outputs: object, target: Tensor, loss: Loss | None) -> bool:
-    """An answer with NaN is wrong."""
+    """Whether the prediction for one row is correct. An output with NaN counts as wrong."""
     if isinstance(outputs, Tensor) and target.numel() == 1:
         if outputs.numel() > 1 and not target.is_floating_point():
             return not outputs.isnan().any() and int(outputs.argmax()) == int(target)
