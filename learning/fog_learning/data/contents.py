@@ -115,5 +115,5 @@ def _describe_table(path: Path, for_announcement: bool) -> tuple[str, ...]:
 keep_old_names(__name__)
 
 if __name__ == "__main__":
-    os.nice(10)  # the node may be at work
+    os.nice(10)  # the node may be busy with a job
     sys.stdout.buffer.write(msgspec.json.encode(describe_dataset(sys.argv[1], sys.argv[2], "headers" in sys.argv[3:])))

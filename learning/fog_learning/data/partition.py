@@ -122,7 +122,8 @@ def _partition_dirichlet(labels: Array, slots: int, alpha: float, rng: np.random
     chunks_by_slot: list[list[Array]] = [[] for _ in range(slots)]
     for label in np.unique(labels):
         rows = rng.permutation(np.flatnonzero(labels == label))
-        # a tiny alpha underflows to 0/0 = NaN; in the limit one slot gets the whole class. The slot is always drawn, for the stream's sake
+        # A tiny alpha underflows to 0/0 = NaN. In that limit one slot gets the entire class. The slot is always drawn,
+        # so that the random stream advances in the same way in both cases.
         fallback_slot = rng.randint(slots)
         with np.errstate(invalid="ignore", divide="ignore"):
             shares = rng.dirichlet(np.full(slots, alpha)) if slots > 1 else np.ones(1)

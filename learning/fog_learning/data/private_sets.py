@@ -26,8 +26,9 @@ def load_without_holdout(
 def load_in_hash_order(seed: int, read: Callable[..., Dataset], *arguments: Any) -> Dataset:
     """Read a data set with its training rows in the order of their hashes, so that the first ones can be held out.
 
-    A row's hash depends on no other row and not on its place in the files, which are often sorted by class. Replacing a row therefore replaces
-    at most one of the held-out rows and one of the others. Copies of a row are numbered, or they would all end up on one side.
+    A row's hash depends on no other row and not on its place in the files, which are often sorted by class. Replacing a
+    row therefore replaces at most one of the held-out rows and one of the others. Copies of a row are numbered, or they
+    would all end up on one side.
     """
     dataset = read(*arguments)
     rows = (row for block in iter_row_blocks(dataset.train_x) for row in block.astype(np.float32))

@@ -55,7 +55,7 @@ def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary]) -> Input
     targets = target_scale(total) if total is not None else Scale((), ())
     classes = max(
         (each.classes for each in example_sets), key=len
-    )  # numbers are names, too, and a node may lack the highest ones
+    )  # take the longest list, since a node may lack the highest numbered classes
     inputs = Inputs(first.shape, scale.shift, scale.divide, targets.shift, targets.divide, first.features, classes)
     inputs = replace(inputs, windows=first.windows, image=first.image, text=first.text)
     return _with_columns(inputs, data, example_sets) if any(each.columns for each in example_sets) else inputs

@@ -82,7 +82,8 @@ def build_module(
     if dtype == torch.bfloat16:  # which numpy lacks
         return build_module(spec, first, last, seed, torch.float64).to(dtype)
     shape, blocks = spec.shape_before(first), OrderedDict[str, nn.Module]()
-    # modules draw weights that are overwritten below; the meta device would avoid this, but imports sympy (1.5 s, 35 MB)
+    # modules draw weights that are overwritten below; the meta device would avoid this, but imports sympy (1.5 s, 35
+    # MB)
     with torch.random.fork_rng(devices=[]):
         for block in spec.span(first, last):
             layers = OrderedDict[str, nn.Module]()

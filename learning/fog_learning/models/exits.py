@@ -25,13 +25,17 @@ DEFAULT_EXIT_WEIGHT: Final = 1.0
 
 class ExitKeys(Struct, frozen=True):
     exits: Annotated[tuple[str, ...], Meta(max_length=MAX_EXITS)] = ()
-    """The blocks of a built-in model after which a side head is added for early exit. The last block cannot have one. `fogctl models show NAME` lists
-    the blocks."""
+    """The blocks of a built-in model after which a side head is added for early exit. The last block cannot have one.
+    `fogctl models show NAME` lists the blocks.
+    """
     exit_weights: tuple[Annotated[float, Meta(gt=0, le=1000)], ...] = ()
-    """The weight of each side head's loss, in the order of `exits`. The main head's loss has the weight 1, and so has each side head's if this is
-    left out."""
+    """The weight of each side head's loss, in the order of `exits`. The main head's loss has the weight 1, and so has
+    each side head's if this is left out.
+    """
     exit_holdout: Annotated[float, Meta(gt=0, le=0.5)] = 0.1
-    """The fraction of the training examples that is held out from training, and used to choose the exits' confidence thresholds."""
+    """The fraction of the training examples that is held out from training, and used to choose the exits' confidence
+    thresholds.
+    """
 
 
 EXIT_KEYS: Final = ExitKeys.__struct_fields__

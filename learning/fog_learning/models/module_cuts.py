@@ -326,7 +326,7 @@ def _check_batch_independence(module: nn.Module, input_shape: Shape) -> None:
             )
 
 
-# -- pieces --------------------------------------------------------------------------------
+# -- helpers -------------------------------------------------------------------------------
 
 
 def _recording_hook(used_blocks: list[str], name: str) -> Callable[[nn.Module, Any], None]:

@@ -34,10 +34,13 @@ def mlp(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
 
 class AutoencoderParameters(Struct, frozen=True, forbid_unknown_fields=True):
     hidden: tuple[int, ...] = (32,)
-    """The width of each hidden layer of the encoder. The decoder has the same ones in reverse order. An empty list gives a linear model."""
+    """The width of each hidden layer of the encoder. The decoder has the same ones in reverse order. An empty list
+    gives a linear model.
+    """
     bottleneck: int | None = None
-    """How many numbers the encoder makes of an example. It must be fewer than an example has, or the model could copy anomalies too. If it is left
-    out, it is a third of that, but at least 1 and at most 8."""
+    """How many numbers the encoder makes of an example. It must be fewer than an example has, or the model could copy
+    anomalies too. If it is left out, it is a third of that, but at least 1 and at most 8.
+    """
 
     def __post_init__(self) -> None:
         _check_positive("model.hidden", *self.hidden)
@@ -99,7 +102,8 @@ def cnn(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
 
 
 def lenet5(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
-    """LeNet-5 (LeCun et al. 1998) with ReLU and max pooling. Images under 32x32 are padded by 2, as MNIST was in the paper.
+    """LeNet-5 (LeCun et al. 1998) with ReLU and max pooling. Images under 32x32 are padded by 2, as MNIST was in the
+    paper.
 
     Blocks c1 c2 f1 f2 head (6, 16 channels, 120, 84 units).
     """
@@ -130,7 +134,8 @@ class LeafParameters(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def leaf_cnn(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
-    """The CNN of LEAF for FEMNIST (Caldas et al. 2018): two 5x5 convolutions (32, 64) with pooling, 2048 units, classes.
+    """The CNN of LEAF for FEMNIST (Caldas et al. 2018): two 5x5 convolutions (32, 64) with pooling, 2048 units,
+    classes.
 
     Blocks c1 c2 f1 f2.
     """
@@ -173,8 +178,10 @@ def alexnet(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
 
 class VggParameters(Struct, frozen=True, forbid_unknown_fields=True):
     norm: Literal["group", "none"] = "group"
-    """`group` adds GroupNorm with 32 groups after each convolution, and `none` adds no normalisation. BatchNorm is not offered, because its
-    statistics depend on how a batch is divided between nodes, so neither averaging nor splitting would be exact."""
+    """`group` adds GroupNorm with 32 groups after each convolution, and `none` adds no normalisation. BatchNorm is not
+    offered, because its statistics depend on how a batch is divided between nodes, so neither averaging nor splitting
+    would be exact.
+    """
 
 
 def vgg16(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:

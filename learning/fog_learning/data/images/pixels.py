@@ -66,7 +66,7 @@ def request_reduced_decode(image: Image, image_input: ImageInput, max_pixels: in
         image.draft(None, (side, side))
     decoded_pixels = (
         width * height if image.info.get("progressive") else image.width * image.height
-    )  # such a JPEG keeps all its coefficients
+    )  # a progressive JPEG keeps all its coefficients in memory
     if decoded_pixels > max_pixels or max(width, height) > MAX_SIDE_PIXELS:
         raise BadImage(
             f"has {width} x {height} pixels, and the limit is {max_pixels // 10**6} million, and {MAX_SIDE_PIXELS} a side; scale it down"
@@ -106,7 +106,7 @@ def _import_pillow() -> Any:
     warnings.filterwarnings("ignore", category=Image.DecompressionBombWarning)  # MAX_PIXELS takes its place
     warnings.filterwarnings(
         "ignore", category=UserWarning, module="PIL.TiffImagePlugin"
-    )  # of odd EXIF tags, without the file's name
+    )  # warnings about odd EXIF tags, which do not name the file
     with suppress(ImportError):
         __import__("pillow_heif").register_heif_opener()
     return Image

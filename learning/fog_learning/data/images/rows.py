@@ -125,7 +125,7 @@ class ImageRowReader:
                         6,
                         7,
                         8,
-                    )  # the method of a PNG would decode it
+                    )  # the base class's getexif, since the PNG override would decode the image
                 if is_rotated:
                     width, height = (
                         orient_and_flatten(image)[0].size if image.format == "TIFF" else (height, width)
@@ -171,7 +171,7 @@ class ImageRowReader:
         self._cache = np.empty((cached_rows, *self.row_shape), self.dtype)
         self._cache_slot_by_row: dict[int, int] = {}
         self._row_by_cache_slot: dict[int, int] = {}
-        """Row -> its place in the cache, and the reverse."""
+        """The inverse of `_cache_slot_by_row`."""
         self._rng = Random(0)
         for row in range(count):
             self._load_pixels(row)

@@ -1,1 +1,1 @@
-"""The rows about which a finished model is asked, from files or from a program. Read `prediction_inputs.py` first."""
+"""Read the rows for which a trained model makes predictions. Read `prediction_inputs.py` first."""

@@ -1,4 +1,4 @@
-"""Raw rows that a program hands to a model: a mapping of names to columns, or a DataFrame."""
+"""Encode the raw rows that a program passes to a model, as a DataFrame or a mapping from names to columns."""
 
 from __future__ import annotations
 
@@ -20,7 +20,11 @@ Array = np.ndarray[Any, Any]
 
 
 def encode_dataframe(inputs: Sequence[InputColumn], frame: Any) -> Array:
-    """As `encode_columns`, of the columns that `given` has under the names of `inputs`. ValueError names a column or a value that does not fit."""
+    """Encode the columns of `frame` that `inputs` names, as `encode_columns` does.
+
+    Raises:
+        ValueError: A column is missing, or a value does not fit its column.
+    """
     if missing := [input_column.name for input_column in inputs if input_column.name not in frame]:
         raise ValueError(f"the rows have no column {', '.join(missing[:8])}, on which the model was trained")
     columns = [_convert_column(input_column, frame[input_column.name]) for input_column in inputs]
@@ -100,7 +104,7 @@ def _parse_number(input_column: InputColumn, row: int, value: Any) -> float:
 
 
 def _parse_timestamp(value: Any) -> float:
-    """A time without a zone counts as UTC, as it does in a table."""
+    """Return seconds since 1970. A time without a zone counts as UTC, as it does in a table."""
     if isinstance(value, np.datetime64):
         value = value.astype("datetime64[us]").item()
     if isinstance(value, str):

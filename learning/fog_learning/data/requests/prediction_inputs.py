@@ -1,4 +1,7 @@
-"""Rows about which a finished model is asked: in the forms of data sets, but whole and without need of labels."""
+"""Load the rows for which a trained model makes predictions.
+
+The files have the same formats as data sets, but they need no labels and are not split into training and test rows.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ Array = np.ndarray[Any, Any]
 
 
 def read_npy_rows(file: Path) -> Array:
-    """The array of an npy file. DataError, OSError."""
+    """Read the array of an npy file. Raise `DataError` if it is malformed, and `OSError` if it cannot be opened."""
     try:
         return np.array(np.lib.format.open_memmap(file, mode="r"))  # a header cannot claim more than the file holds
     except (ValueError, EOFError) as error:
@@ -39,10 +42,17 @@ def read_npy_rows(file: Path) -> Array:
 
 
 def read_json_rows(file: Path, features: tuple[str, ...]) -> tuple[Any, bool]:
-    """(the values of a JSON file, whether it names them). DataError, OSError.
+    """Read the rows of a JSON file.
 
-    Named values become rows in the order of `features`. They are an object for each row, an object with a list or an object for each column, or
-    `options` beside `data`: the forms that pandas writes.
+    Named values are put into the order of `features`. They may come in the forms that pandas writes: an object per row,
+    a list or an object per column, or `columns` beside `data`.
+
+    Returns:
+        The values, and whether the file names them.
+
+    Raises:
+        DataError: The file is not JSON, or its names do not match the model's.
+        OSError: The file cannot be read.
     """
     try:
         value = json.loads(file.read_bytes())
@@ -60,7 +70,7 @@ def read_json_rows(file: Path, features: tuple[str, ...]) -> tuple[Any, bool]:
 
 
 def _to_records(file: Path, value: dict[str, Any], features: tuple[str, ...]) -> list[Any]:
-    """An object for each row."""
+    """Convert a JSON object in one of pandas' layouts to a list with one entry per row."""
     feature_columns = {name: value[name] for name in features if name in value}
     try:
         if not feature_columns and isinstance(value.get("data"), list):
@@ -88,9 +98,12 @@ def _no_rows_error(file: Path, error: Exception) -> DataError:
 
 
 def reshape_to_rows(file: Path, values: Any, shape: tuple[int, ...]) -> Array:
-    """(rows, *shape) if the values are one row or several, flat or in that shape; otherwise their array as it is. DataError.
+    """Reshape one or more rows, which may be flat, to (rows, *shape). An axis of -1 in `shape` may have any length.
 
-    shape: of a row, -1 for an axis of any length.
+    Values that do not match are returned with channels first, for the caller to check.
+
+    Raises:
+        DataError: The values are empty, ragged, incomplete or not numeric.
     """
     try:
         x = np.asarray(values)
@@ -118,9 +131,16 @@ __all__ = ["PredictionInputs", "align_sources", "inputs_from_values", "load_pred
 def load_prediction_inputs(
     path: Path, options: LoadOptions, shape: tuple[int, ...], inputs: Sequence[InputColumn] = ()
 ) -> PredictionInputs:
-    """The rows of a table, a JSON, npy or npz file, an image or a folder of images. DataError for others.
+    """Load the rows of a table, a JSON, npy or npz file, an image, or a folder of images.
 
-    columns: features, label and kind of the model. shape: of its rows, as for `reshape_to_rows`. inputs: its raw columns, if it has any.
+    Args:
+        path: The file or folder.
+        options: The model's features and label, and how the files are read.
+        shape: The shape of one row, as for `reshape_to_rows`.
+        inputs: The model's raw columns, if it encodes them itself.
+
+    Raises:
+        DataError: The path cannot be read, or its content does not suit the model.
     """
     suffix = path.suffix.lower()
     is_image_input = path.is_dir() or suffix in IMAGE_SUFFIXES
@@ -154,7 +174,10 @@ def inputs_from_values(
     shape: tuple[int, ...],
     inputs: Sequence[InputColumn] = (),
 ) -> PredictionInputs:
-    """As `load_prediction_inputs`, for the values of JSON: a row, or a list of rows. named: the file gave the names of the values."""
+    """Convert a row or a list of rows from JSON, as `load_prediction_inputs` does.
+
+    `has_names` says whether the file named the values, so that their order is not a guess.
+    """
     order = () if has_names else options.features
     if not inputs:
         return PredictionInputs(
@@ -209,9 +232,15 @@ def _read_array_inputs(
 
 
 def align_sources(files: Mapping[str, PredictionInputs]) -> tuple[PredictionInputs, list[Array]]:
-    """(all examples, without x; for each file the row of each example in it, -1 for none). files: what each source sees, by the file's name.
+    """Match the rows of several files that describe the same examples, one file per data source.
 
-    Examples are matched by their ids, or row by row if a file has none. DataError for files that contradict each other.
+    Rows are matched by id, or by position if any file has no ids.
+
+    Returns:
+        The names and labels of all examples, without x, and for each file the row that holds each example, or -1.
+
+    Raises:
+        DataError: The files contradict each other.
     """
     known_ids = [file_inputs.ids for file_inputs in files.values() if file_inputs.ids is not None]
     if len(known_ids) < len(files):
@@ -253,7 +282,7 @@ def align_sources(files: Mapping[str, PredictionInputs]) -> tuple[PredictionInpu
 
 
 def _check_rows_align(files: Mapping[str, PredictionInputs]) -> None:
-    """DataError unless the files can hold the same examples, row by row."""
+    """Raise `DataError` unless the files can hold the same examples, row by row."""
     (first, first_inputs), *others = files.items()
     for file, file_inputs in others:
         if len(file_inputs.x) != len(first_inputs.x):

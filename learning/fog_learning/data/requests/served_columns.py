@@ -1,4 +1,4 @@
-"""The named columns of a served model: which input holds each, and what a client may give as a value. Pure."""
+"""The named columns of a served model: which input holds each, and which values a client may send. Does no I/O."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ EXPECTED_BY_KIND: Final = {
 }
 MAX_LISTED_NAMES: Final = 32
 MAX_NAME_LIST_CHARS: Final = 400
-"""With MAX_LISTED_NAMES, of the names in one text."""
+"""Together with `MAX_LISTED_NAMES`, this bounds a list of names in a message."""
 _ISO_8601_PATTERN: Final = re.compile(
     r"(\d{4})-?(\d\d)-?(\d\d)(?:[T ](\d\d)(?::?(\d\d)(?::?(\d\d(?:[.,]\d+)?))?)? ?(?:Z|([+-])(\d\d)(?::?(\d\d))?)?)?"
 )
 
 
 def served_columns(columns: Sequence[InputColumn]) -> tuple[ServedColumn, ...]:
-    """What may be told of a model's columns to all who read the broker."""
+    """Return the part of a model's column descriptions that may be shown to anyone who reads the broker."""
     return tuple(
         ServedColumn(column.name, column.kind, column.kind == "word" or column.fill is not None) for column in columns
     )
 
 
 def column_inputs(signature: Signature) -> list[tuple[TensorSpec, tuple[ServedColumn, ...]]]:
-    """Each input whose second axis has named columns, with these in their order; [] if the model names none."""
+    """Pair each input with the named columns along its second axis. Return [] if the model names no columns."""
     if not signature.columns:
         kind: ColumnKind = "word" if signature.inputs[0].datatype == "BYTES" else "number"
         return (
@@ -67,7 +67,7 @@ def is_keyed_by_column(provided_names: Collection[object], signature: Signature)
 
 
 def missing_columns_problem(provided_names: Collection[object], signature: Signature) -> str | None:
-    """Why values with these names are not all columns of the model, as the end of a sentence; None if they are."""
+    """Return why these names do not cover the model's columns, as the end of a sentence, or None if they do."""
     if missing := [name for name in signature.features if name not in provided_names]:
         return f"has no column {format_names(missing)}, which the model takes"
     return (
@@ -78,7 +78,7 @@ def missing_columns_problem(provided_names: Collection[object], signature: Signa
 
 
 def describe_column_order(signature: Signature) -> str:
-    """The order in which unnamed values are taken, for a person and of a bounded length; '' if the model names no columns."""
+    """Describe briefly the order in which unnamed values are taken. The text is empty if the model names no columns."""
     if not signature.columns or len(signature.inputs) == 1:
         return format_names(signature.features)
     return "; ".join(
@@ -88,7 +88,7 @@ def describe_column_order(signature: Signature) -> str:
 
 
 def format_names(names: Sequence[str]) -> str:
-    """'a, b, c', or 'a, b and 559 more'."""
+    """Format names as 'a, b, c', or as 'a, b and 559 more' if there are too many."""
     listed_names = list(names[:MAX_LISTED_NAMES])
     while len(text := ", ".join(listed_names)) > MAX_NAME_LIST_CHARS and len(listed_names) > 1:
         del listed_names[len(listed_names) * 3 // 4 :]
@@ -98,7 +98,11 @@ def format_names(names: Sequence[str]) -> str:
 
 
 def convert_cells(values: Sequence[object], column: ServedColumn) -> list[float] | list[str]:
-    """The values as the model takes them; None and NaN are missing. ValueError, which names the column and the place but no value."""
+    """Convert a column's values to what the model takes. None and NaN count as missing.
+
+    Raises:
+        ValueError: A value is of the wrong kind. The message gives the column and the position, but not the value.
+    """
     converted: list[float] | list[str] = []
     convert = (
         _to_word
@@ -120,7 +124,7 @@ def convert_cells(values: Sequence[object], column: ServedColumn) -> list[float]
 
 
 def _to_word(value: object) -> str:
-    """As the reader of tables spells it. pandas holds whole numbers as floats if one of them is missing."""
+    """Spell a value as the table reader would. pandas stores integers as floats if one of them is missing."""
     if isinstance(value, str | bytes):
         return normalize("NFC", (value if isinstance(value, str) else value.decode()).strip())
     if isinstance(value, bool):  # its spelling in the training table is unknown
@@ -140,7 +144,7 @@ def _to_boolean(value: object) -> float:
 
 
 def _to_timestamp(value: object) -> float:
-    """A time without a zone is in UTC, as in a table."""
+    """Return seconds since 1970. A time without a zone counts as UTC, as it does in a table."""
     if isinstance(value, str) or hasattr(value, "isoformat"):
         if (text := str(value).strip().upper()) == "NAT":
             return nan
@@ -152,7 +156,10 @@ def _to_timestamp(value: object) -> float:
 
 
 def _parse_iso_8601(text: str) -> float:
-    """Since 1970, of a time in ISO 8601. ValueError. The worker's pure core reaches this module, so it must not import datetime."""
+    """Parse an ISO 8601 time to seconds since 1970, or raise `ValueError`.
+
+    The worker's I/O-free core imports this module, so it must not import `datetime`.
+    """
     if not (match := _ISO_8601_PATTERN.fullmatch(text)):
         raise ValueError
     year, month, day, hour, minute, zone_hour, zone_minute = (int(match[index] or 0) for index in (1, 2, 3, 4, 5, 8, 9))
@@ -172,7 +179,7 @@ def _parse_iso_8601(text: str) -> float:
 
 
 def shape_matches(shape: Sequence[int], expected_shape: Sequence[int]) -> bool:
-    """wanted: -1 for an axis of any length."""
+    """Whether `shape` equals `expected_shape`, in which -1 matches any length."""
     return len(shape) == len(expected_shape) and all(
         expected in (-1, length) for length, expected in zip(shape, expected_shape, strict=True)
     )

@@ -1,4 +1,4 @@
-"""Hold out the latest windows of a time series, so that no row is in both parts. Pure."""
+"""Hold out the latest windows of a time series, so that no row is used for both training and testing."""
 
 from __future__ import annotations
 
@@ -13,18 +13,20 @@ Array = np.ndarray[Any, Any]
 
 
 def split_by_time(spans: Array, y: Array, fraction: float) -> tuple[Array, Array]:
-    """Divide windows into those that train and those that are held out. Windows that share a row with a held-out one are in neither part.
+    """Split windows into training and held-out ones. Windows that overlap a held-out one are in neither part.
 
-    The latest windows of each class in each group are held out, since a recording often has one class after another. Where these are too few to
-    be divided, as with one short recording per group, the last groups of the class are held out whole.
+    The latest windows of each class in each group are held out, since a recording often has one class after another. If
+    there are too few to divide, as with one short recording per group, the last groups of the class are held out
+    entirely.
 
     Args:
-        spans: As `Dataset.train_spans`.
-        y: The class of each window, or numbers to be learned.
-        fraction: Of the windows that are held out.
+        spans: The rows that each window covers, as in `Dataset.train_spans`.
+        y: The class or the regression targets of each window.
+        fraction: The share of the windows to hold out.
 
     Returns:
-        Sorted (training windows, held-out windows). At least one trains, and one is held out unless all overlap.
+        The sorted indices of the training and of the held-out windows. There is at least one training window, and at
+            least one held-out window unless all overlap.
     """
     groups, first, end = spans.T
     classes = y if y.dtype.kind == "i" else np.zeros(len(y), np.int64)
@@ -50,10 +52,12 @@ def split_by_time(spans: Array, y: Array, fraction: float) -> tuple[Array, Array
 
 
 def split_slot_by_time(dataset: Dataset, slot_windows: Array, fraction: float) -> tuple[Array, Array]:
-    """Divide a slot's part of the training windows. The cut is that of the whole set, so that no slot trains on rows that another holds out.
+    """Split one slot's share of the training windows into training and held-out ones.
+
+    The split is that of the full data set, so that no slot trains on rows that another holds out.
 
     Raises:
-        DataError: None of the slot's windows trains.
+        DataError: None of the slot's windows is left for training.
     """
     assert dataset.train_spans is not None
     train, held_out = (

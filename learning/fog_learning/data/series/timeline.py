@@ -1,4 +1,4 @@
-"""The rows of a table as time series: their order, their gaps, and where windows lie in them. Pure."""
+"""Order the rows of a table as time series, and find their gaps and the positions of windows."""
 
 from __future__ import annotations
 
@@ -17,27 +17,33 @@ from fog_learning.data.tables.reader import Column, Table
 Array = np.ndarray[Any, Any]
 
 GAP_PERIODS: Final = 1.5
-"""In periods: one missing row is a gap, and jitter is not."""
+"""A step longer than this many periods is a gap, so that one missing row counts and jitter does not."""
 HOUR_S: Final = 3600
 DOCS_HINT: Final = "see `fogctl docs time-series`"
 
 
 @dataclass(frozen=True, slots=True)
 class Series:
-    """Rows by group, then by time. A place is a position in that order."""
+    """The rows of a table, sorted by group and then by time. Positions refer to that order.
+
+    A group is one series, such as one sensor's. A run is a stretch of a group's rows without a gap.
+    """
 
     rows: Array
-    """Place -> row of the table."""
+    """The table row at each position."""
     groups: Array
-    """Place -> number of its group."""
+    """The group index at each position."""
     runs: Array
-    """(runs, 2): first place and end of each stretch without a gap."""
+    """The first position and the exclusive end of each run, with shape (runs, 2)."""
     period: float
-    """As `Windowing.period`."""
+    """The time between consecutive rows, as in `Windowing.period`."""
     notes: tuple[str, ...]
 
     def window_starts(self, width: int, step: int, include_last: bool = False) -> tuple[Array, Array]:
-        """Return the first place of each window of so many rows, and the end of its run. to_the_end: each run's last row ends a window, too."""
+        """Return the first position of each window of `width` rows, and the end of the run that it lies in.
+
+        With `include_last`, the last row of each run also ends a window, even if `step` would skip it.
+        """
         first, end = self.runs[self.runs[:, 1] - self.runs[:, 0] >= width].T
         spare_rows = end - first - width
         counts = (-(-spare_rows // step) if include_last else spare_rows // step) + 1
@@ -52,12 +58,12 @@ def build_series(
     """Put the rows of a table in order, and find the gaps.
 
     Args:
-        where: Names the table in messages.
-        table: A row that repeats another in all these columns counts once.
-        time: The column `how.time`.
-        group: The column `how.group`.
-        usable: bool (rows,); any other row leaves a gap.
-        how: With a `period`, the rows must have that one.
+        location: The name of the table in messages.
+        table: The rows. With a time column, a row that repeats another in all columns counts once.
+        time: The column that `windowing.time` names.
+        group: The column that `windowing.group` names.
+        usable: A boolean per row. An unusable row leaves a gap.
+        windowing: The settings. If they have a `period`, the rows must come at that rate.
 
     Raises:
         DataError: Two different rows of a group have the same time, or the rows come at another rate.
@@ -97,7 +103,7 @@ def build_series(
         period = windowing.period or measured_period
         contiguous &= steps <= (windowing.gap * (1 + 1e-4) or GAP_PERIODS * period)  # a timestamp in float64 is rounded
     else:
-        contiguous &= np.diff(np.cumsum(~has_time_and_group)[rows]) == 0  # a row without a group may be of any
+        contiguous &= np.diff(np.cumsum(~has_time_and_group)[rows]) == 0  # a row without a group might belong to any
     contiguous &= usable[rows[1:]] & usable[rows[:-1]]
     edges = np.concatenate([[0], np.flatnonzero(~contiguous) + 1, [len(rows)]])
     runs = (
@@ -123,15 +129,12 @@ def _group_ranks(group_names: Sequence[str]) -> Array:
 
 
 def _without_summer_time(table: Table, rows: Array, groups: Array, time: Column) -> tuple[Column, list[int]]:
-    """Undo the steps back of a clock in local time, whose repeated hour would otherwise be sorted into itself.
+    """Undo the backward step of a local clock at the end of summer time.
 
-    Only the order of the file tells the two hours apart, so the rows must otherwise be in order, oldest or newest first.
+    Sorting would otherwise interleave the two repeated hours. Only the file's order tells them apart, so the rows must
+    otherwise be in order, oldest or newest first. `rows` is sorted by group, then as in the file.
 
-    Args:
-        rows: By group, then as in the file.
-
-    Returns:
-        (times that keep rising, the first row after each step).
+    Return the corrected times, and the first row after each step.
     """
     steps, contiguous = np.diff(time.values[rows]), np.diff(groups[rows]) == 0
     if time.kind != "time" or not contiguous.any():
@@ -166,7 +169,7 @@ def _without_summer_time(table: Table, rows: Array, groups: Array, time: Column)
 
 
 def _rows_differ(table: Table, one: Array, other: Array) -> Array:
-    """Tell for each pair of rows whether any column differs."""
+    """Return for each pair of rows whether any column differs."""
     differ = np.zeros(len(one), bool)
     for column in table.columns.values():
         differ |= (column.values[one] != column.values[other]) & ~(column.missing[one] & column.missing[other])
@@ -176,7 +179,10 @@ def _rows_differ(table: Table, one: Array, other: Array) -> Array:
 def _drop_duplicate_rows(
     table: Table, rows: Array, groups: Array, time: Column, original_time: Column, windowing: Windowing
 ) -> Array:
-    """Leave out the sorted rows that repeat the one before. DataError for those that only share its time. written: the time as in the file."""
+    """Drop the sorted rows that repeat their predecessor. Raise `DataError` if two share a time but differ.
+
+    `original_time` holds the times as written in the file, for the error message.
+    """
     repeated = np.flatnonzero((np.diff(time.values[rows]) == 0) & (np.diff(groups) == 0))
     one, other = rows[repeated], rows[repeated + 1]
     if (differ := _rows_differ(table, one, other)).any():

@@ -1,4 +1,4 @@
-"""Examples that are windows of the rows of a table (`data.windows`), for training and for a finished model."""
+"""Cut the rows of a time series into windows (`data.windows`), both for training and for prediction."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from fog_learning.data.train_test import HOLDOUT_FRACTION
 Array = np.ndarray[Any, Any]
 
 MAX_WINDOW_VALUES: Final = 1 << 28
-"""In the windows of one table, each of which is a copy of its rows: 1 GiB in float32."""
+"""The limit on the values in all windows of a table, which is 1 GiB in float32. Each window copies its rows."""
 NO_IDS_REASON: Final = (
     "windows have none; leave data.local out, or make the windows beforehand and store them with ids in an npz file"
 )
@@ -55,10 +55,10 @@ class _SeriesColumns:
 
 
 def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
-    """Read the table at a place as windows. Without test files, the latest fifth is the test part.
+    """Load the table at `path` as windows. Without test files, the latest fifth is the test part.
 
     Raises:
-        DataError: The place holds no table, the table does not suit `columns.windows`, or it gives too few windows.
+        DataError: The path holds no table, the table does not suit `options.windows`, or it gives too few windows.
     """
     files, windowing = find_table_files(path), options.windows
     assert windowing is not None
@@ -139,7 +139,7 @@ def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
 
 
 def series_files(path: Path) -> tuple[Path, ...]:
-    """Find the tables at a place about which a model of windows is asked; () if it holds arrays, which are windows already."""
+    """Return the tables at `path` to cut into windows for prediction, or () if it holds ready-made arrays."""
     if path.is_file() and path.suffix.lower() == ".json":
         with path.open("rb") as file:
             return (path,) if re.match(rb"[^\[{]*\[?[\s\0]*\{", file.read(4096)) else ()
@@ -148,7 +148,9 @@ def series_files(path: Path) -> tuple[Path, ...]:
 
 
 def read_prediction_windows(files: Sequence[Path], options: LoadOptions, shape: tuple[int, ...]) -> PredictionInputs:
-    """Cut a table as a finished model's was cut. A forecast also gets the last window before each gap and end, whose targets are NaN.
+    """Cut a table into windows in the same way as a trained model's data was cut.
+
+    A forecasting model also gets the last window before each gap and each end, whose targets are NaN.
 
     Returns:
         The windows, each named by its group and the time of its last row.
@@ -208,7 +210,7 @@ def _open_series_table(files: Sequence[Path], options: LoadOptions, windowing: W
 def _select_columns(
     source: TableFiles, options: LoadOptions, windowing: Windowing
 ) -> tuple[tuple[str, ...], str, list[str]]:
-    """Return the features in the model's order, the label ('' without one), and notes."""
+    """Return the features in the model's order, the label's name (empty if there is none), and notes."""
     file, notes = source.files[0], []
     positions = named_column_positions(file, source.names)
     if unknown := [name for name in options.ignore if name not in positions]:
@@ -254,7 +256,7 @@ def _read_series_columns(
     windowing: Windowing,
     for_prediction: bool = False,
 ) -> _SeriesColumns:
-    """Read and check the columns. asked: by a finished model, which needs no labels."""
+    """Read and check the columns. With `for_prediction`, the label is optional."""
     location = source.files[0] if len(source.files) == 1 else source.files[0].parent
     positions = named_column_positions(source.files[0], source.names)
     if for_prediction:  # as for a model of single rows, the letter case of a name does not matter
@@ -351,7 +353,7 @@ def _check_kinds(
 
 
 def _summarise_windows(series_columns: _SeriesColumns, windows: int, width: int) -> str:
-    """Say what became of the rows. DataError without a window."""
+    """Return a note on how many windows the rows gave. Raise `DataError` if they gave none."""
     series = series_columns.series
     lengths, groups = series.runs[:, 1] - series.runs[:, 0], len(set(series.groups[series.runs[:, 0]].tolist()))
     gaps = f"{len(lengths) - groups} gaps" + (f", at a period of {series.period:.4g}" if series.period else "")
@@ -373,7 +375,7 @@ def _summarise_windows(series_columns: _SeriesColumns, windows: int, width: int)
 
 
 def _cut_windows(series_columns: _SeriesColumns, starts: Array, length: int, dtype: str) -> Array:
-    """Copy the windows: (windows, columns, length)."""
+    """Copy the windows into an array of shape (windows, columns, length)."""
     if len(starts) * len(series_columns.features) * length > MAX_WINDOW_VALUES:
         raise DataError(
             f"{series_columns.location} gives {len(starts)} windows of {len(series_columns.features)} x {length} values, but the limit is {MAX_WINDOW_VALUES} values; "
@@ -391,7 +393,11 @@ def _cut_windows(series_columns: _SeriesColumns, starts: Array, length: int, dty
 def _window_targets(
     series_columns: _SeriesColumns, starts: Array, ends: Array, windowing: Windowing
 ) -> Labels | Array | None:
-    """Give each window its most frequent class, its last value, or the values after it, which are NaN from its place in `ends` on."""
+    """Return each window's target, or None without a label column.
+
+    The target is the window's most frequent class, or its last value in a regression. For a forecast it is the values
+    that follow the window, which are NaN from the window's entry in `ends` on.
+    """
     if series_columns.label is None:
         return None
     values, last = series_columns.label.values[series_columns.series.rows], starts + windowing.length - 1
@@ -416,7 +422,7 @@ def _window_targets(
 def _encode_targets(
     location: Path, part_targets: list[Labels | Array | None], counts: list[int], windowing: Windowing
 ) -> tuple[list[Array], int, tuple[str, ...]]:
-    """As `encode_labels`, for any kind of targets. Without labels all windows have class 0."""
+    """Do what `encode_labels` does, for any kind of target. Without labels all windows have class 0."""
     if classes := [each for each in part_targets if isinstance(each, Labels)]:
         return encode_labels(location, classes)
     return (

@@ -1,1 +1,1 @@
-"""Subsets that some jobs need: rows that arrive late, are public or are left out, and the views of sources. Each file stands alone."""
+"""Independent modules for the subsets that some jobs need: arriving, public and held-out rows, and views."""

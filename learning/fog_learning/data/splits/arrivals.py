@@ -1,4 +1,4 @@
-"""Which training rows of a slot arrive in which interval: a function of the job, the same on every run."""
+"""Decide in which interval each of a slot's training rows arrives. The result is the same on every run of a job."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Rows = np.ndarray[Any, Any]
 
 
 def arrival_counts(rows: int, arrivals: Arrivals, seed: int, slot: int) -> Rows:
-    """int64 (intervals,): how many of the slot's rows arrive in each interval; none arrives twice, so that the last intervals may have fewer."""
+    """Return how many of the slot's rows arrive in each interval. Rows arrive only once, so they may run out early."""
     rng, mean = stream("arrivals", seed, slot), rows * arrivals.part / arrivals.intervals
     if arrivals.rate == "uniform":
         counts = np.floor(rng.random_sample(arrivals.intervals) * (2.0 * mean + 1.0))
@@ -25,7 +25,10 @@ def arrival_counts(rows: int, arrivals: Arrivals, seed: int, slot: int) -> Rows:
 
 
 def arriving_rows(rows: int, arrivals: Arrivals, seed: int, slot: int, first: int, last: int) -> tuple[Rows, Rows]:
-    """(numbers of the rows that arrive in the intervals first … last, counted from 1; the interval of each), both int64."""
+    """Return the rows that arrive in the intervals `first` to `last`, and the interval of each, both as int64.
+
+    Intervals are counted from 1, and `last` is included.
+    """
     ends = np.concatenate([[0], np.cumsum(arrival_counts(rows, arrivals, seed, slot))])
     last = min(last, arrivals.intervals)
     if first > last:

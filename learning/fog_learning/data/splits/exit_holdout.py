@@ -1,7 +1,8 @@
-"""The training rows that a job with side heads leaves out.
+"""Choose the training rows that an early-exit job holds out to calibrate its side heads.
 
-A row's own values decide, so that every node, and an export long after the job, finds the same rows: whatever the seed, the limits and the order
-are, and also after the files have grown. Equal rows are on one side. Windows overlap, so the latest of them are left out.
+The choice depends only on a row's values. Every node, and an export long after the job, therefore finds the same rows,
+whatever the seed, the limits and the order are, and even after the files have grown. Equal rows fall on the same side.
+The windows of a time series overlap, so the latest of them are held out instead.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _HASH_MULTIPLIER: Final = 0x9E3779B1
 
 
 def is_held_out(rows: np.ndarray[Any, Any], fraction: float) -> np.ndarray[Any, Any]:
-    """bool (rows,): true for about this fraction of different rows."""
+    """Return a boolean mask that selects about `fraction` of the distinct rows."""
     checksums = np.fromiter(
         (zlib.crc32(np.ascontiguousarray(row, "<f8").data) for block in iter_row_blocks(rows) for row in block),
         np.uint64,
@@ -30,7 +31,7 @@ def is_held_out(rows: np.ndarray[Any, Any], fraction: float) -> np.ndarray[Any, 
 
 
 def split_exit_holdout(dataset: Dataset, fraction: float) -> tuple[np.ndarray[Any, Any], np.ndarray[Any, Any]]:
-    """Sorted (rows that train, rows that are left out)."""
+    """Return the sorted indices of the training rows and of the held-out rows."""
     if dataset.train_spans is not None:
         return split_by_time(dataset.train_spans, dataset.train_y, fraction)
     held_out = is_held_out(dataset.train_x, fraction)

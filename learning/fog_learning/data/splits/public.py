@@ -1,4 +1,7 @@
-"""The public rows of a job (`data.public`): set aside from its data set, or read from files of their own."""
+"""The unlabelled rows that a job's nodes have in common (`data.public`).
+
+They are either set aside from the job's data set or read from separate files.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +24,13 @@ Array = np.ndarray[Any, Any]
 
 
 def set_aside_public_rows(dataset: Dataset, rows: int, train_limit: int | None, seed: int) -> Dataset:
-    """The set with so many training rows as `public_x`, and at most `train_limit` of the others. DataError if none would be left.
+    """Move `rows` training rows to `public_x`, and keep at most `train_limit` of the others.
 
-    The public rows are the last of the shuffle whose first `Dataset.limit_rows` takes, so that a job without them trains on the same rows.
+    The public rows are the last of the shuffle from whose start `Dataset.limit_rows` takes its rows, so that a job
+    without public rows trains on the same ones.
+
+    Raises:
+        DataError: No training rows would be left.
     """
     count = len(dataset.train_y)
     if rows >= count:
@@ -37,7 +44,11 @@ def set_aside_public_rows(dataset: Dataset, rows: int, train_limit: int | None, 
 def with_public_dataset(
     dataset: Dataset, name: str, rows: int, paths: Mapping[str, str], env: Mapping[str, str], seed: int
 ) -> Dataset:
-    """The set with so many rows of the data set `name` as `public_x`. DataError if they are missing, too few or of another shape."""
+    """Return the data set with `rows` random rows of the data set `name` as `public_x`.
+
+    Raises:
+        DataError: That data set is missing, too small or of another shape.
+    """
     try:
         public = _read_public_rows(dataset, name, paths, env)
     except DataError as error:
@@ -52,7 +63,7 @@ def with_public_dataset(
 
 
 def public_digest(rows: Array) -> str:
-    """16 hex digits, the same for equal values in equal order, whatever type they are stored in."""
+    """Return 16 hex digits that depend on the values and their order, but not on their dtype."""
     digest = hashlib.sha256()
     for first in range(0, len(rows), 256):
         digest.update(np.asarray(rows[first : first + 256], "<f8").tobytes())
@@ -60,7 +71,7 @@ def public_digest(rows: Array) -> str:
 
 
 def _read_public_rows(dataset: Dataset, name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> Array:
-    """Files need no labels, apart from idx files; of those and of a built-in set the training rows are taken."""
+    """Read the public rows, which need no labels. Idx files and built-in sets give their training rows."""
     try:
         path = next((path for path in dataset_search_paths(name, paths, env) if path.exists()), None)
         if path is None:

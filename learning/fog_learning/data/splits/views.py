@@ -1,7 +1,7 @@
-"""Examples as one source sees them (the job's `data.views`): the transforms, on images as stored.
+"""Apply a job's `data.views`, which say how each data source sees the examples, to unscaled images.
 
-Parameters are those of torchvision where they fit small images. Random numbers are a function of (name, id of the example), so that
-an example looks the same whatever other rows there are, and in whatever order.
+The transforms use torchvision's parameters where those suit small images. Random numbers depend only on a stream key
+and the example's id, so an example looks the same regardless of the other rows and their order.
 """
 
 from __future__ import annotations
@@ -20,18 +20,28 @@ Array = np.ndarray[Any, Any]
 BLOCK_IMAGES: Final = 2048
 """Images that are transformed at a time."""
 BLUR_SIGMA: Final = 1.0
-"""gaussian_blur: deviation in pixels; the kernel has REACH pixels on each side of the middle."""
+"""The standard deviation of `gaussian_blur` in pixels. Its kernel extends `BLUR_RADIUS` pixels to each side."""
 BLUR_RADIUS: Final = 2
 ERASE_AREA_RANGE: Final = (0.02, 0.33)
-"""random_erasure: smallest and largest part of the area that becomes 0."""
+"""The smallest and largest fraction of the area that `random_erasure` sets to 0."""
 ERASE_ASPECT_RANGE: Final = (0.3, 3.3)
-"""random_erasure: smallest and largest height / width of that part."""
+"""The smallest and largest ratio of height to width of the erased rectangle."""
 CROP_FRACTION: Final = 0.8
-"""random_crop: part of the height and of the width that is kept, and stretched to the size of the image."""
+"""The fraction of the height and width that `random_crop` keeps and stretches to the full size."""
 
 
 def apply_view(x: Array, ids: Array, view: View, *stream_key: int | str) -> Array:
-    """x (rows, channels, …) through a view, in the dtype of x. ids: int64 (rows,). name: of the random numbers. DataError if x has no such view."""
+    """Return the examples as a view shows them, in the dtype of `x`.
+
+    Args:
+        x: The examples, with shape (rows, channels, …).
+        ids: The int64 id of each row.
+        view: The channels to keep and the transform to apply.
+        stream_key: The key that seeds the random transforms.
+
+    Raises:
+        DataError: The view does not fit the shape of `x`.
+    """
     if problem := view.mismatch_reason(x.shape[1:]):
         raise DataError(f"data.views: there is no view with {problem}")
     if view.channels or view.transform != "none":
@@ -53,7 +63,11 @@ def apply_view(x: Array, ids: Array, view: View, *stream_key: int | str) -> Arra
 
 
 def _uniform_per_id(ids: Array, count: int, *stream_key: int | str) -> Array:
-    """(count, rows) numbers in [0, 1), by SplitMix64 (Steele et al. 2014): a generator of numpy would make them depend on the order of rows."""
+    """Draw `count` numbers in [0, 1) per id, with shape (count, rows).
+
+    This uses SplitMix64 (Steele et al. 2014), because a numpy generator would make them depend on the order of the
+    rows.
+    """
     low, high = stream(*stream_key).randint(0, 2**32, 2, dtype=np.uint64)
     step = np.uint64(0x9E3779B97F4A7C15)
     state = splitmix64(ids.astype(np.uint64) * step ^ (low | high << np.uint64(32)))
@@ -62,7 +76,7 @@ def _uniform_per_id(ids: Array, count: int, *stream_key: int | str) -> Array:
 
 
 def _round_for_dtype(values: Array, dtype: np.dtype[Any]) -> Array:
-    """Computed values as the data set stores them: whole numbers are rounded."""
+    """Round the values if the data set stores integers."""
     return values if dtype.kind == "f" else values.round()
 
 
@@ -71,7 +85,7 @@ def _to_float(x: Array) -> Array:
 
 
 def _gaussian_blur(x: Array, draws: Array) -> Array:
-    """Beyond its edge an image goes on mirrored."""
+    """Blur the images, mirroring them at their edges."""
     weights = np.exp(-0.5 * (np.arange(-BLUR_RADIUS, BLUR_RADIUS + 1) / BLUR_SIGMA) ** 2)
     weights = weights / weights.sum()
     values = _to_float(x)
@@ -89,7 +103,7 @@ def _gaussian_blur(x: Array, draws: Array) -> Array:
 
 
 def _random_erase(x: Array, draws: Array) -> Array:
-    """A rectangle of 0, of random area, ratio and place."""
+    """Set a rectangle of random area, aspect ratio and position to 0."""
     height, width = x.shape[2:]
     area = (ERASE_AREA_RANGE[0] + draws[0] * (ERASE_AREA_RANGE[1] - ERASE_AREA_RANGE[0])) * height * width
     ratio = np.exp(np.log(ERASE_ASPECT_RANGE[0]) + draws[1] * np.log(ERASE_ASPECT_RANGE[1] / ERASE_ASPECT_RANGE[0]))
@@ -106,7 +120,7 @@ def _random_erase(x: Array, draws: Array) -> Array:
 
 
 def _random_crop(x: Array, draws: Array) -> Array:
-    """A part at a random place, stretched by bilinear interpolation."""
+    """Crop at a random position, and stretch back by bilinear interpolation."""
     crop_size = [max(1, round(CROP_FRACTION * size)) for size in x.shape[2:]]
     offsets = [
         np.floor(draw * (size - crop_length + 1)).astype(np.int64)

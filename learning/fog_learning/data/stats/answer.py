@@ -1,6 +1,8 @@
-"""`python -m fog_learning.data.stats.answer`: the child process in which an agent answers a query for statistics.
+"""The child process in which an agent answers a query for statistics.
 
-It reads a `StatsWorkItem` from standard input and writes a `StatsAnswer`, both as msgpack. The daemon thus sees only sealed figures.
+It runs as `python -m fog_learning.data.stats.answer`, reads a `StatsWorkItem` from standard input and writes a
+`StatsAnswer`, both as msgpack. The statistics are sealed (encrypted for the operator) here, before the daemon sees
+them.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from fog_learning.job.table_format import TableFormat
 
 
 def answer_stats_query(order: StatsWorkItem, keys: IdentityKeys | None) -> StatsAnswer:
-    """Measure the data set. The figures are sealed if the node has keys and the operator has a certificate."""
+    """Measure the data set. The answer is encrypted if the node has keys and the operator has a certificate."""
     user, request = order.query.user, order.query.request
     try:
         operator = keys.verify_certificate(request.certificate) if keys is not None and request.certificate else None
@@ -80,19 +82,19 @@ def _summarise_dataset(order: StatsWorkItem, limits: dict[str, tuple[float, floa
         return msgspec.structs.replace(summary, notes=tuple(map(_without_values, summary.notes)))
     except ConfigError as error:
         return DatasetSummary(problem=_without_values(problem_of(error).unsealed))
-    except Exception as error:  # its text may quote a row, and would travel unsealed as this process's last words
+    except Exception as error:  # its text may quote a row, and a crash report would travel unencrypted
         return DatasetSummary(
             problem=f"its reader has failed with {type(error).__name__}; run `fog-agent check` on the node"
         )
 
 
 def _without_values(text: str) -> str:
-    """A reader's message without the texts and numbers that it quotes from a file."""
+    """Remove from a reader's message the strings and numbers that it quotes from a file."""
     return printable(without_values(text))
 
 
 def main() -> None:
-    os.nice(10)  # the node may be at work
+    os.nice(10)  # the node may be busy with a job
     order, keys = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=StatsWorkItem), None
     if order.identity:
         from fog_common.identity.keyring import Keyring

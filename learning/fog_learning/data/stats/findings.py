@@ -1,4 +1,4 @@
-"""The report on a data set, with what stands out in plain sentences. Pure."""
+"""Build the report on a data set, with findings that describe in plain sentences what stands out. Does no I/O."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from fog_common.wire.text import format_list, printable
 from fog_learning.data.stats.pooling import PooledColumn, SummariesByNode, is_comparable, pool_columns
 
 OUTLIER_DEVIATIONS: Final = 3.0
-"""Standard deviations between two means from which they are far apart."""
+"""Two means are far apart if they differ by more than this many standard deviations."""
 OUTLIER_DEVIATION_RATIO: Final = 5.0
-"""Ratio of two standard deviations from which it stands out."""
+"""Two standard deviations are reported if one is at least this many times the other."""
 KIND_PLURALS: Final = {"number": "numbers", "boolean": "booleans", "time": "times", "word": "words"}
 
 
 class NodeFinding(NamedTuple):
-    """A finding about one node. The same words about several nodes become one finding."""
+    """A finding about one node. Identical findings about several nodes are merged in the report."""
 
     kind: FindingKind
     node: str
@@ -47,14 +47,14 @@ def build_stats_report(
     min_rows: int,
     unanswered: Sequence[NodeFinding] = (),
 ) -> DataStats:
-    """Join the nodes' answers.
+    """Combine the nodes' answers into a report.
 
     Args:
-        data: The name of the data set.
-        answers: By node.
-        limits: Those with which the histograms were asked for.
-        min_rows: As the nodes were told.
-        lacking: Why nodes gave no answer, or no second one.
+        dataset_name: The name of the data set.
+        answers: The summary from each node.
+        limits: The range of each column's histogram, as sent in the query.
+        min_rows: The minimum number of rows that a node needs to share statistics, as sent in the query.
+        unanswered: Why some nodes did not answer the first query, or the second one for histograms.
     """
     summaries = {node: summary for node, summary in sorted(answers.items()) if summary.columns}
     columns = pool_columns(summaries, limits)
@@ -212,7 +212,7 @@ def _class_findings(label: PooledColumn, summaries: SummariesByNode, min_rows: i
 
 
 def _rare_word_findings(column: PooledColumn, summaries: SummariesByNode) -> Iterator[NodeFinding]:
-    """A few rows with odd words among frequent ones. A column of names or ids has many."""
+    """Find a few rare words among frequent ones. A column of names or ids has many, and is not reported."""
     for node, node_column in column.nodes.items():
         values, reported_count = summaries[node].value_count(node_column.name), sum(node_column.counts.values())
         if (
@@ -229,7 +229,7 @@ def _rare_word_findings(column: PooledColumn, summaries: SummariesByNode) -> Ite
 
 
 def _unit_findings(column: PooledColumn) -> Iterator[NodeFinding]:
-    """Compare each node with the median node, which a few odd ones do not move."""
+    """Find outliers and different units by comparing each node with the median, which a few outliers do not move."""
     spreads = {
         node: spread
         for node, node_spread in column.nodes.items()
@@ -267,7 +267,7 @@ def _unit_findings(column: PooledColumn) -> Iterator[NodeFinding]:
 
 
 def _mean_and_deviation(column: ColumnStats) -> MeanAndDeviation | None:
-    """None for a column in which no unit shows."""
+    """Return a column's mean and standard deviation, or None if they cannot reveal its unit."""
     return (
         MeanAndDeviation(column.mean, column.deviation)
         if column.mean is not None and column.deviation and is_comparable(column)
@@ -276,7 +276,7 @@ def _mean_and_deviation(column: ColumnStats) -> MeanAndDeviation | None:
 
 
 def _is_unit_conversion(small: MeanAndDeviation, large: MeanAndDeviation) -> bool:
-    """Whether a factor, or the step from Celsius to Fahrenheit or Kelvin, turns the one into about the other."""
+    """Whether a constant factor, or converting Celsius to Fahrenheit or Kelvin, roughly maps `small` to `large`."""
     ratio = large.deviation / small.deviation
     conversions = [(1.8, 32.0), (1.0, 273.15), (ratio, 0.0)]
     if small.mean and large.mean / small.mean >= 2:

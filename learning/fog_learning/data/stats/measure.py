@@ -1,4 +1,4 @@
-"""The figures that a node tells of its columns. Everything that decides what may leave the node is here."""
+"""Compute the statistics that a node reports about its columns. All rules on what may leave the node are here."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from fog_learning.data.tables.reader import Column
 Array = np.ndarray[Any, Any]
 
 MAX_LIKELY_CLASSES: Final = 100
-"""Whole numbers with no more different values than this may be classes."""
+"""An integer column with at most this many distinct values may hold classes."""
 MAX_MAGNITUDE: Final = 1e90
 """Larger numbers, infinity among them, count as missing."""
 
@@ -35,13 +35,14 @@ MAX_MAGNITUDE: Final = 1e90
 def measure_dataset(
     source: DatasetColumns, min_rows: int, limits: Mapping[str, tuple[float, float]], withhold_classes: bool = False
 ) -> DatasetSummary:
-    """Measure a data set.
+    """Summarise a data set, leaving out anything that describes too few rows.
 
     Args:
         source: Its columns.
         min_rows: A data set or a column with fewer values is not described.
-        limits: Column -> the ends of its equal bins, for those of which a histogram is wanted.
-        withhold_classes: Describe neither the label nor any column that may hold classes, since the operator chooses which one is the label.
+        limits: The range of the equal-width bins, for each column that should get a histogram.
+        withhold_classes: Describe neither the label nor any column that may hold classes, since the operator chooses
+            which one is the label.
     """
     if source.rows < min_rows:
         return DatasetSummary(source.rows if source.rows >= MIN_REPORTED_COUNT else None)
@@ -50,7 +51,7 @@ def measure_dataset(
         is_label = name == source.label
         values = _present_values(column)
         missing = source.rows - len(values)
-        if 0 < len(values) < MIN_REPORTED_COUNT:  # the number of missing values would tell that of the others
+        if 0 < len(values) < MIN_REPORTED_COUNT:  # the number of missing values would reveal this small count
             missing = source.rows
         may_be_classes = (is_label or withhold_classes) and _may_be_classes(column, values)
         summary = ColumnSummary(
@@ -71,9 +72,10 @@ def measure_dataset(
 
 
 def merge_small_bins(counts: Sequence[int], min_count: int) -> tuple[BinRun, ...]:
-    """Join neighbouring bins that each hold fewer than `min_count` values until they hold that many, and leave out what remains.
+    """Merge adjacent bins until each run of bins holds `min_count` values, and drop what remains.
 
-    A run begins where the last one ended, whether that bin is empty or not, so that it does not show where the smallest value lies.
+    A run is returned as (first bin, exclusive end, count). It begins where the previous run ended, even if that bin is
+    empty, so that it does not reveal where the smallest value lies.
     """
     runs, first, run_count = [], 0, 0
     for index, count in enumerate(counts):
@@ -121,7 +123,7 @@ def _count_words(column: Column, values: Array, is_label: bool) -> dict[str, int
 
 
 def _chunks(values: Array) -> Iterator[Array]:
-    """The values in float64, a few at a time; a copy of all images would be large."""
+    """Yield the values as float64 in small chunks, since a copy of all images would be large."""
     step = max(1, BLOCK_VALUES // values[0].size)
     return (values[first : first + step].astype(np.float64).ravel() for first in range(0, len(values), step))
 

@@ -1,4 +1,4 @@
-"""The figures of all nodes as one table, and each node's distance from the others. Pure."""
+"""Combine the statistics of all nodes, and measure how far each node is from the others. Does no I/O."""
 
 from __future__ import annotations
 
@@ -18,21 +18,23 @@ from fog_common.wire.data.inputs import ColumnKind
 BIN_RANGE_DEVIATIONS: Final = 4.0
 """Standard deviations on each side of the fleet's mean that the equal bins cover."""
 MAX_BIN_LIMIT: Final = 1e100
-"""Of a limit in a query."""
+"""The largest magnitude of a histogram limit in a query."""
 
 SummariesByNode = Mapping[str, DatasetSummary]
 
 
 @dataclass(frozen=True, slots=True)
 class PooledColumn:
+    """The statistics of one column across the fleet."""
+
     overall: ColumnStats
-    """Of the nodes on which the column has its usual kind."""
+    """The combined statistics of the nodes on which the column has its most common kind."""
     nodes: dict[str, ColumnStats]
-    """Of all nodes that have the column."""
+    """The statistics of each node that has the column."""
 
 
 def bin_limits(summaries: SummariesByNode) -> dict[str, tuple[float, float]]:
-    """Column -> the ends of its equal bins, for those whose values vary."""
+    """Return the range of the equal-width histogram bins for each column whose values vary."""
     moments_by_column = {
         name: _pooled_moments(name, _majority_kind(name, summaries)[1]) for name in _column_names(summaries)
     }
@@ -47,12 +49,12 @@ def bin_limits(summaries: SummariesByNode) -> dict[str, tuple[float, float]]:
 
 
 def pool_columns(summaries: SummariesByNode, limits: Mapping[str, tuple[float, float]]) -> list[PooledColumn]:
-    """Join the nodes' figures. limits: those with which the histograms were asked for."""
+    """Combine the nodes' statistics for each column. `limits` are the histogram ranges that the query requested."""
     return [_pool_column(name, summaries, limits.get(name)) for name in _column_names(summaries)]
 
 
 def is_comparable(column: ColumnStats) -> bool:
-    """Whether nodes are expected to have like values in it, which they are not in times and ids."""
+    """Whether nodes are expected to have similar values in this column, which is not so for times and ids."""
     return column.kind != "time" and column.name.lower() != "id"
 
 
@@ -61,7 +63,7 @@ def _column_names(summaries: SummariesByNode) -> list[str]:
 
 
 def _majority_kind(name: str, summaries: SummariesByNode) -> tuple[ColumnKind, SummariesByNode]:
-    """(the kind that the column has on most nodes with values, the nodes on which it has that kind or is empty)."""
+    """Return the column's most common kind, and the nodes on which it has that kind or is empty."""
     nodes_with_column = {node: summary for node, summary in summaries.items() if name in summary.columns}
     kinds = Counter(
         summary.columns[name].kind
@@ -77,7 +79,7 @@ def _majority_kind(name: str, summaries: SummariesByNode) -> tuple[ColumnKind, S
 
 
 def _pooled_moments(name: str, summaries: SummariesByNode) -> tuple[float, float] | None:
-    """(mean, standard deviation) of all values."""
+    """Return the mean and standard deviation over all nodes, or None if no node reported them."""
     parts = [
         (summary.value_count(name), *moments)
         for summary in summaries.values()
@@ -170,7 +172,7 @@ def _node_column_stats(name: str, column: ColumnSummary) -> ColumnStats:
 
 
 def _estimate_bin_counts(column: ColumnSummary, values: int, edges: Sequence[float]) -> list[float]:
-    """A count for each bin. Values in joined bins, and those that are left out, are spread as a normal distribution with the node's moments."""
+    """Estimate each bin's count. Merged and unreported values are spread as a normal with the node's moments."""
     width = edges[1] - edges[0]
     mean, deviation = column.moments or (edges[HISTOGRAM_BINS // 2], 0.0)
     scale = max(deviation, width / 2) or 1.0
@@ -189,7 +191,7 @@ def _estimate_bin_counts(column: ColumnSummary, values: int, edges: Sequence[flo
 
 
 def _quartiles(counts: Sequence[float], edges: Sequence[float]) -> tuple[float, ...]:
-    """() if one of them lies in an outer bin."""
+    """Interpolate the quartiles from a histogram. Return () if one lies outside the edges."""
     cumulative, quartiles = list(accumulate(counts)), []
     for quantile in (0.25, 0.5, 0.75):
         target_count = quantile * cumulative[-1]
@@ -204,7 +206,7 @@ def _quartiles(counts: Sequence[float], edges: Sequence[float]) -> tuple[float, 
 
 
 def _distance(node_counts: Sequence[float], total: Sequence[float], ordered: bool) -> float:
-    """Between a node and the others: that of Kolmogorov and Smirnov for bins, and the total variation for words."""
+    """Return a node's distance from the others: Kolmogorov-Smirnov for ordered bins, total variation for words."""
     node_total, others_total = sum(node_counts), max(1.0, sum(total) - sum(node_counts))
     differences = [
         count / node_total - (total_count - count) / others_total

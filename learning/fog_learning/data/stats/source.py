@@ -1,4 +1,4 @@
-"""The columns of a node's data set, whatever its files are. Tables are read as they are, so they need no label and may have gaps."""
+"""Present a node's data set as columns, whatever its format. Tables need no label and may have missing values."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from fog_learning.data.train_test import list_visible
 from fog_learning.job.table_format import TableFormat
 
 MAX_NAME_CHARS: Final = 100
-"""Characters of a name or a word that are told."""
+"""Column names and words are truncated to this length before they are reported."""
 
 
 @dataclass(frozen=True, slots=True)
 class DatasetColumns:
     rows: int
     columns: dict[str, Column]
-    """The values of a channel have the shape (rows, …)."""
+    """The columns by name. A channel of an array counts as a column, with values of shape (rows, …)."""
     label: str
-    """'' without one."""
+    """The name of the label column, or an empty string if there is none."""
     shape: tuple[int, ...] = ()
     notes: tuple[str, ...] = ()
 
@@ -80,7 +80,10 @@ def _read_table_columns(parts: TrainTestFiles, label: str, format: TableFormat) 
 
 
 def _header_may_be_data(columns: dict[str, Column], format: TableFormat) -> bool:
-    """Whether the header looks like values. With `skip_rows` any row could otherwise leave as names, and so could the first of a table of words."""
+    """Whether the header looks like a data row, which must not leave the node as column names.
+
+    With `skip_rows` any row could be taken as the header, and so could the first row of a table of words.
+    """
     typed_names = [name for name, column in columns.items() if column.kind in ("number", "time")]
     has_numeric_name = any(
         not name.lstrip("+-.,$€£ ")[:1].isalpha() and any(map(str.isdigit, name)) for name in typed_names
@@ -114,7 +117,7 @@ def _read_array_columns(name: str, path: Path, label: str) -> DatasetColumns:
 
 
 def _limit_columns(names: list[str], label: str) -> tuple[list[str], tuple[str, ...]]:
-    """(the columns that an answer has room for, a note if these are not all)."""
+    """Return the columns that fit into an answer, and a note if some were dropped."""
     if len(names) <= MAX_ITEMS:
         return names, ()
     kept_names = [name for index, name in enumerate(names) if index < MAX_ITEMS - 1 or name == label]

@@ -1,4 +1,4 @@
-"""What the columns of a table are for: the label, the features and the ids, chosen by their names."""
+"""Choose by name which columns of a table are the label, the features and the ids."""
 
 from __future__ import annotations
 
@@ -16,29 +16,29 @@ from fog_learning.data.labels import natural_sort_key
 
 LABEL_COLUMNS: Final = ("label", "class", "target", "y")
 _UNNAMED_COLUMN_PATTERN: Final = re.compile(r"|Unnamed: \d+(\.\d+)?")
-"""Name that an index gets which pandas wrote with the rows."""
+"""Matches the name of an index column that pandas has written along with the rows."""
 
 
 @dataclass(frozen=True, slots=True)
 class ColumnSelection:
-    """Columns of one table, by their places in its header."""
+    """The columns to use from one table, given as positions in its header."""
 
     label: int | None
-    """None: rows without labels."""
+    """The position of the label, or None if the rows have no labels."""
     features: dict[str, int]
-    """Name -> place, in the model's order."""
+    """The position of each feature by name, in the model's order."""
     notes: tuple[str, ...] = ()
     id: int | None = None
-    """None: rows without ids."""
+    """The position of the ids, or None if the rows have none."""
 
 
 def all_column_positions(header: tuple[str, ...]) -> dict[str, int]:
-    """Name -> place, also of columns without a name, from which a job of format version 1 has learned."""
+    """Map names to positions, including unnamed columns, which jobs of format version 1 used as features."""
     return {column or f"column {index + 1}": index for index, column in enumerate(header)}
 
 
 def named_column_positions(file: Path, header: tuple[str, ...]) -> dict[str, int]:
-    """Name -> place of the columns that have a name. DataError if two have the same."""
+    """Map names to positions, skipping unnamed columns. Raise `DataError` if a name appears twice."""
     name_counts = Counter(column for column in header if not _UNNAMED_COLUMN_PATTERN.fullmatch(column))
     if duplicates := [column for column, count in name_counts.items() if count > 1]:
         raise DataError(
@@ -49,7 +49,12 @@ def named_column_positions(file: Path, header: tuple[str, ...]) -> dict[str, int
 
 
 def select_columns(file: Path, header: tuple[str, ...], options: LoadOptions) -> ColumnSelection:
-    """Choose the columns of a training table as the job says. DataError if one is missing, and `Unclear` if the job must say more."""
+    """Choose the label, the features and the ids of a training table, as the job specifies.
+
+    Raises:
+        DataError: A column is missing.
+        Unclear: The job must name the label.
+    """
     if not any(header):
         raise DataError(
             f"{file} has no header; its first line must be the names of the columns (data.format.skip_rows skips a title)",
@@ -99,7 +104,10 @@ def select_columns(file: Path, header: tuple[str, ...], options: LoadOptions) ->
 
 
 def drop_label_columns(file: Path, names: Iterable[str], options: LoadOptions, notes: list[str]) -> list[str]:
-    """The columns from which a job without labels may learn, with a note about the others. `y` stays, since it is often a coordinate."""
+    """Return `names` without label-like columns, for a job without labels, and add a note about those dropped.
+
+    `y` is kept, since it is often a coordinate.
+    """
     labels = [name for name in names if name.lower() in LABEL_COLUMNS and name.lower() != "y"]
     if labels and not options.features:
         notes.append(
@@ -117,7 +125,7 @@ def _select_all_columns(file: Path, header: tuple[str, ...], requested_label: st
 
 
 def find_id_column(file: Path, positions: dict[str, int], label: str, options: LoadOptions) -> str | None:
-    """Name of the column with the ids; None without one. DataError if the job names one that has another use or does not exist."""
+    """Return the id column's name, or None. Raise `DataError` if the job names one that is missing or in use."""
     if options.id is None:
         return next(
             (
@@ -140,7 +148,7 @@ def find_id_column(file: Path, positions: dict[str, int], label: str, options: L
 
 
 def find_label_column(file: Path, columns: list[str], requested_label: str | None) -> str:
-    """Name of the label's column. DataError if it is missing or not clear."""
+    """Return the name of the label column. Raise `DataError` if it is missing or ambiguous."""
     if requested_label is not None:
         if requested_label not in columns:
             raise DataError(
@@ -169,6 +177,6 @@ def find_label_column(file: Path, columns: list[str], requested_label: str | Non
 
 
 def format_column_names(columns: Iterable[str], max_names: int = 8) -> str:
-    """The first few names, for a message."""
+    """Format the first few names for a message."""
     names = [name[:40] for name in columns]
     return ", ".join(names[:max_names]) + (f" and {len(names) - max_names} more" if len(names) > max_names else "")

@@ -1,4 +1,8 @@
-"""The columns of a job whose tables hold more than plain numbers: one vocabulary, and the width of the model (ADR 60). Pure."""
+"""Agree across nodes on how a table's non-numeric columns are encoded (ADR 60). Does no I/O.
+
+A word is a categorical value. The nodes' words are merged into one vocabulary, which decides how many inputs the model
+has.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +17,13 @@ from fog_common.sealing.vocabulary import Vocabulary, vocabulary_limit_error, wi
 from fog_common.wire.data.inputs import ColumnKind, ExampleSummary, InputColumn, Inputs, NodeColumn
 
 MIN_ROWS_PER_WORD: Final = 10
-"""A word leaves a node only if it stands in this many of the node's training rows."""
+"""A node reports a word only if it occurs in at least this many of its training rows."""
 UNSCALED_KINDS: Final = ("word", "time")
-"""Kinds whose numbers lie between -1 and 1 as they are."""
+"""The kinds whose encoded values already lie between -1 and 1, and so are not scaled."""
 
 
 def column_kinds(description: ExampleSummary | Inputs) -> tuple[ColumnKind, ...]:
-    """The kind of each of `features`."""
+    """Return the kind of each feature column."""
     columns: Iterable[InputColumn | NodeColumn] = (
         map(InputColumn, description.features) if description.columns is UNSET else description.columns
     )
@@ -27,7 +31,7 @@ def column_kinds(description: ExampleSummary | Inputs) -> tuple[ColumnKind, ...]
 
 
 def vocabulary_size_problem(names: Sequence[str], vocabulary: Vocabulary) -> str | None:
-    """A sentence for a person if the words of these columns are beyond the limits; otherwise None."""
+    """Return a message for the user if the vocabulary exceeds the limits, or None if it does not."""
     if not (reason := vocabulary_limit_error(vocabulary)):
         return None
     largest = max(zip(names, vocabulary, strict=True), key=lambda column: sum(map(len, column[1])))[0]
@@ -37,7 +41,7 @@ def vocabulary_size_problem(names: Sequence[str], vocabulary: Vocabulary) -> str
 def merge_vocabularies(
     names: Sequence[str], kinds: Sequence[ColumnKind], node_vocabularies: Iterable[Vocabulary]
 ) -> Vocabulary:
-    """Join the words that the nodes have told. ConfigError for too many, and for a column of words without any."""
+    """Merge the words that the nodes reported. Raise `ConfigError` for too many, or a word column without any."""
     vocabulary = tuple(tuple(sorted(set().union(*column))) for column in zip(*node_vocabularies, strict=True))
     if empty := [
         name
@@ -54,7 +58,7 @@ def merge_vocabularies(
 
 
 def with_encoded_columns(raw_inputs: Inputs, vocabulary: Vocabulary) -> Inputs:
-    """Give the inputs of raw columns their vocabulary, and the shape and the scale of the numbers that the columns then give."""
+    """Add the vocabulary to the raw inputs, and expand their shape and scale to the encoded width."""
     inputs = with_vocabulary(raw_inputs, vocabulary)
     columns = inputs.columns or ()
     if not any(column.kind in UNSCALED_KINDS for column in columns):
@@ -79,7 +83,7 @@ def encoding_changes_shape(inputs: Inputs | None) -> bool:
 
 
 def with_encoded_input_shape(model: dict[str, Any], inputs: Inputs | None) -> dict[str, Any]:
-    """A job's `model` section, whose `input_shape` counts raw columns, with the shape that they have once they are encoded."""
+    """Return the job's `model` section with `input_shape` counting encoded values instead of raw columns."""
     return (
         model | {"input_shape": list(inputs.shape)} if inputs is not None and encoding_changes_shape(inputs) else model
     )

@@ -1,7 +1,8 @@
-"""Data sets from tables: columns are known by their names. Only models of format version 1 know them by their places.
+"""Load data sets from tables. Columns are identified by name, except by models of format version 1.
 
-The steps: `find_table_files` finds the files of each part, `select_columns` says what their columns are for, `read_selected_columns` reads those, and `to_labelled_rows` makes
-rows of them. The columns of the features become x in `feature_matrix`.
+`find_table_files` finds the files of each part, `select_columns` decides what each column is for,
+`read_selected_columns` reads them, and `to_labelled_rows` turns them into rows. The feature columns become x in
+`feature_matrix`, or in `raw_matrix` if they need encoding.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ Array = np.ndarray[Any, Any]
 
 
 def check_no_missing(table: Table, position: int, name: str) -> None:
-    """Raise `Unclear` with the line of the first value that a column lacks."""
+    """Raise `Unclear` with the line of the column's first missing value, if it has one."""
     if (missing := table.columns[position].missing).any():
         remedies = (
             "drop (nothing can stand in for a time)"
@@ -54,7 +55,7 @@ def check_no_missing(table: Table, position: int, name: str) -> None:
 
 
 def drop_incomplete_rows(file: object, table: Table, positions: Collection[int]) -> Table:
-    """Drop the rows that lack a value in one of these columns, with a note. DataError if none is left."""
+    """Drop the rows that lack a value in one of these columns, with a note. Raise `DataError` if none is left."""
     incomplete = np.logical_or.reduce([table.columns[position].missing for position in positions])
     if not incomplete.any():
         return table
@@ -78,7 +79,7 @@ def drop_incomplete_rows(file: object, table: Table, positions: Collection[int])
 def describe_raw_columns(
     table: Table, features: dict[str, int], options: LoadOptions, train_columns: Sequence[InputColumn] = ()
 ) -> tuple[InputColumn, ...]:
-    """Make `Dataset.columns`. earlier: those of the training part, whose words keep their places if `table` is the test part."""
+    """Build `Dataset.columns`. For a test part, pass `train_columns` so that their words keep their indices."""
     if options.missing != "keep" and all(table.columns[position].kind == "number" for position in features.values()):
         return ()
     train_words = {column.name: column.words for column in train_columns}
@@ -92,7 +93,11 @@ def describe_raw_columns(
 def raw_matrix(
     table: Table, features: dict[str, int], raw_columns: Sequence[InputColumn], options: LoadOptions, dtype: str = ""
 ) -> Array:
-    """As `feature_matrix`, with the raw values of `Dataset.columns`. DataError with the line of a value that is missing and may not be."""
+    """Build x as `feature_matrix` does, but with the raw values that `Dataset.columns` describes.
+
+    Raises:
+        DataError: A value is too large, or is missing where that is not allowed.
+    """
     dtypes = [_checked_dtype(table, position, name, options.missing == "keep") for name, position in features.items()]
     x = np.empty((table.rows, len(raw_columns)), dtype or max(dtypes))
     for target_index, (position, raw_column) in enumerate(zip(features.values(), raw_columns, strict=True)):
@@ -106,7 +111,7 @@ def raw_matrix(
 
 
 def kinds_note(raw_columns: Sequence[InputColumn]) -> list[str]:
-    """A sentence about the columns that are not numbers, if there are any."""
+    """Return a note that lists the non-numeric columns, or no note if there are none."""
     descriptions = [f"{column.name} ({column.kind}s)" for column in raw_columns if column.kind != "number"]
     return (
         [f"features other than numbers: {', '.join(descriptions)}; data.kinds and data.ignore change that"]
@@ -116,7 +121,7 @@ def kinds_note(raw_columns: Sequence[InputColumn]) -> list[str]:
 
 
 def _checked_dtype(table: Table, position: int, name: str, allow_missing: bool) -> str:
-    """The smallest dtype for a column."""
+    """Validate a column's values, and return the smallest dtype that holds them."""
     column = table.columns[position]
     if column.kind == "time" or not allow_missing:
         check_no_missing(table, position, name)
@@ -133,11 +138,15 @@ def _checked_dtype(table: Table, position: int, name: str, allow_missing: bool) 
 
 
 _V1_TABLE_FORMAT: Final = TableFormat(not_missing=tuple(sorted(MISSING_MARKERS)))
-"""Format version 1 took every label for a class."""
+"""Format version 1 treated every label as a class, even one such as `NA`."""
 
 
 def load_table_dataset(name: str, path: Path, options: LoadOptions) -> Dataset | None:
-    """A data set from a table with a header and a label column, or a folder of such files; None without tables. DataError for other contents."""
+    """Load a data set from a table or a folder of tables, or return None if `path` holds none.
+
+    Raises:
+        DataError: A table is malformed, or lacks a header or a required column.
+    """
     files = find_table_files(path, options)
     if files is None:
         return None
@@ -177,7 +186,11 @@ def load_table_dataset(name: str, path: Path, options: LoadOptions) -> Dataset |
 
 
 def _open_with_header(files: Sequence[Path], options: LoadOptions) -> tuple[TableFiles, tuple[str, ...]]:
-    """(the files of a part, notes). Training needs names, so a first line such as `400,410,y` is the header even where y also stands for yes."""
+    """Open the files of one part, and return them with notes.
+
+    Training needs column names, so a first line such as `400,410,y` is taken as the header even though `y` could mean
+    yes.
+    """
     source = open_table_part(files, options)
     if not source.has_header and options.format.header is None:
         with suppress(DataError):  # the lack of a header is the better message
@@ -192,7 +205,7 @@ def _open_with_header(files: Sequence[Path], options: LoadOptions) -> tuple[Tabl
 def _read_part(
     source: TableFiles, selection: ColumnSelection, options: LoadOptions, train: LabelledRows | None = None
 ) -> tuple[LabelledRows, tuple[str, ...]]:
-    """(rows, notes) of the training part, or of the test part that goes with `train`."""
+    """Return the rows and notes of the training part, or of the test part if `train` is given."""
     table = read_selected_columns(source, selection, options)
     if options.missing == "drop":
         table = drop_incomplete_rows(
@@ -224,7 +237,7 @@ def open_table_part(files: Sequence[Path], options: LoadOptions) -> TableFiles:
 
 
 def _select_columns_redacted(source: TableFiles, options: LoadOptions) -> ColumnSelection:
-    """As `select_columns`, whose errors list the names of the columns. Names that may be values travel only sealed."""
+    """Call `select_columns`, keeping column names out of unencrypted errors if they might really be data values."""
     try:
         return select_columns(source.files[0], source.names, options)
     except DataError as error:
@@ -234,7 +247,11 @@ def _select_columns_redacted(source: TableFiles, options: LoadOptions) -> Column
 
 
 def read_selected_columns(source: TableFiles, selection: ColumnSelection, options: LoadOptions) -> Table:
-    """Read the features as the kinds that their values have, ids as words, and the label as words or numbers. DataError without rows."""
+    """Read the features with declared or inferred kinds, the ids as words, and the label as words or numbers.
+
+    Raises:
+        DataError: The table has no rows.
+    """
     declared_kinds = dict(options.kinds)
     kinds: dict[int, ColumnKind | None] = {
         position: declared_kinds.get(name) for name, position in selection.features.items()
@@ -257,7 +274,10 @@ def to_labelled_rows(
     dtype: str = "",
     raw_columns: tuple[InputColumn, ...] = (),
 ) -> LabelledRows:
-    """Make rows of what `read_selected_columns` gave. It takes the features out of `table`. dtype: as for `feature_matrix`. own: as `Dataset.columns`."""
+    """Turn the result of `read_selected_columns` into rows, removing the feature columns from `table`.
+
+    See `feature_matrix` for `dtype`, and `Dataset.columns` for `raw_columns`.
+    """
     location = source.files[0] if len(source.files) == 1 else source.files[0].parent
     y = None if selection.label is None else labels_from_column(table, selection.label, source.names[selection.label])
     no_ids_reason: str | None
@@ -275,12 +295,12 @@ def to_labelled_rows(
 
 
 def feature_matrix(table: Table, features: dict[str, int], dtype: str = "") -> Array:
-    """Make x (rows, features). Each column is taken out of `table` as it is copied, so that its memory is freed.
+    """Build x with shape (rows, features). Each column is removed from `table` as it is copied, to free its memory.
 
     Args:
-        table: Holds the features.
-        features: Name -> place, in the model's order.
-        dtype: Of x; '' = the smallest that keeps what can be learned from the columns.
+        table: The table that holds the features.
+        features: The position of each feature by name, in the model's order.
+        dtype: The dtype of x. If empty, the smallest one that preserves the columns' variation is used.
     """
     for name, position in features.items():
         if (kind := table.columns[position].kind) in ("word", "time"):
@@ -305,7 +325,7 @@ def check_numeric_column(
     name: str,
     remedy: str = "correct or remove the row, or leave the column out with data.ignore",
 ) -> None:
-    """DataError with the line of the first number of a column that is missing, or that a model cannot hold."""
+    """Raise `DataError` with the line of the column's first number that is missing or does not fit float32."""
     values = table.columns[position].values
     if not fits_float32(values):
         row = int((abs(values) <= FLOAT32_MAX).argmin())
@@ -321,7 +341,7 @@ def check_numeric_column(
 
 
 def labels_from_column(table: Table, position: int, name: str) -> Labels | Array:
-    """The classes in a column of words, or the numbers to be learned in another. DataError with the line of a label that is missing."""
+    """Return class labels from a word column, or regression targets otherwise. Raise `DataError` if one is missing."""
     column = table.columns[position]
     label_names = tuple(map(normalise_label, column.words))
     missing = (
@@ -347,7 +367,7 @@ def labels_from_column(table: Table, position: int, name: str) -> Labels | Array
 
 
 def column_texts(column: Column) -> tuple[str, ...]:
-    """The word of each row; '' for a missing one."""
+    """Return the word in each row, with an empty string for a missing one."""
     return tuple(map((*column.words, "").__getitem__, column.values.tolist()))
 
 

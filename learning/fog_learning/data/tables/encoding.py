@@ -1,4 +1,7 @@
-"""From the raw columns of a table to the numbers that a model scales. The exported graph does the same."""
+"""Encode a table's raw columns as numbers, before they are scaled. An exported model's graph does the same.
+
+Words are one-hot encoded, times become sines and cosines, and missing numbers are filled in.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,10 @@ BLOCK_ROWS: Final = 16_384
 
 
 def encode_columns(inputs: Sequence[InputColumn], columns: Sequence[Column]) -> Array:
-    """Encode one column for each of `inputs`, of its kind, as float64 (rows, sum of the widths). A missing number without a `fill` stays NaN."""
+    """Encode one column for each of `inputs`, and concatenate the results as float64 (rows, total width).
+
+    A missing number stays NaN if its column has no `fill`.
+    """
     return np.concatenate(
         [_encode_column(input_column, column) for input_column, column in zip(inputs, columns, strict=True)], axis=1
     )
@@ -45,7 +51,7 @@ def _encode_column(input_column: InputColumn, column: Column) -> Array:
 def encode_raw_rows(
     inputs: Sequence[InputColumn], raw_columns: Sequence[InputColumn], x: Array, dtype: Any = "float64"
 ) -> Array:
-    """As `encode_columns`, of the raw rows x of a data set whose `Dataset.columns` are `raw_columns`; with () all its columns are numbers."""
+    """Encode the raw rows `x` of a data set. `raw_columns` is its `Dataset.columns`, or () if all are numeric."""
 
     def column(rows: Array, index: int) -> Column:
         if raw_columns and raw_columns[index].kind == "word":
@@ -61,5 +67,5 @@ def encode_raw_rows(
 
 
 def dry_run_rows(raw_columns: Sequence[InputColumn], x: Array) -> Array:
-    """Raw rows with zeros for words, times and missing values, on which the preflight tries a model as wide as they are."""
+    """Replace words, times and missing values by zeros, so that the preflight can try a model on the raw width."""
     return np.where(np.isnan(x) | np.array([column.kind in UNSCALED_KINDS for column in raw_columns]), 0, x)

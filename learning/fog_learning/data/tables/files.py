@@ -1,4 +1,4 @@
-"""Which files of a folder hold the table of a data set, and which of them are its test part."""
+"""Find the files in a folder that hold a data set's table, and divide them into training and test files."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ class TrainTestFiles:
 
 
 def find_table_files(path: Path, options: LoadOptions = LoadOptions()) -> TrainTestFiles | None:
-    """Find the tables at a place; None if it has none, or if they only accompany folders of images.
+    """Find the tables at `path`. Return None if there are none, or if they only describe folders of images.
 
-    A folder's tables are its files of one format, CSV if it has any. Those of a part may also lie in a folder of their own, such as `train`.
+    Only files of one format are used, preferably CSV. The files of a part may also lie in a subfolder, such as `train`.
 
     Raises:
         DataError: Some files are named as training files, and others neither as training nor as test files.
@@ -80,12 +80,12 @@ def find_table_files(path: Path, options: LoadOptions = LoadOptions()) -> TrainT
 
 
 def table_suffix(file: Path) -> str:
-    """The suffix by which a file is a table, such as `.csv.gz`; '' for another file."""
+    """Return the suffix that marks a file as a table, such as `.csv.gz`, or an empty string for any other file."""
     return next((suffix for suffix in TABLE_SUFFIXES if file.name.lower().endswith(suffix)), "")
 
 
 def _list_tables(folder: Path) -> list[Path]:
-    """Without the lock files of Excel, and texts such as README.txt."""
+    """List a folder's tables in natural order, skipping Excel's lock files and documents such as README.txt."""
     files = [
         file
         for file in list_visible(folder)
@@ -102,7 +102,10 @@ def _list_tables(folder: Path) -> list[Path]:
 
 
 def _keep_preferred_format(files: list[Path]) -> list[Path]:
-    """A packed file is of the format of its content, as when old logs are compressed; it is left out if it is also there unpacked."""
+    """Keep only the files of one format, preferring CSV.
+
+    A gzipped file, such as an old log, has the format of its content. It is dropped if an unpacked copy exists.
+    """
     formats = {
         file: table_suffix(file).removesuffix(".gz")
         for file in files
@@ -117,7 +120,7 @@ def _has_train_and_test(files: list[Path]) -> bool:
 
 
 def _describes_images(file: Path, options: LoadOptions) -> bool:
-    """Whether a table beside folders of images is about them: by its name, because it names images, or because it has nothing to learn."""
+    """Whether a table is metadata for nearby images, judging by its name, image names in it, or a lack of labels."""
     if options.label or options.features or options.ignore:
         return False
     with file.open("rb") as content:

@@ -1,4 +1,4 @@
-"""What is probably a slip in the labels of a data set, though it may be meant."""
+"""Warn about labels that are probably mistakes, although they may be intended."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fog_learning.data.tables.column_roles import format_column_names
 
 
 def likely_label_mistakes(dataset: Dataset) -> tuple[str, ...]:
-    """Sentences about classes that are probably slips: those that are spelled nearly alike, and those that only the test part has."""
+    """Return notes about classes that are spelled nearly alike, and about classes that only the test part has."""
     if dataset.train_y.dtype.kind == "f":
         return ()
     names, location = dataset.class_names, dataset.origin
@@ -36,7 +36,7 @@ def likely_label_mistakes(dataset: Dataset) -> tuple[str, ...]:
 
 
 def _simplify_spelling(name: str) -> str:
-    """A label without what a slip or an export changes. Signs and decimal points stay, as in -1 and 1.5."""
+    """Strip case, accents and punctuation from a label. Signs and decimal points are kept, as in -1 and 1.5."""
     messages = "".join(
         character
         for character in unicodedata.normalize("NFKD", name.casefold())

@@ -1,4 +1,4 @@
-"""Tables about which a finished model is asked: its columns by name, or without a header in the model's order."""
+"""Read a table for prediction. Columns are matched by name, or taken in the model's order if there is no header."""
 
 from __future__ import annotations
 
@@ -31,35 +31,40 @@ Array = np.ndarray[Any, Any]
 
 @dataclass(frozen=True, slots=True)
 class PredictionInputs:
-    """x: (rows, *shape), as stored; of a model with raw columns, encoded."""
+    """The rows for which a trained model makes predictions.
+
+    `x` has shape (rows, *shape) and is unscaled. For a model with raw columns, it is already encoded.
+    """
 
     x: Array
     names: tuple[str, ...]
-    """Of the rows: files of images, or ids; () if they have none."""
+    """The name of each row, which is an image's file name or an id. Empty if the rows have no names."""
     labels: tuple[str, ...] = ()
-    """Names of classes, '' for a row without one; () if the file has none."""
+    """The class name of each row, with an empty string where it is missing. Empty if the file has no labels."""
     targets: Array | None = None
-    """Of a regression: float64 (rows,) or (rows, outputs), NaN for a row without one; None if the file has none."""
+    """The float64 regression targets, of shape (rows,) or (rows, outputs), with NaN where one is missing. None if the
+    file has none.
+    """
     ids: Array | None = None
-    """int64 (rows,), each once; None if the rows have none."""
+    """Unique int64 row ids, or None if the rows have none."""
     notes: tuple[str, ...] = ()
-    """Sentences for a person about what was inferred or left out."""
+    """Notes for the user about what was inferred or skipped."""
     assumed_column_order: tuple[str, ...] = ()
     """The model's columns, if the file does not name its values, which were therefore taken in this order."""
     raw_columns: tuple[Column, ...] = ()
-    """Of a model with raw columns: one for each."""
+    """The columns before encoding, for a model with raw columns."""
 
 
 def read_prediction_table(file: Path, options: LoadOptions, inputs: Sequence[InputColumn] = ()) -> PredictionInputs:
-    """Read the rows of a table as float64 (rows, numbers), with their labels and the names of `id` where it has any.
+    """Read a table's rows as a float64 matrix, with their labels and ids if it has any.
 
     Args:
-        file: In a format of the table reader.
-        columns: The model's features and label.
-        inputs: Its raw columns; (): all are plain numbers.
+        file: A file in any format that the table reader supports.
+        options: The model's features and label.
+        inputs: The model's raw columns, or () if all are plain numbers.
 
     Raises:
-        DataError: A column of the model is missing, or a value is not of its kind.
+        DataError: A column of the model is missing, or a value is not of its column's kind.
     """
     not_missing = (
         *options.format.not_missing,
@@ -107,7 +112,7 @@ def read_prediction_table(file: Path, options: LoadOptions, inputs: Sequence[Inp
 
 
 def _open_and_select(file: Path, options: LoadOptions) -> tuple[TableFiles, ColumnSelection, bool]:
-    """(the table, its columns, whether it names them)."""
+    """Return the opened table, the selected columns, and whether they were matched by name."""
     source, features = open_table_part([file], options), options.features
     if features and {*features} <= {*all_column_positions(source.names)} and source.has_header:
         return source, _select_by_name(file, source.names, options), True
@@ -126,7 +131,7 @@ def _open_and_select(file: Path, options: LoadOptions) -> tuple[TableFiles, Colu
 
 
 def _looks_like_data_row(names: tuple[str, ...], features: tuple[str, ...]) -> bool:
-    """Whether a line of words and numbers is a sample: it has a number, and no name of a feature."""
+    """Whether a supposed header is really a data row, because it holds a number and no feature's name."""
     has_number = any(name.lstrip("+-").replace(".", "", 1).isdecimal() for name in names)
     return has_number and not {*map(str.casefold, names)} & {*map(str.casefold, features)}
 
@@ -196,13 +201,13 @@ def _select_by_name(file: Path, header: tuple[str, ...], options: LoadOptions) -
 
 
 def _match_ignoring_case(name: str, columns: list[str]) -> str:
-    """The one column whose name differs from `name` only in case; '' if there is none, or several."""
+    """Return the only column that equals `name` ignoring case, or an empty string if there is not exactly one."""
     found = [column for column in columns if column.casefold() == name.casefold()]
     return found[0] if len(found) == 1 else ""
 
 
 def _check_input_column(table: Table, position: int, input_column: InputColumn) -> list[str]:
-    """Sentences about the values of a column that the model replaces. DataError for one that it cannot take."""
+    """Return notes about unknown and missing values. Raise `DataError` for a value that the model cannot take."""
     column, notes = table.columns[position], []
     missing = column.missing
     if input_column.kind == "word":
@@ -232,14 +237,14 @@ def _check_input_column(table: Table, position: int, input_column: InputColumn) 
 
 
 def _locate_first_row(table: Table, rows: Array, input_column: InputColumn) -> str:
-    """The place of the first of some rows, given as bool (rows,)."""
+    """Describe where the first row selected by the boolean mask `rows` is, and how many more there are."""
     return f"{table.locate_row(int(rows.argmax()))}{f' and {rows.sum() - 1} more' if rows.sum() > 1 else ''}, column {input_column.name}"
 
 
 def _with_labels(
     loaded: PredictionInputs, table: Table, position: int, name: str, regression: bool
 ) -> PredictionInputs:
-    """A row without a label is answered, and not rated."""
+    """Attach the labels or targets. A row without one still gets a prediction, but is not evaluated."""
     column = table.columns[position]
     if column.missing.all():
         return loaded

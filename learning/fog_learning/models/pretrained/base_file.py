@@ -49,7 +49,9 @@ class BaseDescription(Struct, frozen=True):
     width: Annotated[int, Meta(ge=0, le=1 << 16)] = 0
     """The number of features that the base produces for one example."""
     provenance: Provenance | UnsetType = UNSET
-    """Only in a base that is packed for a registry. A simulation's base has none, so that any machine can pack the same bytes again."""
+    """Only in a base that is packed for a registry. A simulation's base has none, so that any machine can pack the same
+    bytes again.
+    """
 
 
 def base_cache() -> FolderFileStore:

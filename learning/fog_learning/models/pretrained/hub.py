@@ -42,7 +42,7 @@ class HubCheckpoint:
                 f"{source} has no config.json; give a model of the library transformers, as its save_pretrained writes it"
             )
         self.folder, self.config = config.parent, _read_json_object(config)
-        self._revision, self._model_exists = self.folder.name, True  # the commit, so that all files are of one
+        self._revision, self._model_exists = self.folder.name, True  # pin the commit, so that all files match
 
     def fetch_file(self, name: str) -> Path | None:
         """Return a file's local path, downloading it if necessary, or None if the checkpoint has no such file."""
@@ -77,7 +77,9 @@ class HubCheckpoint:
         return files
 
     def provenance(self) -> Provenance | UnsetType:
-        """Return the commit on the hub, and the licence that the model card names. UNSET for a folder whose card names none."""
+        """Return the commit on the hub, and the licence that the model card names. UNSET for a folder whose card names
+        none.
+        """
         try:
             card = _card_metadata(self.fetch_file("README.md"))
         except FogError:  # the weights may be cached while the hub is out of reach

@@ -1,7 +1,7 @@
-"""The one reader of tables, for training, `predict`, `infer` and `check`. Read `table.py` first.
+"""The table reader that training, `predict`, `infer` and `check` share. Read `table.py` first.
 
-`open_table` finds the columns of files, and `TableFiles.read` gives those that a caller wants, typed. What the columns are for is decided in
-`fog_learning.data`.
+`open_table` finds the columns of some files, and `TableFiles.read` returns the requested columns with typed values.
+Which column is a feature or a label is decided in `fog_learning.data.tables`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Between Python, Arrow and numpy. Arrow's own conversions import pandas wherever that is installed, which takes longer than most tables."""
+"""Convert between Python, Arrow and numpy values.
+
+Arrow's own conversions import pandas if it is installed, which takes longer than reading most tables.
+"""
 
 from __future__ import annotations
 
@@ -18,18 +21,18 @@ if TYPE_CHECKING:
 ARROW_NULL_VALUES: Final = sorted(
     {spelt for marker in NUMERIC_MISSING_MARKERS for spelt in (marker, marker.upper(), marker.title())}
 )
-"""Arrow compares the marks of missing values letter by letter."""
+"""The missing-value markers in each common letter case, since Arrow compares them case-sensitively."""
 
 
 def to_arrow_strings(texts: Sequence[str]) -> ArrowArray:
-    """An Arrow array of these texts."""
+    """Return the texts as an Arrow string array."""
     encoded = [text.encode(errors="replace") for text in texts]
     ends = np.cumsum([0, *map(len, encoded)], dtype=np.int32)
     return pa.StringArray.from_buffers(len(encoded), pa.py_buffer(ends), pa.py_buffer(b"".join(encoded)))
 
 
 def arrow_to_numpy(array: ArrowArray, dtype: str, missing: float) -> Array:
-    """The values of an Arrow array of this type, with `missing` for its nulls. Without nulls it is a view."""
+    """Convert an Arrow array of this dtype, replacing nulls by `missing`. Without nulls the result is a view."""
     if not len(array):
         return np.empty(0, dtype)
     valid, data = array.buffers()
@@ -41,7 +44,7 @@ def arrow_to_numpy(array: ArrowArray, dtype: str, missing: float) -> Array:
 
 
 def cast_with_nulls(texts: ArrowArray, arrow_type: ArrowArray) -> ArrowArray | None:
-    """Texts as that type, with nulls for the missing ones; None if Arrow cannot read one of them."""
+    """Cast strings to `arrow_type`, with nulls for missing values. Return None if Arrow cannot parse one of them."""
     texts = compute.utf8_trim_whitespace(texts)
     missing = compute.is_in(texts, value_set=to_arrow_strings(ARROW_NULL_VALUES))
     try:
@@ -51,7 +54,7 @@ def cast_with_nulls(texts: ArrowArray, arrow_type: ArrowArray) -> ArrowArray | N
 
 
 def parse_plain_numbers(array: ArrowArray, decimal: str) -> Array | None:
-    """float64 of an array of numbers, or of texts that are numbers without a thousands mark; None for other texts."""
+    """Convert numbers, or numeric strings without thousands separators, to float64. Return None for other strings."""
     if array.type == pa.string():
         if decimal == ",":
             if compute.match_substring(array, ".").true_count:

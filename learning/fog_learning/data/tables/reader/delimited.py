@@ -1,4 +1,7 @@
-"""CSV and its relatives. Arrow parses each block of regular rows; a block with anything else in it is split line by line."""
+"""Read CSV and similar formats.
+
+A file is read in blocks. Arrow parses blocks of regular rows, and any other block is parsed line by line in Python.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +37,9 @@ from fog_learning.data.tables.reader.text import read_text_blocks
 from fog_learning.job.table_format import TableFormat
 
 SPACE: Final = " "
-"""As a separator: any run of spaces and tabs."""
+"""As a separator, this stands for any run of spaces and tabs."""
 SEPARATORS: Final = {"\t": "tabs", ";": "semicolons", "|": "vertical bars", ",": "commas"}
-"""Those that are tried. Of two that fit equally the earlier is taken, since commas also stand in numbers and sentences."""
+"""The separators that are tried. Ties go to the earlier one, since commas also occur in numbers and sentences."""
 _COMMA_NUMBER: Final = re.compile(r"[+-]?\d+(,\d+)?")
 _OPEN_QUOTE_MESSAGE: Final = "a quote is opened and not closed; close or remove it"
 
@@ -46,11 +49,15 @@ class OpenQuote(Exception):
 
     def __init__(self, line_index: int) -> None:
         self.line_index = line_index
-        """Which of the lines begins the row."""
+        """The index of the line on which the unfinished row begins."""
 
 
 def split_rows(lines: list[str], first_line: int, separator: str) -> Iterator[tuple[Row, int]]:
-    """(row, number of its lines) of lines without their ends, of which the first has the number `first`. OpenQuote after the last whole row."""
+    """Split lines, given without their line ends, into rows. `first_line` is the line number of `lines[0]`.
+
+    Yield each row with the number of lines that it spans. If a quote stays open, raise `OpenQuote` after the last
+    complete row.
+    """
     line_index = 0
     while line_index < len(lines):
         line, line_count = lines[line_index], 1
@@ -73,7 +80,7 @@ def split_rows(lines: list[str], first_line: int, separator: str) -> Iterator[tu
 
 
 def sample_rows(lines: list[str], first_line: int, separator: str) -> list[Row]:
-    """Enough rows to tell the layout. A row with an open quote ends them."""
+    """Return enough rows to detect the layout, stopping at a row with an open quote."""
     rows: list[Row] = []
     fields = 0
     try:
@@ -90,7 +97,7 @@ def sample_rows(lines: list[str], first_line: int, separator: str) -> list[Row]:
 
 
 def find_separator(lines: list[str], expected_names: Collection[str]) -> str:
-    """The separator that gives the most rows of one width, and then the most values."""
+    """Return the separator that finds the most expected names, then rows of equal width, then typed values."""
     scores: dict[str, tuple[int, int, int]] = {}
     for separator in (*SEPARATORS, SPACE):
         if separator == SPACE and scores:
@@ -141,7 +148,7 @@ _NAMED_SEPARATORS: Final = {"tab": "\t", "space": SPACE}
 
 
 class DelimitedSource(TableSource):
-    """A file of text with a row on each line."""
+    """A text file with one row per line, and fields divided by a separator."""
 
     def __init__(self, file: Path, format: TableFormat, expected_names: Collection[str]) -> None:
         self.file, self.location, self._encoding, self._multiline = file, str(file), format.encoding, format.multiline
@@ -170,7 +177,8 @@ class DelimitedSource(TableSource):
             self.decimal = format.decimal or next(iter(layout.decimal_marks))
         else:
             self.decimal = None
-        # Where commas separate the fields, a point is a decimal point unless a number shows otherwise. Beside semicolons it may group thousands.
+        # Where commas separate the fields, a point is a decimal point unless a number shows otherwise. Beside
+        # semicolons it may group thousands.
         self.default_decimal = self.decimal or ("," if self._separator == ";" else ".")
         decimal_is_certain = self.decimal is not None or self._separator != ";"
         self.numeric_positions = (
@@ -178,7 +186,10 @@ class DelimitedSource(TableSource):
         )
 
     def for_value_columns(self, positions: Collection[int]) -> TableSource:
-        """See Source. Between commas, a text such as "1,2" in another column must not turn 12.345 into 12345."""
+        """Ignore decimal commas that occur only outside these columns.
+
+        In a comma-separated file, a text such as "1,2" in another column must not turn 12.345 into 12345.
+        """
         if (
             self._separator != ","
             or self.decimal != ","
@@ -202,7 +213,7 @@ class DelimitedSource(TableSource):
     def batches(
         self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
     ) -> Iterator[Batch]:
-        """See Source."""
+        """Yield one batch per block. A row whose quote is still open is carried over to the next block."""
         start, open_line, open_text = self._layout.first_data_line, 0, ""
         for block in read_text_blocks(self.file, self._encoding, BLOCK_CHARS, report.notes):
             line, text = block
@@ -229,7 +240,7 @@ class DelimitedSource(TableSource):
     def _parse_with_arrow(
         self, line: int, text: str, positions: Sequence[int], numeric_positions: Collection[int]
     ) -> Batch | None:
-        """The rows of a block in which each line is empty or a plain row of values; None for another block."""
+        """Parse a block in which every line is empty or a plain data row. Return None for any other block."""
         layout, separator = self._layout, self._separator
         if (
             separator == SPACE
@@ -247,7 +258,7 @@ class DelimitedSource(TableSource):
             and not is_number(self.names[position])
             and not is_missing(self.names[position])
             for position in positions
-        )  # over a repeated header
+        )  # then Arrow itself rejects a block with a repeated header
         if layout.header and not header_fails_to_parse and all(name in text for name in layout.header):
             return None
         if '"' in text:
@@ -302,7 +313,7 @@ class DelimitedSource(TableSource):
     def _parse_line_by_line(
         self, line: int, text: str, positions: Sequence[int], report: ReadReport
     ) -> tuple[Batch, int, str]:
-        """(the rows of a block, and the line and the text of a row at its end whose quote is still open)."""
+        """Return a block's rows, and the line number and text of a final row whose quote is still open, if any."""
         lines = text.removesuffix("\n").split("\n")
         if "\0" in text or "\x1a" in text:
             lines = [each.strip("\0\x1a") for each in lines]
@@ -327,11 +338,10 @@ class DelimitedSource(TableSource):
         return Batch(array("q", [row.line for row in rows]), columns), open_line, open_text
 
     def _split_ignoring_quotes(self, line: str) -> list[str]:
-        """As if quotes meant nothing."""
         return [field.strip(' "') for field in line.split(None if self._separator == SPACE else self._separator)]
 
     def _single_line_cells(self, lines: list[str]) -> set[tuple[int, str]]:
-        """(place, text) of the fields that do not span lines."""
+        """Return the column position and the text of every field that does not span lines."""
         cells: set[tuple[int, str]] = set()
         with suppress(OpenQuote):
             for row, _ in split_rows(lines, 1, self._separator):
@@ -343,9 +353,11 @@ class DelimitedSource(TableSource):
         return cells
 
     def _check_quotes(self, row: Row, lines: list[str], cells: Callable[[], set[tuple[int, str]]]) -> None:
-        """Unclear if the lines that quotes have joined into one row are rows by themselves. cells: those of the block.
+        """Raise `Unclear` if a stray quote has joined lines that are really separate rows.
 
-        Sentences hold separators too. So most of the lines must have the table's numbers, or the quotes must enclose a value of another row.
+        Genuine multi-line text contains separators too. The lines therefore count as rows only if most have numbers
+        where the table does, or if the quotes enclose a value of another row. `cells` returns the values of the block's
+        other rows.
         """
         layout = self._layout
 

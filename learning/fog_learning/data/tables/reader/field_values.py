@@ -1,4 +1,4 @@
-"""What the text of one field means: a missing value, a boolean or a number."""
+"""Interpret the text of one field as a missing value, a boolean or a number."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def is_missing(text: str) -> bool:
 
 
 def parse_number(text: str, decimal: str) -> float | None:
-    """The number that a stripped text is with this decimal mark; None if it is none."""
+    """Parse a stripped text with this decimal mark, or return None if it is not a number."""
     if not text.isascii():
         text = text.translate(_UNICODE_SIGNS)
     thousands_mark = "," if decimal == "." else "."
@@ -79,7 +79,7 @@ def parse_number(text: str, decimal: str) -> float | None:
 
 
 def is_number(text: str) -> bool:
-    """With either decimal mark."""
+    """Whether a text is a number with either a decimal point or a decimal comma."""
     return parse_number(text, ".") is not None or parse_number(text, ",") is not None
 
 
@@ -94,7 +94,7 @@ def is_typed_value(text: str) -> bool:
 
 
 def detect_decimal_marks(texts: Iterable[str]) -> set[str]:
-    """The decimal marks that these texts prove: `1,5` proves the comma, and `1,500` nothing."""
+    """Return the decimal marks that these texts prove. `1,5` proves the comma, whereas `1,500` proves nothing."""
     decimal_marks: set[str] = set()
     for text in texts:
         for mark, other in (".,", ",."):

@@ -1,4 +1,4 @@
-"""Files that hold one table: the names of their columns, and their rows on demand."""
+"""Open the files of one table. Their column names are found at once, and their rows are read on demand."""
 
 from __future__ import annotations
 
@@ -27,31 +27,31 @@ TABLE_SUFFIXES: Final = (
     ".xlsx",
     *_JSON_LINES_SUFFIXES,
 )
-"""Of the files that `open_table` reads. Some have two parts, so compare them with the end of a name in lower case."""
+"""The suffixes that `open_table` reads. Some have two parts, so compare them with the end of a lower-case name."""
 
 
 @dataclass(frozen=True, slots=True)
 class TableFiles:
-    """Files with the same columns, whose rows follow each other."""
+    """Files with the same columns, which are read one after another as a single table."""
 
     files: tuple[Path, ...]
     names: tuple[str, ...]
-    """Of the columns, in the order of the first file; '' for one without a name."""
+    """The column names in the order of the first file. An unnamed column has an empty string."""
     has_header: bool
-    """False: the first row holds values, and all names are ''."""
+    """Whether there is a header. If not, all names are empty."""
     names_certain: bool
-    """False: the names may be the values of a row that was taken for the header."""
+    """Whether the names are certainly not the values of a data row that was mistaken for the header."""
     _sources: tuple[tuple[TableSource, Sequence[int]], ...] = field(repr=False)
     _format: TableFormat = field(repr=False)
     _notes: tuple[str, ...] = field(repr=False)
 
     def read(self, kinds: Mapping[int, ColumnKind | None]) -> Table:
-        """Read the columns at these places, each as that kind; None: as the kind that its values have.
+        """Read the columns that `kinds` lists by position, each as its kind. A kind of None is inferred.
 
         Booleans can be read as numbers, and numbers as times since 1970. Infinite numbers are returned as they are.
 
         Raises:
-            DataError: A row is malformed, or a value is not of its column's kind. The text names the line.
+            DataError: A row is malformed, or a value is not of its column's kind. The message names the line.
         """
         from fog_learning.data.tables.reader.reading import read_table
 
@@ -64,12 +64,13 @@ def open_table(
     """Find the columns of files that hold one table.
 
     Args:
-        files: One or more. One whose name has no suffix of SUFFIXES is read as CSV.
-        format: What the user says of them; the rest is inferred.
-        expected: Names of columns that the caller looks for, which help to find the header.
+        files: One or more files. A file whose suffix is not in `TABLE_SUFFIXES` is read as CSV.
+        format: The format settings that the user gave. The others are inferred.
+        expected_names: Column names that the caller looks for, which help to find the header.
 
     Raises:
-        DataError: A file is no table, or the files have different columns. `Unclear` names the key that settles an ambiguity.
+        DataError: A file is not a table, or the files have different columns.
+        Unclear: The format is ambiguous. The message names the key that settles it.
     """
     try:
         size = sum(file.stat().st_size for file in files)
@@ -115,7 +116,7 @@ def _open_source(file: Path, format: TableFormat, expected_names: Collection[str
 
 
 def _match_column_positions(first: TableSource, other: TableSource) -> Sequence[int]:
-    """Where each column of the first file stands in another."""
+    """Return the position in `other` of each column of `first`."""
     if other.names == first.names:
         return range(len(first.names))
     positions = {name: position for position, name in enumerate(other.names)}

@@ -1,4 +1,4 @@
-"""Where a table begins in the first rows of a file or sheet, and what its columns are called."""
+"""Detect from the first rows of a file or sheet where its table begins, and what its columns are called."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from fog_learning.job.table_format import TableFormat
 
 _COMMON_LABEL_NAMES: Final = frozenset({"label", "class", "target", "y"})
 _ANNOTATION: Final = re.compile(r"#(group|datatype|default)$")
-"""Of InfluxDB."""
+"""Matches the annotation rows of an InfluxDB export."""
 
 
 class Row(NamedTuple):
-    """A row as it is written."""
+    """The unparsed fields of a row, with its line number."""
 
     line: int
     fields: list[str]
@@ -32,29 +32,33 @@ class Empty(DataError):
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """The shape of a table."""
+    """What the first rows of a table reveal about its header and its columns."""
 
     names: tuple[str, ...]
     header: tuple[str, ...]
-    """As it is written, without white space around its fields; () without one."""
+    """The header's fields as written, but stripped. Empty if there is no header."""
     width: int
-    """Fields of a usual row, with the empty ones at its end."""
+    """The number of fields in a typical row, including trailing empty ones."""
     first_data_line: int
     """The first line that may hold values."""
     numeric_positions: frozenset[int]
-    """Places of the columns whose first rows hold mostly numbers."""
+    """The positions of the columns whose first rows hold mostly numbers."""
     punctuated_positions: frozenset[int]
-    """Those of them that hold a point or a comma."""
+    """The numeric columns that contain a point or a comma."""
     comma_positions: frozenset[int]
-    """Those of them that hold a comma."""
+    """The numeric columns that contain a comma."""
     decimal_marks: frozenset[str]
     """The decimal marks that the first rows prove."""
     notes: tuple[str, ...]
     names_certain: bool
-    """The header cannot be a row of values, whatever the job says."""
+    """Whether the header cannot be a data row, regardless of the job's settings."""
 
     def should_skip_row(self, location: str, row: Row, skipped_counts: Counter[str]) -> bool:
-        """Whether a row is not one of values, in which case it is counted in `skipped_counts`. DataError if it does not fit the table."""
+        """Whether a row is empty, a comment or a repeated header. Skipped rows are tallied in `skipped_counts`.
+
+        Raises:
+            DataError: The row does not fit the table.
+        """
         fields, count = row.fields, len(self.names)
         first_field = fields[0].strip().lstrip("\ufeff") if fields else ""
         if not first_field and not "".join(fields).strip():
@@ -83,7 +87,7 @@ class Layout:
         return False
 
     def _is_comment_row(self, fields: list[str]) -> bool:
-        """Whether a row that begins with # cannot be one of values, as one with the id `#12` can."""
+        """Whether a row that begins with # is a comment, as opposed to a data row with an id such as `#12`."""
         if not len(self.names) <= len(fields) <= max(self.width, len(self.header)) or _ANNOTATION.match(fields[0]):
             return True
         if len(fields) > 1 and not "".join(fields[1:]).strip():
@@ -104,13 +108,13 @@ def is_comment(first_field: str) -> bool:
 
 
 def most_common_width(rows: Sequence[Row]) -> int:
-    """The most frequent number of fields; of several the largest."""
+    """Return the most frequent number of fields, preferring the largest in a tie."""
     counts = Counter(len(row.fields) for row in [row for row in rows if not is_comment(row.fields[0])] or rows)
     return max(counts, key=lambda width: (counts[width], width), default=0)
 
 
 def non_empty_rows(rows: Sequence[Row]) -> list[Row]:
-    """The rows that hold anything, with stripped fields."""
+    """Return the non-empty rows, with their fields stripped."""
     stripped = (Row(line, [field.strip() for field in fields]) for line, fields in rows)
     return [row for row in stripped if any(row.fields)]
 
@@ -118,7 +122,14 @@ def non_empty_rows(rows: Sequence[Row]) -> list[Row]:
 def find_layout(
     location: str, first_rows: Sequence[Row], format: TableFormat, expected_names: Collection[str]
 ) -> Layout:
-    """The layout that the first rows below `skip_rows` show. DataError if there are none."""
+    """Detect a table's layout from its first rows below `skip_rows`.
+
+    The later rows of the sample show which columns hold typed values. The first row that matches them starts the data,
+    and the header is chosen from the rows up to there. Titles above the header and rows of units below it are skipped.
+
+    Raises:
+        DataError: There are no rows, or too many columns.
+    """
     rows = [row for row in non_empty_rows(first_rows) if not _ANNOTATION.match(row.fields[0])]
     if not rows:
         raise Empty(f"{location} is empty; its first line must be the names of the columns", "a file is empty")
@@ -174,7 +185,7 @@ def find_layout(
         header, body = rows[index].fields, rows[index + 1 :]
         names, top_line, start = _normalise_names(header, expected_names), rows[index].line, rows[index].line + 1
         start += next("".join(row.fields).count("\n") for row in first_rows if row.line == top_line)
-        for min_units in (2, 1):  # the loggers of Campbell write a second row, with words such as Avg
+        for min_units in (2, 1):  # Campbell data loggers write a second row, with words such as Avg
             if len(body) < 2 or not _is_units_row(body[0].fields, body[1:], width, typed_columns, min_units):
                 break
             notes.append(f"line {body[0].line} is taken as the units of the columns, and is left out")
@@ -217,7 +228,10 @@ def find_layout(
 
 
 def _names_certain(names: list[str], columns: list[list[str]], expected_names: Collection[str], at_top: bool) -> bool:
-    """Whether the names are words above values, or name the label, as in `400,410,y`. at_top: the job has not chosen the header's line."""
+    """Whether the header is clearly not data, because it has words above typed values or names the label.
+
+    `400,410,y` is an example of the latter. `at_top` is true if the job has not skipped any rows.
+    """
     typed_columns = [index for index, texts in enumerate(columns) if _holds_for_most(is_typed_value, texts[:20])]
     if any(not is_missing(names[index]) for index in typed_columns) and not any(map(is_typed_value, names)):
         return True
@@ -289,7 +303,10 @@ def _is_units_row(
 def _find_header_row(
     rows: list[Row], first_data_row: int, width: int, expected_names: Collection[str], notes: list[str]
 ) -> int | None:
-    """Which of the rows is the header. `first` is the first one that looks like values, as a header of numbers does too."""
+    """Return the index of the header in `rows`, or None if there is no header.
+
+    `first_data_row` is the first row that looks like data. It may still be the header, if the column names are numbers.
+    """
     expected_set = set(expected_names)
 
     def count_known_names(row_index: int) -> int:

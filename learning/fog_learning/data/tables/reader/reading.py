@@ -1,4 +1,4 @@
-"""Reads the wanted columns of all files of a table, and gives them their kinds."""
+"""Read the requested columns from all files of a table, and convert each to its kind."""
 
 from __future__ import annotations
 
@@ -22,7 +22,12 @@ if TYPE_CHECKING:
 
 
 class _FileColumns:
-    """The wanted columns of one file, by their places in the table: as numbers where they are plain ones, otherwise as text."""
+    """The requested columns of one file, keyed by their position in the table.
+
+    A column is kept in `numbers` as long as all its values are plain numbers, and in `texts` otherwise. If a later
+    batch turns out not to be numeric, the column is read again as text. `positions` maps the table's column positions
+    to those of this file.
+    """
 
     def __init__(
         self,
@@ -69,14 +74,14 @@ class _FileColumns:
         )
 
     def text(self, position: int) -> list[ArrowArray]:
-        """A column as text, for which the file is read again if it was taken as numbers."""
+        """Return a column as text, reading the file again if the column was parsed as numbers."""
         if position not in self.texts and self.rows:
             self._read_texts([position])
         return self.texts.get(position, [])
 
 
 class _RowLocator:
-    """Row -> its file and line. It holds on to no values."""
+    """Maps a row index to its file and line, without keeping any values alive."""
 
     def __init__(self, parts: Sequence[_FileColumns]) -> None:
         self._batches = [
@@ -96,7 +101,7 @@ def read_table(
     format: TableFormat,
     notes: Sequence[str],
 ) -> Table:
-    """See TableFiles.read. Each file comes with the place in it of each of the table's columns."""
+    """Implement `TableFiles.read`. Each file is paired with the positions that the table's columns have in it."""
     numeric_candidates = [
         position
         for position, kind in kinds.items()
@@ -153,7 +158,7 @@ def read_table(
 def _build_column(
     parts: Sequence[_FileColumns], position: int, kind: ColumnKind | None, format: TableFormat
 ) -> tuple[Column, list[tuple[_FileColumns, str]]]:
-    """(the column, notes)."""
+    """Convert one column across all files, inferring its kind if necessary. Return it with notes."""
     if kind is None:
         numeric_chunks = [np.frombuffer(part.numbers[position]) for part in parts if position in part.numbers]
         rows = sum(part.rows for part in parts)
@@ -180,7 +185,7 @@ def _build_column(
 def _build_numeric_column(
     parts: Sequence[_FileColumns], position: int, format: TableFormat
 ) -> tuple[Column, list[tuple[_FileColumns, str]]]:
-    """Each file has its own decimal mark."""
+    """Parse a column of numbers file by file, since each file may use a different decimal mark."""
     chunks: list[Array] = []
     notes = []
     for part in parts:
@@ -201,7 +206,7 @@ def _build_numeric_column(
 
 
 def _check_not_truncated(parts: Sequence[_FileColumns], position: int, column: Column) -> None:
-    """Wrong if the last value of a file without a last line end looks cut short."""
+    """Raise `Wrong` if a file lacks its final newline and its last value looks cut off."""
     for part, end in zip(parts, accumulate(part.rows for part in parts), strict=True):
         if (
             part.report.lacks_final_newline
@@ -232,7 +237,7 @@ def _truncation_evidence(column: Column, row: int) -> str | None:
 
 
 def _check_no_totals_row(parts: Sequence[_FileColumns], columns: Mapping[int, Column], locate_row: _RowLocator) -> None:
-    """DataError if the last row of a file holds the sums of the rows above, as in a spreadsheet."""
+    """Raise `DataError` if a file's last row holds the sums of the rows above, as is common in spreadsheets."""
     numbers = [column.values for column in columns.values() if column.kind == "number"]
     for part, end in zip(parts, accumulate(part.rows for part in parts), strict=True):
         if part.rows < 8:

@@ -1,4 +1,4 @@
-"""Formats whose values have types: Parquet, JSON Lines and workbooks."""
+"""Read the formats whose values have types: Parquet, JSON Lines and xlsx workbooks."""
 
 from __future__ import annotations
 
@@ -69,7 +69,6 @@ class ParquetSource(TableSource):
     def batches(
         self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
     ) -> Iterator[Batch]:
-        """See Source."""
         if not positions:
             yield Batch(range(1, self._row_count + 1), [])
             return
@@ -147,7 +146,7 @@ class JsonLinesSource(TableSource):
     def batches(
         self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
     ) -> Iterator[Batch]:
-        """See Source."""
+        """Yield one batch per block of text. Keys that are absent from the first block are skipped, with a note."""
         known_keys = set(self.names)
         for first, text in read_text_blocks(self.file, self._encoding, _BLOCK_CHARS, report.notes):
             rows = list(self._parse_records(first, text))
@@ -224,7 +223,6 @@ class WorkbookSource(TableSource):
     def batches(
         self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
     ) -> Iterator[Batch]:
-        """See Source."""
         for first in range(self._layout.first_data_line, len(self._cells) + 1, 10_000):
             rows = [
                 row
@@ -238,7 +236,10 @@ class WorkbookSource(TableSource):
 
 
 def _read_sheet(file: Path, sheet_name: str | None) -> tuple[str, list[list[Any]], list[str]]:
-    """(name, cells from the first row on, names of other sheets with content) of the wanted sheet, or of the only one with a table."""
+    """Read the named sheet, or else the only one that holds a table.
+
+    Return its name, its cells from the first row on, and the names of the other non-empty sheets.
+    """
     from python_calamine import CalamineError, CalamineWorkbook, SheetVisibleEnum
 
     try:
@@ -286,7 +287,7 @@ def _read_sheet(file: Path, sheet_name: str | None) -> tuple[str, list[list[Any]
 
 
 def _check_workbook_size(file: Path) -> None:
-    """DataError for a workbook that would fill the memory: a sheet is loaded as a rectangle, however few of its cells are used."""
+    """Raise `DataError` if the workbook would exhaust memory. A sheet is loaded as a rectangle, however sparse."""
     with zipfile.ZipFile(file) as archive:
         unpacked_bytes = sum(entry.file_size for entry in archive.infolist())
         source.check_limit(

@@ -1,4 +1,4 @@
-"""What the readers of the several file formats have in common."""
+"""The interface and the size limits that the readers of all table formats share."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from typing import Any, Final
 from fog_learning.data.errors import DataError
 
 MAX_TABLE_BYTES: Final = 2_000_000_000
-"""Of all files of a table together, and of one compressed file when it is unpacked."""
+"""The limit on all files of a table together, and on one compressed file after unpacking."""
 MAX_COLUMNS: Final = 100_000
 MAX_LINE_CHARS: Final = 4_000_000
-"""Characters of a row."""
+"""The maximum number of characters in a row."""
 MAX_PARQUET_VALUES: Final = 500_000_000
-"""Rows times columns of a Parquet file, whose size says little."""
+"""The limit on rows times columns in a Parquet file, whose size on disk says little."""
 MAX_WORKBOOK_BYTES: Final = 300_000_000
-"""Unpacked."""
+"""The limit on the unpacked size of a workbook."""
 MAX_SHEET_CELLS: Final = 20_000_000
-"""Of the rectangle that holds all cells of a sheet."""
+"""The limit on the size of the rectangle that encloses all cells of a sheet."""
 
 
 def check_limit(location: object, actual: int, limit: int, unit: str, remedy: str = "use a part of the rows") -> None:
-    """DataError if `actual` is more than `limit`."""
+    """Raise `DataError` if `actual` exceeds `limit`."""
     if actual > limit:
         raise DataError(
             f"{location} has more than {limit:,} {unit}, which is the limit; {remedy} (see `fogctl docs tables`)",
@@ -32,7 +32,7 @@ def check_limit(location: object, actual: int, limit: int, unit: str, remedy: st
 
 
 ArrowArray = Any
-"""An array of pyarrow, which has no types."""
+"""A pyarrow array. pyarrow has no type annotations."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,14 +40,14 @@ class Batch:
     """Some rows of a file."""
 
     lines: Sequence[int]
-    """The line or row on which each begins."""
+    """The line or row number at which each row begins."""
     columns: list[ArrowArray]
-    """Of text; or of float64, for a column that was asked for as numbers."""
+    """Arrays of strings, or of float64 for columns that were requested as numbers."""
 
 
 @dataclass(slots=True)
 class ReadReport:
-    """What one reading of a file has noticed."""
+    """What was noticed during one pass over a file."""
 
     skipped_counts: Counter[str] = field(default_factory=Counter)
     notes: list[str] = field(default_factory=list)
@@ -56,28 +56,31 @@ class ReadReport:
 
 
 class TableSource:
-    """One file, of which the beginning has been read."""
+    """The base class for one file of a table. The constructor reads just enough of it to find the columns."""
 
     location: str
     names: tuple[str, ...]
     has_header: bool = True
     names_certain: bool = True
-    """As of TableFiles."""
+    """See `TableFiles.names_certain`."""
     numeric_positions: Collection[int] = ()
-    """Places of the columns that are worth trying as plain numbers."""
+    """The positions of the columns that are worth trying to parse as plain numbers."""
     decimal: str | None = None
-    """The decimal mark of a number such as `1,500`; None if nothing shows it."""
+    """The decimal mark for ambiguous numbers such as `1,500`, or None if nothing in the file reveals it."""
     default_decimal: str = "."
     """The decimal mark of the columns in `numeric_positions`."""
     notes: tuple[str, ...] = ()
     row_unit: str = "line"
 
     def for_value_columns(self, positions: Collection[int]) -> TableSource:
-        """The file as it is read if only the columns at these places may hold numbers."""
+        """Return a source that assumes that only the columns at these positions may hold numbers."""
         return self
 
     def batches(
         self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
     ) -> Iterator[Batch]:
-        """The columns at these places. Those that are in `numeric_positions` when a batch is made may come as float64."""
+        """Yield the columns at these positions, in batches of rows.
+
+        Columns in `numeric_positions` may come as float64. The caller may shrink that collection between batches.
+        """
         raise NotImplementedError

@@ -1,4 +1,4 @@
-"""A table in memory: typed columns, and the place of each row in its file."""
+"""A table in memory, with typed columns and the location of each row in its file."""
 
 from __future__ import annotations
 
@@ -16,20 +16,23 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """The values of one column."""
+    """The values of one column. Its kind is `number`, `boolean`, `time` or `word`, which is categorical text."""
 
     kind: ColumnKind
     values: Array
-    """(rows,). Of words: int32 positions in `words`, -1 if missing. Otherwise float64, NaN if missing; a boolean is 0 or 1, and a time is in
-    seconds since 1970 in UTC."""
+    """One value per row.
+
+    Words are int32 indices into `words`, with -1 if missing. All other kinds are float64, with NaN if missing. A
+    boolean is 0 or 1, and a time is in seconds since 1970 in UTC.
+    """
     words: tuple[str, ...] = ()
-    """Each once, without the white space around it."""
+    """The distinct words, stripped of surrounding white space."""
     missing_markers: tuple[str, ...] = ()
-    """Of words: the texts, such as `NA`, that were taken for missing values."""
+    """The texts in a word column, such as `NA`, that were treated as missing values."""
 
     @property
     def missing(self) -> Array:
-        """bool (rows,): the field is empty, or holds a mark such as `#N/A`."""
+        """The boolean mask of the rows whose field is empty or holds a marker such as `#N/A`."""
         return self.values < 0 if self.kind == "word" else self.values != self.values
 
 
@@ -39,8 +42,8 @@ class Table:
 
     rows: int
     columns: dict[int, Column]
-    """By their places in `TableFiles.names`."""
+    """The columns, keyed by their position in `TableFiles.names`."""
     locate_row: Callable[[int], str]
-    """Row -> its place for a person, such as 'data.csv, line 11'."""
+    """Describes where a row is for use in messages, such as 'data.csv, line 11'."""
     notes: tuple[str, ...] = ()
-    """Sentences for a person about what was inferred or left out."""
+    """Notes for the user about what was inferred or skipped."""

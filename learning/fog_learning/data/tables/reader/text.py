@@ -1,4 +1,4 @@
-"""The text of a file in blocks of whole lines, whatever its compression, encoding and line ends."""
+"""Read a text file in blocks of complete lines, whatever its compression, encoding and line ends."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _BOMS: Final = (
 _CP1252_BY_SURROGATE: Final = {
     0xDC00 + byte: bytes([byte]).decode("cp1252", "ignore") or chr(byte) for byte in range(128, 256)
 }
-"""From what `surrogateescape` makes of a byte that is not UTF-8."""
+"""Maps the surrogate that `surrogateescape` produces for an invalid UTF-8 byte to its Windows-1252 character."""
 _OTHER_FORMATS: Final = {
     b"PK\x03\x04": "a workbook or a zip archive",
     b"PAR1\x15": "a Parquet file",
@@ -37,7 +37,10 @@ _NULS: Final = re.compile("\0+")
 def read_text_blocks(
     file: Path, encoding: str | None, size: int, notes: list[str]
 ) -> Generator[tuple[int, str], None, None]:
-    """(number of the first line, about `size` characters). Lines end in \\n, except perhaps the last. A run of NUL comes as one."""
+    """Yield the number of the first line and the text of each block of about `size` characters.
+
+    Every line ends in a newline, except perhaps the last. A run of NUL characters is collapsed into one.
+    """
     line, rest, total = 1, "", 0
     try:
         with open_maybe_gzip(file) as stream:
@@ -119,7 +122,7 @@ def _detect_encoding(file: Path, head: bytes, encoding: str | None, notes: list[
 
 
 def _repair_as_cp1252(text: str, notes: list[str]) -> str:
-    """The text with the bytes that are not UTF-8 read as Windows-1252."""
+    """Reinterpret the bytes that are not valid UTF-8 as Windows-1252."""
     try:
         text.encode()
     except UnicodeEncodeError:

@@ -1,4 +1,4 @@
-"""Timestamps in their usual spellings, as seconds since 1970. One without a zone is taken as UTC."""
+"""Parse timestamps in their common spellings to seconds since 1970. A time without a zone is taken as UTC."""
 
 from __future__ import annotations
 
@@ -50,12 +50,12 @@ _NAME_DAY: Final = re.compile(r"(?P<month>[a-z]{3,9})\.?[- ]+(?P<day>\d\d?)(?:st
 
 
 def is_time(text: str) -> bool:
-    """With the day first or the month first."""
+    """Whether a text is a timestamp, with either the day or the month first."""
     return parse_timestamp(text, True) is not None or parse_timestamp(text, False) is not None
 
 
 def parse_timestamp(text: str, day_first: bool) -> float | None:
-    """The time that a stripped text names; None if it is none. A time of day alone is one of 1 January 1970."""
+    """Parse a stripped text, or return None if it is not a time. A time of day alone falls on 1 January 1970."""
     if not 4 <= len(text) <= 60:
         return None
     text = _COMPACT.sub(r"\1-\2-\3 \4:\5:\6", text.lower())
@@ -76,7 +76,7 @@ def parse_timestamp(text: str, day_first: bool) -> float | None:
 
 
 def parse_timestamp_as(text: str, time_format: str) -> float | None:
-    """As `parse_timestamp`, for a text in the codes of strptime."""
+    """Parse a text with a `strptime` format, or return None if it does not match."""
     try:
         time = datetime.strptime(text, time_format)
     except (ValueError, re.error):

@@ -1,4 +1,7 @@
-"""From the texts of a column to its values, and which kind they are of. Notes quote no value, since they leave the node."""
+"""Infer the kind of a column from its texts, and parse them into values.
+
+The notes that these functions return quote no data values, since notes leave the node.
+"""
 
 from __future__ import annotations
 
@@ -35,11 +38,14 @@ DECIMAL_COMMA_NOTE: Final = "the decimal mark is a comma"
 _SHORT_DATE: Final = re.compile(r"(\d\d)[-/.]\d\d[-/.](\d\d)(?!\d)")
 _DECIMAL_MARK_NAMES: Final = {".": "point", ",": "comma"}
 _SAMPLE_ROWS: Final = 1000
-"""Rows, spread over the column, that decide its kind."""
+"""The number of rows, spread over the column, from which its kind is inferred."""
 
 
 class Wrong(Exception):
-    """A value cannot be read. The caller knows the file and the column. fault: as of DataError."""
+    """A value cannot be parsed. The caller adds the file and the column, and raises a `DataError`.
+
+    `public_message` quotes no value, as in `DataError`. `ambiguous` means that a setting of the job would settle it.
+    """
 
     def __init__(self, row: int, reason: str, public_message: str, ambiguous: bool = False) -> None:
         self.row, self.reason, self.public_message, self.ambiguous = row, reason, public_message, ambiguous
@@ -47,15 +53,15 @@ class Wrong(Exception):
 
 @dataclass(frozen=True, slots=True)
 class DistinctTexts:
-    """A column as its different texts, so that each is read once."""
+    """A dictionary-encoded column, so that each distinct text is parsed only once. `codes` indexes `distinct`."""
 
     distinct: list[str]
-    """Stripped, in the order in which they first stand."""
+    """The stripped texts, in order of first appearance."""
     codes: Array
 
     @staticmethod
     def from_chunks(chunks: Sequence[ArrowArray]) -> DistinctTexts:
-        """Of Arrow arrays of text."""
+        """Encode a sequence of Arrow string arrays."""
         encoded = pa.chunked_array(chunks, pa.string()).cast(pa.large_string()).dictionary_encode().chunks
         if not encoded:
             return DistinctTexts([], np.empty(0, np.int32))
@@ -63,7 +69,7 @@ class DistinctTexts:
         return DistinctTexts(distinct, np.concatenate([arrow_to_numpy(chunk.indices, "int32", 0) for chunk in encoded]))
 
     def parse_all(self, parse: Callable[[str], float | None], reason: str) -> Array:
-        """float64 of all rows. Wrong for the first text of which `parse` makes None."""
+        """Return the float64 value of every row. Raise `Wrong` for the first text for which `parse` returns None."""
         values = []
         for text in self.distinct:
             value = np.nan if is_missing(text) else parse(text)
@@ -76,12 +82,12 @@ class DistinctTexts:
         return int(np.argmax(self.codes == self.distinct.index(text)))
 
     def error_for(self, text: str, reason: str, ambiguous: bool = False) -> Wrong:
-        """About the first row with this text. why: follows the text, and holds no value itself."""
+        """Return an error about the first row with this text. `reason` follows the text, and must quote no value."""
         return Wrong(self.first_row(text), f"{text[:40]!r} {reason}", f"a value {reason}", ambiguous)
 
 
 def infer_kind(chunks: Sequence[ArrowArray], format: TableFormat) -> ColumnKind:
-    """The kind of most values, so that a typing error in a column of numbers is refused and does not turn them into words."""
+    """Return the kind of the majority of values, so that a typo among numbers is an error and not a word column."""
     step = max(1, sum(map(len, chunks)) // _SAMPLE_ROWS)
     sample = [chunk[index].as_py().strip() for chunk in chunks for index in range(0, len(chunk), step)]
     present = [text for text in sample if not is_missing(text)]
@@ -103,7 +109,7 @@ def infer_kind(chunks: Sequence[ArrowArray], format: TableFormat) -> ColumnKind:
 
 
 def parse_words(chunks: Sequence[ArrowArray], format: TableFormat) -> Column:
-    """The texts as they are written, with an accent and its letter as one character."""
+    """Return a column of words, keeping their spelling apart from Unicode normalisation (NFC)."""
     texts, code_by_word = DistinctTexts.from_chunks(chunks), dict[str, int]()
     not_missing = {text.lower() for text in format.not_missing if text}
     missing_markers = dict.fromkeys(
@@ -119,7 +125,7 @@ def parse_words(chunks: Sequence[ArrowArray], format: TableFormat) -> Column:
 
 
 def parse_booleans(chunks: Sequence[ArrowArray]) -> Array:
-    """0 and 1."""
+    """Parse booleans to 0 and 1."""
     return DistinctTexts.from_chunks(chunks).parse_all(
         _parse_boolean, f"is not true or false (or yes/no, on/off, 1/0); {_REMEDY}"
     )
@@ -133,13 +139,16 @@ def _parse_boolean(text: str) -> float | None:
 def parse_numbers(
     chunks: Sequence[ArrowArray], configured_decimal: str | None, file_decimal: str | None, default_decimal: str
 ) -> tuple[Array, str]:
-    """(values, a note or '') of a column of one file.
+    """Parse one file's column of numbers, working out its decimal mark.
 
     Args:
-        chunks: Its texts.
-        given: The decimal mark that the user names.
-        around: The one that the rest of the file shows.
-        usual: The one that the separator suggests.
+        chunks: The column's texts.
+        configured_decimal: The decimal mark that the user has set, if any.
+        file_decimal: The decimal mark that the rest of the file shows, if any.
+        default_decimal: The decimal mark that the field separator suggests.
+
+    Returns:
+        The values, and a note that may be empty.
     """
     texts = DistinctTexts.from_chunks(chunks)
     if any(text.lower() in BOOLEANS for text in texts.distinct[:8]) and all(
@@ -147,7 +156,7 @@ def parse_numbers(
     ):
         return parse_booleans(chunks), ""
     decimal_marks = {configured_decimal} if configured_decimal else detect_decimal_marks(texts.distinct)
-    if len(decimal_marks) > 1:  # the rarer is refused
+    if len(decimal_marks) > 1:  # use the more common mark, so that values with the other one are errors
         counts = np.bincount(texts.codes)
         decimal_marks = {
             max(
@@ -188,7 +197,7 @@ def parse_numbers(
 
 
 def parse_times(chunks: Sequence[ArrowArray], format: TableFormat) -> tuple[Array, str]:
-    """(seconds since 1970, a note or '')."""
+    """Parse a column of times. Return the seconds since 1970, and a note that may be empty."""
     if format.time_format is None and (values := _parse_iso_8601(chunks)) is not None:
         return values, ""
     texts, time_format = DistinctTexts.from_chunks(chunks), format.time_format
@@ -211,7 +220,10 @@ def parse_times(chunks: Sequence[ArrowArray], format: TableFormat) -> tuple[Arra
 
 
 def to_epoch_seconds(values: Array) -> tuple[Array, str]:
-    """(seconds, a note or '') of numbers that count seconds or, if those would lie after the year 5000, a smaller unit."""
+    """Convert numeric timestamps to seconds, and return them with a note that may be empty.
+
+    Numbers that would lie after the year 5000 as seconds are taken as milli-, micro- or nanoseconds.
+    """
     finite = np.abs(values[np.isfinite(values)])
     median = float(np.median(finite)) if len(finite) else 0.0
     for threshold, per_second, unit in ((1e17, 1e9, "nano"), (1e14, 1e6, "micro"), (1e11, 1e3, "milli")):
@@ -250,7 +262,7 @@ def _infer_day_first(texts: DistinctTexts, present: list[str]) -> tuple[bool, st
 
 
 def _parse_iso_8601(chunks: Sequence[ArrowArray]) -> Array | None:
-    """The times of a column in ISO 8601, which Arrow reads; None for another."""
+    """Parse a column with Arrow if all of it is in ISO 8601, and return None otherwise."""
     parts = [np.empty(0)]
     for chunk in chunks:
         timestamps = cast_with_nulls(chunk, pa.timestamp("ns"))
