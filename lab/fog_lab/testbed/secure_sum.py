@@ -72,7 +72,7 @@ class SecureSum:
         self.sent: list[tuple[str, Send]] = []
         """(sender, command) of every message."""
         self.cpu_s: dict[str, float] = defaultdict(float)
-        self.backend: Any = SimpleNamespace(untrained=buffers, examples=None)
+        self.backend: Any = SimpleNamespace(untrained_tensors=buffers, examples=None)
         op_specs = {op_spec.name: op_spec for op_spec in OPS}
         self.run_op: Callable[..., OpResult] = lambda op, task, inputs, params: run_numpy_op(
             self.backend, op_specs[op], task, inputs, params
