@@ -1,4 +1,7 @@
-"""Programs that build the docs: `reference` writes the reference pages, `plots` draws the plots. `make docs` runs both."""
+"""Programs that build the docs.
+
+`reference` writes the reference pages, and `plots` draws the plots. `make docs` runs both.
+"""
 
 from pathlib import Path
 from typing import Final

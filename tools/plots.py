@@ -1,4 +1,4 @@
-"""Draw docs/results/plots/NAME.svg from the figures in NAME.yaml: `python -m tools.plots [NAME ...]`."""
+"""Draws docs/results/plots/NAME.svg from the data in NAME.yaml. Run it as `python -m tools.plots [NAME ...]`."""
 
 from __future__ import annotations
 

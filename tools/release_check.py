@@ -43,7 +43,7 @@ class TierResult:
 
 
 def parse_outcome(exit_code: int, output: str) -> tuple[Outcome, str]:
-    """Return a tier's outcome and the counts of its tests. It is `skipped` if one of its runs of pytest has skipped every test."""
+    """Return a tier's outcome and its test counts. It is `skipped` if any of its pytest runs skipped every test."""
     runs = [
         Counter({outcome: int(count) for count, outcome in map(str.split, summary.split(", "))})
         for summary in _PYTEST_SUMMARY.findall(output)
@@ -80,7 +80,8 @@ def run_tiers(tiers: Sequence[str], commit: str) -> None:
     """Run the tiers that have not passed on this commit, and store each result as soon as it is known.
 
     Raises:
-        TreeChanged: The files changed while a tier ran. Its result is dropped, because it says nothing about the commit.
+        TreeChanged: The files changed while a tier ran. Its result is dropped, because it says nothing about the
+            commit.
     """
     (RESULTS_FOLDER / commit).mkdir(parents=True, exist_ok=True)
     for tier in tiers:
@@ -127,7 +128,10 @@ def results_table(results: Mapping[str, TierResult | None]) -> str:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Check the working directory. Returns 0 if all tiers have passed, 2 if the tree differs from its commit at the start, and otherwise 1."""
+    """Check the working directory, and return the exit code.
+
+    It is 0 if all tiers have passed, 2 if the files differ from their commit at the start, and otherwise 1.
+    """
     parser = argparse.ArgumentParser(prog="python -m tools.release_check", description=__doc__)
     parser.add_argument("tiers", nargs="+", metavar="TIER", help="a target of the Makefile")
     tiers = parser.parse_args(arguments).tiers

@@ -1,4 +1,7 @@
-"""Draw a terminal's output as an SVG picture: `fogctl top --once | python -m tools.screenshot "fogctl top" > docs/top.svg`."""
+"""Draws a terminal's output as an SVG picture.
+
+For example: `fogctl top --once | python -m tools.screenshot "fogctl top" > docs/top.svg`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Entry point of fogctl: the tree of commands, and exit codes. Heavy modules are imported only when a command runs."""
+"""The entry point of fogctl, which registers the commands and turns their outcomes into exit codes.
+
+Heavy modules are imported only when a command runs.
+"""
 
 from __future__ import annotations
 
@@ -114,12 +117,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 @cache
 def _build_parser() -> Callable[..., object]:
-    """Build the parsers of all commands once. Calling `app` would build them for each command that this process runs."""
+    """Build the parsers of all commands once. Calling `app` would rebuild them for every command."""
     return typer.main.get_command(app)
 
 
 def run(arguments: list[str]) -> int:
-    """Run one command; returns its exit code. A usage error of typer (a missing argument, an unknown option) is bad input: 2."""
+    """Run one command and return its exit code.
+
+    A usage error, such as a missing argument or an unknown option, counts as bad input and returns 2.
+    """
     for group in ("methods", "models"):  # `fogctl models` stands for `fogctl models list`
         if arguments[:1] == [group] and (
             len(arguments) == 1 or (arguments[1].startswith("-") and arguments[1] not in ("-h", "--help"))

@@ -1,4 +1,4 @@
-"""This machine's clock against those of the coordinator and the nodes: which one is wrong, and what to do."""
+"""Compares this machine's clock with those of the coordinator and the nodes, to tell which one is wrong."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from fog_common.wire.text import format_list
 
 NTP_HINT: Final = "(`sudo timedatectl set-ntp true`)"
 MAX_NODES_NAMED: Final = 3
-"""Nodes that one line names."""
+"""The most nodes that one line lists by name."""
 
 
 class ClockFinding(NamedTuple):
-    """As a Check of `fogctl doctor`."""
+    """One result of the comparison, which `fogctl doctor` turns into a `Check`."""
 
     state: str
     message: str
@@ -23,7 +23,11 @@ class ClockFinding(NamedTuple):
 
 
 def compare_clocks(pong: Pong, now: float) -> Iterator[ClockFinding]:
-    """now: this machine's Unix time when the answer came. Where it differs from the coordinator's, the nodes decide which one is wrong."""
+    """Yield a finding on this machine and the coordinator, then one for each group of nodes with a wrong clock.
+
+    `now` is this machine's Unix time when `pong` arrived. If it differs from the coordinator's time, the clock that
+    more nodes agree with is taken to be right. In a tie, that is this machine's.
+    """
     coordinator_offset_s = pong.now - now
     agree_with_coordinator = {
         node for node, node_offset_s in pong.clocks.items() if abs(node_offset_s) <= MAX_CLOCK_SKEW_S
@@ -34,7 +38,7 @@ def compare_clocks(pong: Pong, now: float) -> Iterator[ClockFinding]:
         if abs(node_offset_s + coordinator_offset_s) <= MAX_CLOCK_SKEW_S
     }
     reference_offset_s = 0.0
-    """The clock that is taken for right, minus the coordinator's."""
+    """The offset from the coordinator's clock of the clock that is taken to be right."""
     if abs(coordinator_offset_s) <= MAX_CLOCK_SKEW_S:
         nodes_text = f" and {_node_count_text(len(agree_with_coordinator))}" if agree_with_coordinator else ""
         yield ClockFinding("ok", f"this machine agrees with the coordinator{nodes_text}")

@@ -1,4 +1,4 @@
-"""Names of jobs, nodes and models for the shell's completion, asked from the coordinator."""
+"""Shell completion for the names of jobs, nodes and models, which are fetched from the coordinator."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fog_common.wire.api.requests import ApiRequest, ListJobs, ListModels, ListN
 from fogctl.session import Session
 
 TIMEOUT_S: Final = 2.0
-"""Longest wait for the broker, and for the answer: a person has pressed a key."""
+"""How long to wait for the broker, and then for the reply. It is short because the user is waiting at the prompt."""
 
 
 def job_names(ctx: typer.Context) -> list[tuple[str, str]]:
@@ -25,7 +25,7 @@ def node_names(ctx: typer.Context) -> list[tuple[str, str]]:
 
 
 def model_names(ctx: typer.Context) -> list[tuple[str, str]]:
-    """Names, versions and tags, each with the version that it means."""
+    """Return every model name, version and tag, each paired with the version to which it refers."""
     reply, names = _answer(ctx, ListModels()), dict[str, str]()
     for row in reply.versions if reply is not None else ():
         name = row.model.partition(":")[0]
@@ -35,7 +35,7 @@ def model_names(ctx: typer.Context) -> list[tuple[str, str]]:
 
 
 def _answer(ctx: typer.Context, question: ApiRequest[ReplyBody]) -> ReplyBody | None:
-    """None if the fleet cannot be asked: an error would be printed into the line that is being typed."""
+    """Ask the coordinator, or return None on failure. An error message would garble the line that is being typed."""
     session = Session(timeout=TIMEOUT_S)
     for key in ("broker", "fleet", "user", "password_file", "config"):
         setattr(session, key, ctx.params.get(key))

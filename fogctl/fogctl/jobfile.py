@@ -1,4 +1,4 @@
-"""A job file as every command reads it: with the changes of the command line, and checked as far as that is possible without the nodes."""
+"""Reads a job file, applies the command line's overrides, and validates it as far as possible without the nodes."""
 
 from __future__ import annotations
 
@@ -38,9 +38,20 @@ def validate_job(
     seed: int | None = None,
     flat_fleet: bool = False,
 ) -> tuple[JobFile, list[str]]:
-    """The checked job, and the warnings about keys without effect, which go to standard error. ConfigError names the line, or the option.
+    """Apply the command line's overrides to a job file, and validate it.
 
-    sets: `KEY=VALUE`, applied in order, before name and seed. flat: the job is to run on nodes of one tier and one site.
+    Args:
+        document: The parsed job file.
+        name: Replaces the job's name.
+        overrides: `KEY=VALUE` assignments, which are applied in order, before `name` and `seed`.
+        seed: Replaces the job's seed.
+        flat_fleet: Whether the job will run on nodes of a single tier and site.
+
+    Returns:
+        The job, and warnings about keys that have no effect. The warnings are also printed to standard error.
+
+    Raises:
+        ConfigError: The job is invalid. The message names the line or the option.
     """
     from fog_learning.validation.job_reader import job_from_document
     from fog_learning.validation.job_warnings import collect_warnings
@@ -65,7 +76,7 @@ def read_job_spec(
     seed: int | None = None,
     flat_fleet: bool = False,
 ) -> dict[str, Any]:
-    """Read a file as `job_and_warnings` checks it, into the builtins that the coordinator takes."""
+    """Read a job file, check it with `validate_job`, and return it as the plain dictionary that the coordinator takes."""
     from foglearn.jobfile import read_document
 
     return job_spec(

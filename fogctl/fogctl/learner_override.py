@@ -1,4 +1,4 @@
-"""The `learner` section with which a finished result is exported, if the user gives other code or arguments than it was trained with."""
+"""Builds the `learner` section for exporting a result with other code or arguments than it was trained with."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from fog_learning.job.learner import LearnerSection
 def override_learner(
     result_name: str, trained_section: Mapping[str, Any] | UnsetType, project: Path | None, overrides: Sequence[str]
 ) -> dict[str, Any]:
-    """Apply the options of `fogctl model export` to a section.
+    """Apply the options of `fogctl model export` to a result's `learner` section.
 
     Args:
-        result: Its name, for errors.
-        trained: The section of the result.
-        project: The folder with the code, or a job file; None keeps the code.
-        sets: `learner.KEY=VALUE`, applied last.
+        result_name: The name of the result, for error messages.
+        trained_section: The section with which the result was trained.
+        project: The folder with the code, or a job file. None keeps the original code.
+        overrides: `learner.KEY=VALUE` assignments, which are applied last.
 
     Returns:
-        The section, with the key `project` if its code is still to be shipped.
+        The section. It has the key `project` if its code still has to be uploaded.
 
     Raises:
         ConfigError: The result has no Learner, a key cannot be changed, or the folder lacks the Learner's module.

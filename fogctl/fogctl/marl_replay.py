@@ -1,4 +1,4 @@
-"""The agents of a job's result, playing in their environment. Imports torch."""
+"""Runs the policies that a multi-agent reinforcement learning job has trained. This module imports torch."""
 
 from __future__ import annotations
 
@@ -40,9 +40,13 @@ class _Result(Struct):
 def replay_episodes(
     result_file: Path, seeds: Sequence[int], animation_file: Path | None, allow_models: Sequence[str]
 ) -> tuple[dict[str, Any], list[str]]:
-    """(data of --json, lines for a person) of one greedy episode for each seed. out: the file for an animation of the first.
+    """Play one greedy episode for each seed, and return the data for --json and the lines for the terminal.
 
-    ConfigError: not the whole result of a team, or an animation that cannot be made. Refused: code that is not allowed.
+    If `animation_file` is given, an animation of the first episode is written to it.
+
+    Raises:
+        ConfigError: The file is not a complete multi-agent result, or the animation cannot be made.
+        Refused: The job needs code that `allow_models` does not allow.
     """
     status = _read_status(result_file)
     plan = plan_of(status.spec)[1]

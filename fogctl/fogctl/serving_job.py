@@ -1,4 +1,4 @@
-"""The job that serves a model, made from the options of `fogctl serve` or the form of the web page."""
+"""Builds the job that serves a model, from the options of `fogctl serve` or the form on the web page."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fog_learning.job.sections import job_spec
 from fogctl.jobfile import validate_job
 
 SELECT_KEYS: Final = {"tier": "tier", "site": "site", "node": "names"}
-"""Key of --on -> key of `nodes.select`."""
+"""Maps each key of --on to the corresponding key of `nodes.select`."""
 
 
 def serving_spec(
@@ -26,7 +26,12 @@ def serving_spec(
     objective: str | None = None,
     **method_keys: Any,
 ) -> dict[str, Any]:
-    """The job file that the options stand for. keys: of the method, named like their options. ConfigError names the option."""
+    """Build and validate the serving job that these options describe.
+
+    `selectors` (--on) choose the nodes that take requests, and `helper_selectors` (--via) those that run the later
+    blocks of a split model. `method_keys` are keys of the job's `method` section, named like their options. A
+    ConfigError names the option that is wrong.
+    """
     from foglearn.submission import serving_job
 
     document = config.Document(serving_job(model), "")
@@ -50,7 +55,7 @@ def serving_spec(
 def with_node_selection(
     document: Document, selectors: Sequence[str], option: str = "--on", section: str = "nodes.select"
 ) -> Document:
-    """The job file with the nodes of the options --on, or of another such option. ConfigError for a wrong one."""
+    """Return the job file with the node selectors of `option` written to `section`. Raises ConfigError for a bad one."""
     select: dict[str, Any] = {}
     for text in selectors:
         key, _, values = text.partition("=")

@@ -1,6 +1,7 @@
-"""One invocation of fogctl: the options of every command, its output, its connection to the coordinator.
+"""What all commands of fogctl share: common options, output, error handling and the connection to the coordinator.
 
-Options win over the environment (FOGLEARN_BROKER, …), which wins over `~/.config/foglearn/fogctl.yaml`, which wins over the defaults.
+Options override the environment (FOGLEARN_BROKER and so on), which overrides `
+/.config/foglearn/fogctl.yaml`, which overrides the defaults.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ _OPTION_DEFAULTS: dict[str, Any] = {"timeout": 10.0, "json_": False, "debug": Fa
 
 @dataclass(slots=True)
 class Session:
-    """Context of a command beside its own arguments."""
+    """The shared options and the output of one invocation. Every command gets it as its first argument."""
 
     out: Output = field(default_factory=Output)
     broker: str | None = None
@@ -77,7 +78,7 @@ class Session:
     timeout: float = 10.0
 
     def settings(self) -> Settings:
-        """Settings of the connection. ConfigError if file, environment or options are wrong."""
+        """Load the connection settings. Raises ConfigError if the file, the environment or an option is invalid."""
         from foglearn.settings import load_settings
 
         return load_settings(
@@ -85,20 +86,22 @@ class Session:
         )
 
     def allow_methods(self) -> None:
-        """Let this process load the methods that the settings name. ConfigError if settings or methods are wrong."""
+        """Let this process load the plug-in methods that the settings name. Raises ConfigError if either is invalid."""
         from fog_learning.core.registry import METHODS
 
         METHODS.allow(self.methods())
 
     def methods(self) -> Sequence[str]:
-        """Names of methods of installed packages that the settings allow. ConfigError if the settings are wrong."""
+        """Return the names of the plug-in methods that the settings allow. Raises ConfigError for invalid settings."""
         from foglearn.settings import load_settings
 
         return load_settings(self.config or os.environ.get("FOGLEARN_CONFIG")).methods
 
     def client(self, watching: bool = False) -> Client:
-        """A connection, used as a context manager; entering it raises Unreachable if the broker does not answer.
-        watching: note at once that broker or coordinator is silent."""
+        """Return a client to use as a context manager. Entering it raises Unreachable if the broker does not answer.
+
+        With `watching`, a note is printed as soon as the broker or the coordinator goes silent.
+        """
         import logging
 
         from fog_common.system.logs import log_to_stderr
@@ -106,14 +109,14 @@ class Session:
 
         if self.out.debug:
             log_to_stderr("DEBUG", "fogctl")
-        else:  # errors are one line of our own
+        else:  # silence the logs, because fogctl prints each error itself
             logging.getLogger().addHandler(logging.NullHandler())
         client = Client(self.settings(), timeout_s=self.timeout)
         client.on_silence = self.out.note if watching else None
         return client
 
     def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody:
-        """Connect, ask the coordinator one question, and disconnect."""
+        """Connect, send one request to the coordinator, disconnect, and return the reply."""
         with self.client() as client:
             return client.ask(request)
 
@@ -124,9 +127,10 @@ Handler = Callable[..., None]
 def command(
     app: typer.Typer, name: str | None = None, *, connects: bool = True, **options: Any
 ) -> Callable[[Handler], Handler]:
-    """Register a function as a command. Its first argument is the Session; the shared options are added after its own.
+    """Return a decorator that registers a function as a command of `app`.
 
-    connects: the command connects to the coordinator, and gets the options of the connection.
+    The function's first argument is the Session. The shared options are added after its own. If `connects` is true,
+    they include the options for connecting to the coordinator.
     """
 
     def register(handler: Handler) -> Handler:
@@ -165,7 +169,11 @@ def command(
 
 
 def run_reporting_errors(out: Output, action: Callable[[], None]) -> int:
-    """Run `action` and print its error; returns the exit code: 0 ok, 1 failed, 2 bad input, 3 unreachable, 4 refused, 5 timed out, 130 interrupted."""
+    """Run `action`, print any error that it raises, and return the exit code.
+
+    The codes are 0 for success, 1 for failure, 2 for bad input, 3 for unreachable, 4 for refused, 5 for timed out and
+    130 for interrupted.
+    """
     try:
         action()
     except FogError as error:

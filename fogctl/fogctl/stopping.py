@@ -9,7 +9,10 @@ from contextlib import contextmanager
 
 @contextmanager
 def interrupt_on_signals() -> Iterator[None]:
-    """Inside the block SIGTERM and SIGHUP raise KeyboardInterrupt, unless they are ignored, as under nohup. For the main thread."""
+    """Make SIGTERM and SIGHUP raise KeyboardInterrupt inside the block. Only the main thread may use this.
+
+    A signal that is being ignored, as under nohup, stays ignored.
+    """
     handled_signals = [
         signal_number
         for signal_number in (signal.SIGTERM, signal.SIGHUP)

@@ -1,4 +1,4 @@
-"""Following a job on the screen."""
+"""Polls a job and shows its progress on the screen."""
 
 from __future__ import annotations
 
@@ -22,7 +22,11 @@ def follow_job(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> JobStatus:
-    """Show a job until it has ended. known: see Watch. The rest is as in `foglearn.job_polling.follow_job`."""
+    """Show a job until it ends, and return its final status.
+
+    `initial_status` is passed to JobProgressView, and `on_status` is called with each status. The other arguments are
+    those of `foglearn.job_polling.follow_job`.
+    """
     with JobProgressView(out, initial_status=initial_status) as view:
 
         def show(status: JobStatus) -> None:

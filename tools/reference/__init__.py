@@ -1,4 +1,7 @@
-"""The reference pages that are generated from the code. `python -m tools.reference` writes them; keys.py makes the tables of keys."""
+"""Generates the reference pages from the code.
+
+`python -m tools.reference` writes them. Each page has its own module, and keys.py builds the tables of keys.
+"""
 
 from __future__ import annotations
 

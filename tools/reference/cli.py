@@ -1,4 +1,4 @@
-"""reference/cli.md: the commands of fogctl, fog-agent and fog-coordinator, from their --help."""
+"""Generates reference/cli.md from the help texts of fogctl, fog-agent and fog-coordinator."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ INTRODUCTION: Final = """# Command line
 
 Every command of `fogctl`, `fog-agent` and `fog-coordinator`. `--help` prints the same for one command."""
 MIN_COMMANDS_FOR_SHARED: Final = 20
-"""An option that so many commands have is described once."""
+"""An option that at least this many commands have is described only once."""
 
 
 class Parameter(NamedTuple):

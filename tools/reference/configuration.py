@@ -1,4 +1,4 @@
-"""reference/configuration.md: the files of the programs and of the simulator."""
+"""Generates reference/configuration.md, which describes the YAML files of the programs and the simulator."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""reference/features.md: which training method has which feature, found by validating a small job for each pair, and the features' conflicts."""
+"""Generates reference/features.md, which shows the features of each training method and the conflicts between them.
+
+It finds out what a method supports by validating a small job for each pair of method and feature.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +68,7 @@ _FEATURE_OVERRIDES: Final[dict[tuple[str, str], Spec]] = {
         for name in ("ditto", "fedper", "per_fedavg")
     },
 }
-"""The form in which a method has a feature, where that is not the one of FEATURES."""
+"""Replaces the changes in FEATURES for a method that supports the feature only in another form."""
 _LEARNER: Final[Spec] = {"learner": {"import": "mine:Mine"}, "model": None, "data": None}
 FEATURES: Final[dict[str, Spec]] = {
     "Learner": _LEARNER,
@@ -80,7 +83,7 @@ FEATURES: Final[dict[str, Spec]] = {
     "Compression": {"compression": {"up": {"topk": 0.1}}},
     "Automatic codec": {"compression": {"up": "auto"}},
 }
-"""Column -> what a job with the feature changes; None removes a key."""
+"""Maps each column of the table to the changes that turn its feature on in a job. None removes a key."""
 
 
 def _deep_merge(spec: Spec, changes: Spec) -> Spec:
@@ -92,7 +95,7 @@ def _deep_merge(spec: Spec, changes: Spec) -> Spec:
 
 
 def validation_error(method: str, changes: Spec) -> str:
-    """Return why a small job of this method with these changes is refused; '' if it is not."""
+    """Return why a small job with this method and these changes is refused, or '' if it is valid."""
     try:
         check_startable(
             job_from(
@@ -108,7 +111,7 @@ def validation_error(method: str, changes: Spec) -> str:
 
 
 def validation_errors() -> dict[str, dict[str, str]]:
-    """Return method -> column -> the refusal, or '', for all methods that train on a data set."""
+    """Return the result of `validation_error` by method and column, for all methods that train on a data set."""
     names = [name for name in METHODS if METHODS[name].rates_model]
     return {
         name: {

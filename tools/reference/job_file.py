@@ -1,4 +1,4 @@
-"""reference/job-file.md: the sections of a job, and the keys of each method and model."""
+"""Generates reference/job-file.md, which describes the sections of a job and the keys of each method and model."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The keys of a YAML file as a table: types, ranges and defaults come from its structs, descriptions from the strings below their fields."""
+"""Builds a table of the keys of a YAML file from the structs that it is parsed into.
+
+Types, ranges and defaults come from the fields, and descriptions from the docstrings below them.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from fog_common.config.field_docs import field_docs
 from tools.reference import markdown
 
 INTERNAL_FIELD_PREFIX: Final = "Do not set this"
-"""Begins the description of a field that the programs fill in, which the reference leaves out."""
+"""A field whose description starts with this is filled in by the programs, and is left out of the reference."""
 
 
 class Key(NamedTuple):
@@ -33,9 +36,9 @@ def walk_keys(
 
     Args:
         struct: The type of a file or section.
-        prefix: Begins each path.
-        defaults: The section that holds where none is written, if it differs from the struct's own defaults.
-        inside: The structs above this one, which ends a recursion.
+        prefix: The start of each key's path.
+        defaults: The value that the section has if it is left out, where that differs from the struct's own defaults.
+        ancestors: The structs that enclose this one. They are not entered again, so that recursive types end.
     """
     descriptions = field_docs(struct)
     for field in msgspec.structs.fields(struct):
@@ -93,7 +96,7 @@ def key_table(rows: Iterable[Key]) -> str:
 
 
 def _nested_structs(type_info: kinds.Type, path_suffix: str = "") -> Iterator[tuple[str, kinds.StructType]]:
-    """Yield the structs that a value may hold, each with the way to it: `[]` into a list, `.NAME` into a mapping."""
+    """Yield the structs that a value may hold, each with its path: `[]` enters a list, and `.NAME` a mapping."""
     match type_info:
         case kinds.StructType():
             yield path_suffix, type_info

@@ -1,4 +1,4 @@
-"""reference/metrics.md: what Prometheus can scrape."""
+"""Generates reference/metrics.md, which lists the metrics that Prometheus can scrape."""
 
 from __future__ import annotations
 

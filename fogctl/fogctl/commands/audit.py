@@ -1,4 +1,4 @@
-"""`fogctl audit`: who changed something, and who was refused."""
+"""`fogctl audit` shows who changed something, and whose requests were refused."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""`fogctl broker init`: write the files for a broker on the local network and its users, and print the commands for each machine."""
+"""`fogctl broker` sets up an MQTT broker for a local network.
+
+`init` writes the files for the broker and its users, and prints the commands to run on each machine. A "member" is any
+user of the broker: the coordinator, an operator, a node or a device. The dictionary `setup` describes what was written,
+and is also the output of --json.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,7 @@ if TYPE_CHECKING:
 app = typer.Typer(no_args_is_help=True, help="Set up an MQTT broker for a local network.")
 
 ROLE_DESCRIPTIONS: Final = {"read": "see everything", "submit": "submit jobs and end them", "admin": "do everything"}
-"""Role of an operator -> what it is for."""
+"""Maps an operator's role to what it allows."""
 
 
 @command(app, "init", connects=False)
@@ -226,7 +231,10 @@ def _output_folder(out: Path | None, install: bool) -> Path:
 
 
 def _install_services(folder: Path, members: list[Member]) -> list[str]:
-    """The first cloud node runs on this machine, and the first operator is the caller."""
+    """Start the services on this machine, and return lines that say what was done.
+
+    The first cloud node runs here, and the first operator is taken to be the person who runs the command.
+    """
     from foglearn.fleet.services import install_operator_files, start_services
 
     cloud_node = next(member for member in members if member.tier == "cloud")
@@ -235,7 +243,7 @@ def _install_services(folder: Path, members: list[Member]) -> list[str]:
 
 
 def _apparmor_instructions(folder: Path) -> list[str]:
-    """What to do before mosquitto can use the folder; [] unless AppArmor keeps it out."""
+    """Return the steps that let mosquitto use the folder, or an empty list if AppArmor does not keep it out."""
     from foglearn.fleet import apparmor
     from foglearn.fleet.broker import find_mosquitto
     from foglearn.fleet.mosquitto import find_plugin
@@ -287,14 +295,17 @@ def _parse_device(text: str) -> Member:
 
 
 def _mosquitto_command() -> str:
-    """The command for mosquitto on this machine; Debian installs it outside a user's PATH."""
+    """Return the command that starts mosquitto here. Debian installs it outside an ordinary user's PATH."""
     from foglearn.fleet.broker import find_mosquitto
 
     return "mosquitto" if shutil.which("mosquitto") else find_mosquitto() or "mosquitto"
 
 
 def _check_mosquitto_can_enter(folder: Path) -> None:
-    """ConfigError, as root, if mosquitto's own user cannot enter the folder: mosquitto changes to it before it reads password file and ACL."""
+    """Raise ConfigError if this process runs as root and the user `mosquitto` cannot enter the folder.
+
+    A broker that root starts switches to that user before it reads the password file and the ACL.
+    """
     if os.geteuid() != 0:
         return
     if inaccessible := [
@@ -306,7 +317,7 @@ def _check_mosquitto_can_enter(folder: Path) -> None:
 
 
 def _setup_instructions(setup: dict[str, Any]) -> list[str]:
-    """The commands for each machine, in their order."""
+    """Return the shell commands for each machine, in the order in which they should be run."""
     from foglearn.fleet import config_edits
 
     config_files = {member["name"]: shlex.quote(member["file"]) for member in setup["members"]}

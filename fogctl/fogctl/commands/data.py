@@ -70,7 +70,7 @@ def stats(
 
 
 def _parse_format_option(text: str) -> tuple[str, Any]:
-    """Not by YAML, in which most separators mean something."""
+    """Parse one `--format KEY=VALUE`. The value is not read as YAML, where most separators have a special meaning."""
     key, equals, value = text.partition("=")
     if not equals:
         raise ConfigError(f"--format: expected KEY=VALUE, such as skip_rows=2, but got {text!r}")

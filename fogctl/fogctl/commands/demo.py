@@ -1,4 +1,4 @@
-"""`fogctl demo`: train a model on a fleet of this machine, through a real broker, and show the costs."""
+"""`fogctl demo` starts a fleet with a real broker on this machine, trains a model on it, and shows the costs."""
 
 from __future__ import annotations
 
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from foglearn.fleet.local_fleet import LocalFleet
 
 DEFAULT_JOB_FILE: Final = examples_folder() / "digits.yaml"
-"""The default job."""
 DEFAULT_SITES_JOB_FILE: Final = examples_folder() / "fog.yaml"
 """The default job with --sites."""
 
@@ -147,7 +146,11 @@ def demo(
 def _keep_fleet_running(
     session: Session, fleet: LocalFleet, model: str, data: dict[str, Any], lines: list[str]
 ) -> None:
-    """Print the result, and wait for a signal. model: '' if the job gives none to the registry. JobFailed if a process of the fleet ends."""
+    """Print the result, and keep the fleet running until a signal arrives.
+
+    `model` is the name of the job's model in the registry, or empty if the job adds none. Raises JobFailed if one of
+    the fleet's processes exits.
+    """
     address = f"{fleet.broker_config.host}:{fleet.broker_config.port}"
     commands = [
         f"  export FOGLEARN_BROKER={address}",
@@ -181,8 +184,15 @@ def run_demo(
     ui: bool = False,
     write: bool = False,
 ) -> Iterator[tuple[LocalFleet, dict[str, Any], list[str]]]:
-    """Run a job on a local fleet; gives (the fleet, data for --json, closing table for a person). JobFailed with the job's reason, ConfigError for a
-    job or options that the fleet cannot serve."""
+    """Start a local fleet, run a job on it, and keep the fleet up for the duration of the `with` block.
+
+    Yields:
+        The fleet, the data for --json, and the lines of the summary table.
+
+    Raises:
+        JobFailed: The job failed. The message gives its reason.
+        ConfigError: The fleet cannot run this job, or cannot be built with these options.
+    """
     from fog_learning.job.base_weights import with_local_weights
     from fog_learning.models.groups import check_groups_match_fleet
     from fog_learning.validation.job_reader import job_from
@@ -245,7 +255,10 @@ def run_demo(
 
 
 def _with_withheld_details(error: FogError, fleet: LocalFleet) -> FogError:
-    """Put what the agents have withheld in place of the advice to ask them. They run on this machine, and their folders are about to go."""
+    """Return the error with the details that the agents kept private, in place of the advice to look them up.
+
+    The demo's agents run on this machine, and their folders are about to be deleted.
+    """
     from fog_agent.shared.withheld_errors import read_withheld_errors
 
     details = dict.fromkeys(
@@ -270,7 +283,10 @@ def _serve_web_page(session: Session, fleet: LocalFleet, user: str, write: bool)
 
 
 def check_node_selection(spec: dict[str, Any], node_locations: dict[str, tuple[str, str]]) -> None:
-    """ConfigError for a job whose `nodes` the demo's fleet can never provide. places: node -> (tier, site)."""
+    """Raise ConfigError if the demo's fleet can never provide the nodes that the job asks for.
+
+    `node_locations` maps each node to its tier and site.
+    """
     nodes = spec["nodes"]
     names, tiers, sites, count = (
         nodes["select"]["names"],
@@ -295,7 +311,11 @@ def check_node_selection(spec: dict[str, Any], node_locations: dict[str, tuple[s
 
 
 def broker_traffic_lines(bytes_by_broker: dict[str, dict[str, int]]) -> list[str]:
-    """Payload bytes through each broker, by plane, as lines for a person; [] for a single broker."""
+    """Return a table of the payload bytes that passed through each broker, or no lines for a single broker.
+
+    It has a column for each plane, that is, each class of topics. `d2d` is device-to-device traffic, `to` is addressed
+    messages, and `cast` is broadcasts.
+    """
     if len(bytes_by_broker) < 2:
         return []
     planes = ("d2d", "to", "cast", "node", "ctl")
@@ -311,7 +331,7 @@ def broker_traffic_lines(bytes_by_broker: dict[str, dict[str, int]]) -> list[str
 
 
 def summary_json(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
-    """Data of `fogctl demo --json` and `fogctl sim --json`, whose shape is stable, from a job's STATUS."""
+    """Build the output of `fogctl demo --json` and `fogctl sim --json` from a job's status. Its shape is stable."""
     reported_metrics = names_with_error_bar((metric.name for metric in status.headline), status.metrics)
     cost_fields = ("wall_s", "bytes", "joules", "round_bytes", "round_joules", "counted")
     history = [

@@ -1,4 +1,4 @@
-"""`fogctl device`: say who may ask served models by plain MQTT messages."""
+"""`fogctl device` manages devices, which run no agent and query served models with plain MQTT messages."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def list_(session: Session) -> None:
 
 
 def topic_lines(fleet: str, user: str, site: str) -> list[str]:
-    """The topics of a device, for a person."""
+    """Return lines that show the topics to which a device subscribes and publishes."""
     same_site_topic, other_site_topic = (
         topics.inbox(fleet, node_site, "NODE", user, site, topics.infer_kind("MODEL")) for node_site in (site, "SITE")
     )

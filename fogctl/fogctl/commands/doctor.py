@@ -1,4 +1,7 @@
-"""`fogctl doctor`: check this machine, the broker, its access rules and the coordinator, and suggest repairs."""
+"""`fogctl doctor` checks this machine, the broker, its access rules and the coordinator, and suggests fixes.
+
+The broker is tested with echoes, which are messages that fogctl sends to its own inbox.
+"""
 
 from __future__ import annotations
 
@@ -25,30 +28,34 @@ if TYPE_CHECKING:
 
 STATE_LABELS: Final = {"ok": "ok  ", "warning": "warn", "failed": "FAIL", "skipped": "-   "}
 MAX_PROBE_BYTES: Final = 256 * 1024
-"""Bytes of the longest message that workers send."""
+"""The size of the longest message that workers send."""
 MIN_PROBE_BYTES: Final = 4096
 ECHO_OVERHEAD_BYTES: Final = 128
-"""Most that an echo adds to its filler, in bytes."""
+"""The most bytes that an echo message needs on top of its padding."""
 BROKER_NODE_TIMEOUT_S: Final = 3.0
-"""Seconds that each node of a cluster gets to answer."""
+"""How long each node of a broker cluster has to answer."""
 GRACE_PERIOD_S: Final = 0.5
-"""Seconds after our own message within which a forged or an overtaken one is noticed."""
+"""How much longer to wait for a forged or overtaken message before concluding that the broker dropped it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One finding. state: ok, warning (works, with a limit), failed, skipped. do: a repair, '' if none is needed."""
+    """The result of one check.
+
+    `state` is "ok", "warning" (it works, with a limitation), "failed" or "skipped". `found` says what was observed.
+    `do` is the suggested fix, and is empty if there is none.
+    """
 
     name: str
     state: str
     found: str
     do: str = ""
     exit_code: int = 1
-    """Exit code of fogctl, if this is the first failure."""
+    """The code with which fogctl exits if this is the first check that failed."""
 
 
 class Unwell(FogError):
-    """Some checks failed."""
+    """Raised when at least one check has failed. `details` holds all checks, for --json."""
 
     def __init__(self, checks: list[Check]) -> None:
         failed_checks = [check for check in checks if check.state == "failed"]
@@ -76,7 +83,7 @@ def doctor(session: Session) -> None:
 
 
 def check_machine() -> Iterator[Check]:
-    """Checks without a network."""
+    """Check Python, the installed packages and mosquitto. This needs no network."""
     from importlib.metadata import PackageNotFoundError, version
 
     bits = 64 if sys.maxsize > 2**32 else 32
@@ -119,7 +126,7 @@ def check_machine() -> Iterator[Check]:
 
 
 def check_fleet(session: Session) -> Iterator[Check]:
-    """Checks of the broker and the coordinator."""
+    """Check the operator's credentials, the broker and the coordinator."""
     settings = session.settings()
     yield from _check_security(settings)
     try:
@@ -169,7 +176,7 @@ def _check_broker_nodes(settings: Settings, timeout_s: float) -> Iterator[Check]
 
 
 def _check_security(settings: Settings) -> Iterator[Check]:
-    """Checks of the operator's certificates, and of `insecure`."""
+    """Check the operator's certificates, and warn if `insecure` is set."""
     from fog_common.identity.certificate_check import check_certificates
 
     try:
@@ -192,7 +199,10 @@ def _check_security(settings: Settings) -> Iterator[Check]:
 
 
 def _check_messaging(client: Client, anonymous: bool) -> Iterator[Check]:
-    """Checks of the round trip to our own inbox, and of the access list: the broker must drop a message in another's name."""
+    """Check the round trip to our own inbox, the broker's access list, and its limit on message size.
+
+    The access list passes if the broker drops a message that is sent under another user's name.
+    """
     if client.denied_subscriptions:
         yield Check(
             "inbox",
@@ -232,7 +242,11 @@ def _check_messaging(client: Client, anonymous: bool) -> Iterator[Check]:
 
 
 def _check_message_size(client: Client) -> Check:
-    """Check that the broker passes on messages as long as the pieces of a tensor; one that it drops is overtaken by a short one."""
+    """Check that the broker delivers messages as large as a chunk of a tensor.
+
+    A broker may drop a long message silently, so a short one is sent after it. If only the short one arrives, the check
+    tries again with half the size.
+    """
     size = MAX_PROBE_BYTES
     while size >= MIN_PROBE_BYTES:
         try:
@@ -245,7 +259,7 @@ def _check_message_size(client: Client) -> Check:
         )
         if long_echo in arrival_times or client.wait_for_echoes(
             {long_echo}, required_ids={long_echo}, timeout_s=GRACE_PERIOD_S
-        ):  # some brokers keep no order
+        ):  # some brokers reorder messages
             return (
                 Check("message size", "ok", f"{size // 1024} KiB pass")
                 if size == MAX_PROBE_BYTES

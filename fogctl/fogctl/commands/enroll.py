@@ -1,4 +1,4 @@
-"""`fogctl enroll`: one line for each new node, with which it joins the fleet."""
+"""`fogctl enroll` prints a command for each new node, with a one-time token that lets it join the fleet."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 POLL_INTERVAL_S: Final = 0.1
-"""Between two questions whether the broker has the one-time users."""
+"""The pause before asking again whether the broker has created the one-time users."""
 
 
 def enroll(
@@ -112,7 +112,21 @@ def enroll(
 def issue_enrolment_tokens(
     client: Client, request: EnrolNodes, host: str = ""
 ) -> tuple[EnrolmentTokenList, list[EnrolmentToken]]:
-    """The tickets, once they work, and their lines. host: '' = that of the client's broker. ConfigError, Refused, TimedOut."""
+    """Ask the coordinator to enrol nodes, and wait until their tokens work.
+
+    Args:
+        client: The connection to the coordinator.
+        request: The nodes to enrol.
+        host: The address at which the nodes reach the broker. If empty, the client's own address for it is used.
+
+    Returns:
+        The coordinator's reply, and a token for each entry of its `tickets`.
+
+    Raises:
+        ConfigError: fogctl has no identity configured.
+        Refused: The coordinator refuses, or would issue certificates that have already expired by this machine's clock.
+        TimedOut: The tokens do not work within the client's timeout.
+    """
     from fog_common.identity.enrolment_token import EnrolmentToken
     from fog_common.identity.keyring import Keyring
 

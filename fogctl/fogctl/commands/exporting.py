@@ -1,4 +1,4 @@
-"""`fogctl model export`: let a node write the ONNX files that need rows or torch."""
+"""`fogctl model export` has a node write the ONNX exports that need training data or torch."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from foglearn.client import Client
 
 COMMAND_NAME: Final = "export"
-"""Also the name of the method whose job file the command writes."""
+"""The name of the command, and also of the method in the job that it submits."""
 PRECISIONS: Final[tuple[Precision, ...]] = get_args(Precision)
 
 
@@ -120,14 +120,14 @@ def export(
         if project is not None or learner_overrides:
             section = override_learner(version.ref, version.exporting_learner, project, learner_overrides)
             learner_override = ship_projects(client, {"learner": section}, key, unsigned, session.out.note)["learner"]
-            if not precision:  # or the older exports would answer otherwise
+            if not precision:  # redo the existing exports too, or their answers would differ
                 to_export = [each for each in supported_precisions if each == "float32" or each in version.exports]
         specs = {
             each: _export_job_spec(client, version, each, on or (), sets, learner_override)
             for each in to_export
             if exported_on_node or has_side_heads or each != "float32"
         }
-        if not exported_on_node:  # the coordinator writes it, or says why no node can
+        if not exported_on_node:  # the coordinator writes the float32 export, or says why it cannot
             poll(client, ReadModel(version.ref, "float32"), lambda details: "float32" in details.version.exports)
         for spec in specs.values():
             run_export(client, spec, session.out.note, at_most)
@@ -147,7 +147,7 @@ def export(
 def _export_file(
     session: Session, path: Path, project: Path | None, overrides: Sequence[str], precisions: Sequence[str]
 ) -> None:
-    """Write the result of a Learner as ONNX, beside it."""
+    """Export a Learner's result file on this machine, and write the ONNX files next to it."""
     from fog_learning.serving.export.plan import NO_INT8_MESSAGE
     from fog_learning.serving.results.result_file import read_learner_card
     from foglearn.result import write_atomically
@@ -190,7 +190,10 @@ def _export_job_spec(
     overrides: Sequence[str],
     learner: dict[str, Any] | None,
 ) -> dict[str, Any]:
-    """The job file for one precision. learner: replaces that of the version. ConfigError names the option."""
+    """Build the job that exports a version at one precision.
+
+    `learner`, if given, replaces the version's `learner` section. A ConfigError names the option that is wrong.
+    """
     from foglearn.exporting import export_job
 
     job_file = export_job(

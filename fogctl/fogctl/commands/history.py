@@ -1,4 +1,4 @@
-"""`fogctl job history`, `compare`, `nodes` and `contributions`: what jobs have done, by round, side by side, and by node."""
+"""The `fogctl job` commands that report on past rounds: `history`, `compare`, `nodes` and `contributions`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`fogctl infer`: ask a model that nodes serve, over the broker."""
+"""`fogctl infer` sends samples to a served model through the broker, and prints its predictions."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(no_args_is_help=True, help="Watch and manage jobs, and fetch their results.")
 MAX_NOTE_CHARS: Final = 160
-"""Longest sentence in the list, characters; `fogctl job status` has the whole."""
+"""The longest note that `fogctl job list` shows. `fogctl job status` has the full text."""
 JobArgument = Annotated[
     str, typer.Argument(metavar="JOB", help="Name of the job, as `fogctl submit` printed it.", autocompletion=job_names)
 ]
@@ -174,7 +174,7 @@ def cancel(
         except ConfigError:
             if not discard:
                 raise
-            state = client.ask(CancelJob(job)).state  # perhaps only nodes know it
+            state = client.ask(CancelJob(job)).state  # the job may be known only to the nodes
             session.out.result(
                 {"job": job, "state": state, "why": "", "digest": ""}, [f"{job}: ended on the nodes that had it"]
             )
@@ -315,7 +315,7 @@ def plot(
 
 
 def show_serving_progress(session: Session, client: Client, job: str, timeout_s: float | None) -> None:
-    """Wait until a serving job answers, then print its nodes and how to ask them."""
+    """Wait until a serving job is ready, then print its nodes and example requests."""
     client.on_silence = session.out.note
     try:
         status = wait_until_serving(client, job, session.out.note, timeout_s)
@@ -328,12 +328,13 @@ def show_serving_progress(session: Session, client: Client, job: str, timeout_s:
     heading = f"{serving.model}:{serving.version} ({serving.precision}) answers until `fogctl job stop {job}`"
     session.out.result(status, [heading, *server_lines(serving, "  ")])
     for line in () if session.out.json else example_request_lines(serving):
-        write_line(line)  # unbroken, to be copied
+        write_line(line)  # not wrapped, so that it can be copied
 
 
 def _follow_to_end(
     session: Session, client: Client, job: str, timeout_s: float | None, initial_status: JobStatus | None = None
 ) -> None:
+    """Show a job's progress until it ends, then print its summary. Raises an error unless the job finished."""
     from fogctl.show.watch import summary_lines
     from fogctl.watching import follow_job
 
@@ -348,7 +349,7 @@ def _follow_to_end(
 
 
 def _note_cell(job: JobSummary) -> str:
-    """The job's sentence without its state and its round, which have columns."""
+    """Return the job's status line without the state and the round, which have their own columns."""
     if job.serving is not None and (
         urls := list(dict.fromkeys(server.url for server in job.serving.nodes if server.url))
     ):

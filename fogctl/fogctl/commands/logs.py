@@ -20,7 +20,7 @@ from foglearn.job_polling import RequestClient, ask_with_retry
 
 MAX_LINES: Final = 500
 FETCH_RETRY_S: Final = 0.1
-"""Pause before the coordinator is asked again whether a node has answered."""
+"""The pause before asking the coordinator again whether the node has sent its log."""
 
 
 def logs(
@@ -76,7 +76,10 @@ def follow_events(client: RequestClient, request: ReadLog, out: Output) -> None:
 
 
 def follow_worker_log(client: RequestClient, request: ReadWorkerLog, out: Output) -> None:
-    """Print a worker's log until job and worker have ended. TimedOut if the job has ended and the node is absent."""
+    """Print a worker's log until both the job and the worker have ended.
+
+    Raises TimedOut if the job has ended and the node cannot be reached.
+    """
     last_absence_reason = ""
     while True:
         log = ask_with_retry(client, request)

@@ -1,4 +1,4 @@
-"""`fogctl methods`: show the learning methods that a job can name, without torch and coordinator."""
+"""`fogctl methods` describes the learning methods that a job can use. It needs neither torch nor a coordinator."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def show(
 
 
 _LEGACY_WHERE_BY_BOUND = {"slot": "data", "free": "cloud", "tree": "layer"}
-"""`bound` in the words of the older key `where`, which programs still read."""
+"""Maps a role's `bound`, which says where its tasks run, to the older JSON field `where` that programs still read."""
 _TRAINING_PLACEMENT_TEXTS = {
     "slot": "on every node with data",
     "free": "where placement puts it",
@@ -108,7 +108,7 @@ _SERVING_PLACEMENT_TEXTS = {"slot": "on every chosen node", "free": "with a cut:
 
 
 def _describe_plan_keys(plan: Any) -> list[dict[str, str]]:
-    """The fields of a plan, each with the docstring below it."""
+    """Describe each field of a method's plan, which is the struct for the `method` section of a job file."""
     from fog_common.config.field_docs import field_docs
 
     descriptions = field_docs(plan)

@@ -1,4 +1,7 @@
-"""`fogctl models`: show the models that a job can name and the costs of their blocks, without torch and coordinator."""
+"""`fogctl models` describes the built-in architectures and the cost of each of their blocks.
+
+It needs no coordinator. Only custom models and `init` need torch.
+"""
 
 from __future__ import annotations
 
@@ -166,7 +169,11 @@ def init(
 
 
 def _custom_model_facts(spec: ModelSpec) -> tuple[tuple[BlockFacts, ...], dict[str, str]]:
-    """Facts of a user's own module, which may also lie in the folder in which the command runs. ConfigError without torch."""
+    """Measure the blocks of a custom model, whose module may also be in the working directory.
+
+    Returns the blocks' sizes and costs, and for each block after which the model cannot be cut, the reason. Raises
+    ConfigError if torch is missing.
+    """
     if "" not in sys.path:
         sys.path.append("")  # last, so that a torch.py there is not taken for torch
     try:
@@ -178,7 +185,7 @@ def _custom_model_facts(spec: ModelSpec) -> tuple[tuple[BlockFacts, ...], dict[s
 
 
 def _parse_shape(text: str) -> tuple[int, ...]:
-    """'1x28x28' -> (1, 28, 28)."""
+    """Parse a shape such as '1x28x28' into (1, 28, 28)."""
     parts = text.lower().split("x")
     if not 1 <= len(parts) <= 3 or not all(
         part.isascii() and part.isdigit() and 0 < int(part) < 100_000 for part in parts

@@ -1,4 +1,4 @@
-"""`fogctl new`: write a project with its own training code. The templates are copies of examples."""
+"""`fogctl new` creates a project for the user's training code, by copying one of the bundled examples."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ TEMPLATE_FILES: Final = {
     Template.SKLEARN: ("sklearn", "linear.py"),
     Template.TABLE: ("table", "table.py", "sample.csv"),
 }
-"""The example's folder, the training code, and further files beside job.yaml."""
+"""For each template, the example's folder, the file with the training code, and any other files besides job.yaml."""
 TEMPLATE_PACKAGES: Final = {
     Template.TORCH: "torch pillow",
     Template.LORA: "torch transformers peft",
@@ -71,7 +71,7 @@ def new(
 
 
 def _write_project(folder: Path, files: dict[str, str]) -> None:
-    """Write all files or none, and replace nothing."""
+    """Write all of the files or none of them. An existing file is never overwritten."""
     written: list[Path] = []
     try:
         if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):

@@ -1,4 +1,4 @@
-"""`fogctl node`: list the nodes of the fleet, show one of them, drain it, say what it is and may do."""
+"""`fogctl node` lists, inspects, drains, configures, revokes and removes the nodes of the fleet."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from fogctl.show.output import format_bytes, format_duration, node_state_text
 from fogctl.show.servers import provider_text
 
 BROKER_BLOCK_TIMEOUT_S: Final = 5.0
-"""Longest wait for the broker's word on a revoked node."""
+"""How long to wait for the broker to confirm that it blocks a revoked node."""
 
 app = typer.Typer(no_args_is_help=True, help="Inspect and manage the nodes of the fleet.")
 NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="Name of the node.", autocompletion=node_names)]
@@ -235,7 +235,7 @@ def _parse_rights(option: str, names: list[str] | None) -> tuple[Right, ...]:
 
 
 def node_detail_lines(reply: NodeDetails) -> list[str]:
-    """For a person."""
+    """Return the lines of `fogctl node show`."""
     lines = [
         f"{reply.node}: {reply.state}, tier {reply.tier}, site {reply.site}{', draining' if reply.draining else ''}",
         f"  {reply.cores} cores, {format_bytes(reply.memory_bytes or None)} memory ({format_bytes(reply.memory_free_bytes or None)} free), "

@@ -1,4 +1,7 @@
-"""`fogctl paper`: run experiments in the simulator that put the papers' figures beside ours (fog_lab.papers)."""
+"""`fogctl paper` reproduces published experiments in the simulator, and compares our results with theirs.
+
+The experiments themselves are in `fog_lab.papers`.
+"""
 
 from __future__ import annotations
 
@@ -160,7 +163,7 @@ def run(
 
 
 def _check_gif_option(experiments: list[Experiment]) -> None:
-    """ConfigError before anything runs."""
+    """Raise ConfigError if --gif cannot be honoured, so that the command fails before any experiment runs."""
     from fog_lab.papers import EXPERIMENTS
     from fog_learning.research.environments.animation.files import check_format
 
@@ -173,7 +176,10 @@ def _check_gif_option(experiments: list[Experiment]) -> None:
 def _run_experiment(
     session: Session, experiment: Experiment, settings: ExperimentSettings, command_line: str, folder: Path
 ) -> tuple[ExperimentOutcome, dict[str, Any]]:
-    """Run one experiment; (its outcome, its report as JSON). If it is stopped or fails, its finished runs are written to `folder`."""
+    """Run one experiment, and return its outcome and its report as JSON.
+
+    If it is interrupted or fails, the runs that it has finished are written to `folder`.
+    """
     from fog_lab.papers import report
 
     runner = settings.runner
@@ -221,7 +227,7 @@ def _render_report(
     out: Path | None,
     gif: bool,
 ) -> list[str]:
-    """The report as lines for a person. With `out` its files are written there, and added to `data`."""
+    """Return the report as lines of text. If `out` is given, also write its files there and list them in `data`."""
     from fog_lab.papers import report
 
     lines = [
@@ -249,8 +255,10 @@ def _render_report(
 
 
 def _run_on_local_fleet(session: Session, spec: dict[str, Any], agents: int, sites: int) -> dict[str, Any]:
-    """Run a job on a local fleet; returns its STATUS at the end, with `broker_bytes` and `stray_bytes` as in `fogctl demo --json`. JobFailed with
-    the job's reason."""
+    """Run a job on a fleet on this machine, and return its final status as JSON.
+
+    The result also has `broker_bytes` and `stray_bytes`, as in `fogctl demo --json`. Raises JobFailed if the job fails.
+    """
     from fogctl.watching import follow_job
     from foglearn.fleet.local_fleet import LocalFleet
 

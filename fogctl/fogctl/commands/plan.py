@@ -1,4 +1,4 @@
-"""`fogctl plan`: show the placement of a job and the cost of a step, without a submit."""
+"""`fogctl plan` shows where a job's tasks would run and what a step would cost, without submitting the job."""
 
 from __future__ import annotations
 
@@ -107,7 +107,10 @@ def _plan_lines(reply: DryRun) -> Iterator[str]:
 
 
 def _guessed_values_text(guessed: Sequence[str]) -> str:
-    """'speed, round trip of pi-1, pi-2', from 'pi-1: flops, rtt_s' and the same of pi-2."""
+    """Group the nodes by the measurements that had to be guessed for them.
+
+    For example, 'pi-1: flops, rtt_s' and 'pi-2: flops, rtt_s' become 'speed, round trip of pi-1, pi-2'.
+    """
     nodes_by_measurements: dict[str, list[str]] = {}
     for node, _, measurements in (text.partition(": ") for text in guessed):
         nodes_by_measurements.setdefault(
@@ -120,7 +123,7 @@ def _guessed_values_text(guessed: Sequence[str]) -> str:
 
 
 def _task_rows(tasks: Sequence[PlannedTask]) -> list[tuple[str, str, str, str]]:
-    """Rows of a table, with the tasks of each role in one row."""
+    """Return one table row for each role, which sums up that role's tasks."""
     rows: list[tuple[str, str, str, str]] = []
     tasks_by_role: dict[str, list[PlannedTask]] = {}
     for task in tasks:

@@ -1,4 +1,4 @@
-"""`fogctl predict`: ask the model of a result, without a connection."""
+"""`fogctl predict` runs a trained model on this machine, without connecting to a fleet."""
 
 from __future__ import annotations
 
@@ -108,7 +108,10 @@ def _predict_as_served(
     files: Sequence[str],
     format: Sequence[str],
 ) -> dict[str, Any]:
-    """The data of --json, from the model as a node would serve it. card: of a Learner's result; None for an ONNX file."""
+    """Run the model through ONNX, as a serving node would, and return the data for --json.
+
+    `card` is the model card of a Learner's result, or None if `path` is an ONNX file.
+    """
     from fogctl.prediction.local_model import load_learner_model, load_onnx_model
     from fogctl.prediction.request_rows import parse_table_format, predict_with_stdin
     from fogctl.prediction.served_answers import served_answers

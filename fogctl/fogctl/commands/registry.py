@@ -174,7 +174,7 @@ def push(
 
 
 def _parse_key_values(option: str, settings: list[str] | None) -> dict[str, Any] | None:
-    """The keys of a repeated KEY=VALUE. A list needs no brackets, which a shell may take for a pattern."""
+    """Parse a repeated KEY=VALUE option. Lists need no brackets, which a shell might expand as a pattern."""
     if not settings:
         return None
     keys = {}

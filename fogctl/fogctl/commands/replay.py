@@ -1,4 +1,4 @@
-"""`fogctl replay`: let the agents of a result act again, without a connection."""
+"""`fogctl replay` runs the policies that a multi-agent job has trained, without connecting to a fleet."""
 
 from __future__ import annotations
 

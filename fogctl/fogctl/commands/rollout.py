@@ -1,4 +1,7 @@
-"""`fogctl rollout`: replace the version that a job serves, follow that, and take it back."""
+"""`fogctl rollout` switches a serving job to another version, shows the progress, and can roll back.
+
+Canary nodes try the new version first. A gate is a check that it must pass there before the other nodes switch.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +26,9 @@ from foglearn.job_polling import RequestClient, brief_status
 EPILOG: Final = "Exit codes: 0 done, 1 rolled back automatically or incomplete, 5 still in progress (for example, too few requests)."
 DEFAULT_POLICY: Final = RolloutPolicy()
 PROGRESS_INTERVAL_S: Final = 2.0
-"""Time between two notes on one phase."""
+"""The shortest time between two progress notes within one phase."""
 MAX_LAGGING_NODES_SHOWN: Final = 10
-"""Nodes that are behind and get a line."""
+"""The most nodes that are listed by name as lagging behind."""
 
 
 def _gate_option(metavar: str, text: str, default: float, **limits: Any) -> Any:
@@ -172,6 +175,7 @@ def _without_none(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _with_gate(gate: str, policy: dict[str, Any], label_options: dict[str, Any]) -> dict[str, Any]:
+    """Return the rollout policy for the chosen gate. Raises ConfigError for an option that the gate does not use."""
     if gate not in ("agreement", "labels"):
         raise ConfigError(f"--gate: expected agreement or labels, got {gate!r}")
     if inapplicable_keys := sorted(
@@ -184,7 +188,7 @@ def _with_gate(gate: str, policy: dict[str, Any], label_options: dict[str, Any])
 
 
 def _parse_percent(option: str, text: str | None) -> float | None:
-    """'10%' -> 0.1. The sign is required, as 1 could be one node, 1 % or all."""
+    """Parse '10%' into 0.1. The percent sign is required, because 1 could mean one node, 1 % or all nodes."""
     if text is None:
         return None
     try:
@@ -199,7 +203,11 @@ def _parse_percent(option: str, text: str | None) -> float | None:
 def _follow_rollout(
     client: RequestClient, status: RolloutStatus, out: Output, timeout_s: float | None
 ) -> RolloutStatus:
-    """The status of the rollout's end. TimedOut after at_most_s; without that, once it waits for something that may never come."""
+    """Print a rollout's progress until it ends, and return its final status.
+
+    Raises TimedOut after `timeout_s` or, if that is None, as soon as the rollout stalls on something that may never
+    happen. Raises JobFailed if another rollout has replaced it.
+    """
     initial_status, last_printed = status, None
     try:
         while status.phase not in (None, *ENDED_ROLLOUT_PHASES):

@@ -1,4 +1,4 @@
-"""`fogctl serve`: let nodes answer requests with a model of the registry."""
+"""`fogctl serve` starts a job in which nodes answer requests with a model from the registry."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fogctl.serving_job import serving_spec
 from fogctl.session import Session
 
 COMMAND_NAME: Final = "serve"
-"""Also the name of the method whose job file the command writes."""
+"""The name of the command, and also of the method in the job that it submits."""
 
 
 def serve(

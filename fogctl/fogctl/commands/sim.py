@@ -1,4 +1,7 @@
-"""`fogctl sim`: run a job on a simulated fleet, in virtual time. Machines, transfer and coordinator are the real ones; torch computes for real."""
+"""`fogctl sim` runs a job on a simulated fleet, in virtual time.
+
+The state machines, the transfer layer and the coordinator are the production code, and the training is real.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ if TYPE_CHECKING:
 
 
 class LinkLevel(StrEnum):
-    """Unit that a simulated link carries at a time."""
+    """The unit in which a simulated link carries data."""
 
     CHUNK = "chunk"
     MESSAGE = "message"
@@ -54,10 +57,12 @@ DEFAULT_LINKS: Final = "wifi"
 
 
 class SimResult(Struct, frozen=True):
+    """The outcome of one simulation, as `data` for --json and as `lines` for the terminal."""
+
     data: dict[str, Any]
     lines: list[str]
     cells: dict[str, str]
-    """Column -> text of its row among other seeds."""
+    """This run's row in the table that compares several seeds, by column name."""
 
 
 def sim(
@@ -265,7 +270,11 @@ def _simulate_seeds(
 
 
 def _simulate_one_seed(setting: Any, methods: tuple[str, ...]) -> SimResult:
-    """setting: a SimSetting. The runner evaluates these annotations, and that name is not imported at start-up."""
+    """Simulate one seed, possibly in another process.
+
+    `setting` is a SimSetting. It is annotated as Any because the runner evaluates these annotations, and that class is
+    not imported at start-up.
+    """
     from fog_learning.core.registry import METHODS
     from fog_sim.runs.progress import report_progress
 
@@ -281,7 +290,11 @@ def _simulate(
     on_finished: Callable[[Simulation], None] = lambda world: None,
     warn: Callable[[str], None] = lambda text: None,
 ) -> SimResult:
-    """Run the job, and write its result to `out`. show: gets the fraction done and texts about it. Errors as of `foglearn.simulate`."""
+    """Simulate the job once, and write its result to `out` if that is given.
+
+    `show_progress` is called with the fraction done and texts that describe it. The errors are those of
+    `foglearn.simulate`.
+    """
     from fog_coordinator.state.jobs.job_warnings import warning_lines
     from fogctl.show.contributions import contribution_lines
     from fogctl.show.result_files import result_file_lines
@@ -329,7 +342,7 @@ def _simulate(
 
 
 def _tree_lines(world: Simulation, job: str) -> list[str]:
-    """The last changes of an automatic tree, and the tree at the end."""
+    """Describe the last few changes to an automatically chosen aggregation tree, and its final shape."""
     from fog_coordinator.jobs.tree_changes import NEW_TREE
     from fog_coordinator.placement.auto_tree import explain_tree
 

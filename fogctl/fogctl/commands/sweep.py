@@ -103,7 +103,7 @@ def sweep(
 
 
 def _parse_grid_axis(text: str) -> tuple[str, list[Any]]:
-    """The values are read as a YAML list, so each may be a list itself: model.hidden=[32],[64,32]."""
+    """Parse one --grid option. The values are read as a YAML list, so each may be a list: model.hidden=[32],[64,32]."""
     key, _, values = text.partition("=")
     if not (key and values.strip()):
         raise ConfigError(f"--grid: expected KEY=A,B, like train.lr=0.01,0.1, got {text[:100]!r}")
@@ -111,7 +111,7 @@ def _parse_grid_axis(text: str) -> tuple[str, list[Any]]:
 
 
 def _results_table(runs: list[SweepRun], seeds: int) -> list[str]:
-    """A row for each combination, with means over its seeds."""
+    """Return a table with one row for each combination of values, averaged over its seeds."""
     metrics = list({metric.name: metric for run in runs for metric in run.headline}.values())
     rows, scores = [], {}
     for start in range(0, len(runs), seeds):

@@ -1,4 +1,8 @@
-"""`fogctl top` shows the fleet on one screen: nodes, jobs, bytes per second by plane. A terminal is refreshed, other output is printed once."""
+"""`fogctl top` shows the fleet's nodes, jobs and traffic on one screen.
+
+On a terminal the screen is refreshed. Any other output gets one snapshot. Traffic is split into planes: `up` and `down`
+a job's hierarchy, `d2d` (device to device) and `cast` (broadcast).
+"""
 
 from __future__ import annotations
 
@@ -38,10 +42,10 @@ if TYPE_CHECKING:
 PLANES: Final = ("up", "down", "d2d", "cast")
 _PLANE_LABELS: Final = {"cast": "broadcast"}
 ByteRates = dict[str, float | None]
-"""plane -> payload bytes/s; None: unknown."""
+"""Maps each plane to its payload bytes per second, or to None if the rate is unknown."""
 SPARKLINE_BARS: Final = "▁▂▃▄▅▆▇█"
 SPARKLINE_WIDTH: Final = 12
-"""Largest number of rounds of a headline number in a line of bars."""
+"""The most rounds of the primary metric that a sparkline shows."""
 NODE_COLUMNS: Final = (
     "node",
     "state",
@@ -93,7 +97,7 @@ def _refresh_until_interrupted(client: Client, reply: FleetOverview, interval: f
                 _pump_for(client, interval)
                 try:
                     new_reply, stale_reason = client.ask(ReadTop()), None
-                except Unreachable as error:  # the coordinator may restart: the last figures stay on the screen
+                except Unreachable as error:  # the coordinator may restart: the last values stay on the screen
                     stale_reason = f"{error}; trying again"
                     continue
                 snapshot, reply = snapshot_with_rates(new_reply, reply), new_reply
@@ -102,16 +106,20 @@ def _refresh_until_interrupted(client: Client, reply: FleetOverview, interval: f
 
 
 def _pump_for(client: Client, seconds: float) -> None:
+    """Wait for this many seconds while handling the connection's events."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         client.process_next_event(deadline)
 
 
-# -- figures -------------------------------------------------------------------------------
+# -- content -------------------------------------------------------------------------------
 
 
 class FleetSnapshot(Struct, frozen=True):
-    """The fleet and its rates by plane since the last request. rates: of all jobs; of_job: job -> its rates."""
+    """The coordinator's overview of the fleet (`body`), with the traffic rates since the previous request.
+
+    `rates` is the total over all jobs, and `of_job` has the rates of each job.
+    """
 
     body: FleetOverview
     rates: ByteRates
@@ -119,7 +127,7 @@ class FleetSnapshot(Struct, frozen=True):
 
 
 def snapshot_with_rates(reply: FleetOverview, previous_reply: FleetOverview | None) -> FleetSnapshot:
-    """The screen of a reply. Rates are unknown without an earlier reply, and for a new job."""
+    """Derive traffic rates from two successive replies. They are unknown for the first reply, and for a new job."""
     previous_jobs = {job.job: job for job in previous_reply.jobs} if previous_reply is not None else {}
     elapsed_s = reply.now - previous_reply.now if previous_reply is not None else 0.0
     total: ByteRates = dict.fromkeys(PLANES, None if previous_reply is None else 0.0)
@@ -138,14 +146,14 @@ def snapshot_with_rates(reply: FleetOverview, previous_reply: FleetOverview | No
 
 
 def as_json(snapshot: FleetSnapshot) -> dict[str, Any]:
-    """The reply with `rates` of all jobs and of each job."""
+    """Return the overview as JSON, with `rates` added for the fleet and for each job."""
     reply_json = reply_to_json(snapshot.body)
     jobs = [{**job, "rates": snapshot.of_job[job["job"]]} for job in reply_json["jobs"]]
     return {**reply_json, "jobs": jobs, "rates": snapshot.rates}
 
 
 def sparkline(values: Sequence[float | None], width: int = SPARKLINE_WIDTH) -> str:
-    """'▁▅█ 0.5..0.9': the last values as bars, then those of the lowest and the highest bar. A dot stands for an unknown value."""
+    """Draw the latest values as bars followed by their range, as in '▁▅█ 0.5..0.9'. A dot marks an unknown value."""
     recent_values = values[-width:]
     known_values = [value for value in recent_values if value is not None]
     if not known_values:
@@ -228,7 +236,7 @@ def job_row(job: OverviewJob, rates: ByteRates) -> tuple[str, ...]:
 
 
 def job_note(job: OverviewJob) -> str:
-    """What the job waits for or how it ended, and its best and worst source."""
+    """Say what the job is waiting for or how it ended, and what its best and worst data sources contribute."""
     return "; ".join(text for text in (job.line, source_gains_text(job.sources, job.headline)) if text)
 
 
@@ -236,12 +244,12 @@ def job_note(job: OverviewJob) -> str:
 
 
 def plain_lines(snapshot: FleetSnapshot) -> list[str]:
-    """The screen as plain text."""
+    """Return the screen as plain text."""
     return [line for line, _ in _styled_lines(snapshot)]
 
 
 def render(snapshot: FleetSnapshot, stale_reason: str | None = None) -> RenderableType:
-    """The screen in colour. trouble: why its figures are old."""
+    """Return the screen in colour. `stale_reason`, if given, says why it could not be refreshed."""
     from rich.console import Group
 
     return Group(
@@ -254,7 +262,7 @@ def render(snapshot: FleetSnapshot, stale_reason: str | None = None) -> Renderab
 
 
 def _styled_lines(snapshot: FleetSnapshot, stale_reason: str | None = None) -> Iterator[tuple[str, str]]:
-    """(line, its style)."""
+    """Yield each line of the screen with its rich style."""
     reply = snapshot.body
     yield from ((line, "bold") for line in header_lines(snapshot))
     if stale_reason:

@@ -47,7 +47,11 @@ def topology(
 
 
 def _tree_request(job: str | None) -> ReadTree:
-    """The request: for a job file, if the argument is a file or has the suffix of one; otherwise for a job, or the fleet."""
+    """Build the request for the command's argument.
+
+    The argument is a job file if it exists as a file or has a job file's suffix. Otherwise it is a job's name. None
+    stands for the whole fleet.
+    """
     if job is None:
         return ReadTree()
     if Path(job).suffix in {".yaml", ".yml", ".json"} or Path(job).is_file():

@@ -81,7 +81,7 @@ def start_web_server(
     listen_options: ListenOptions | None = None,
     open_browser: bool = True,
 ) -> Iterator[WebServer]:
-    """Run the server, by default on a free port, and show its page if a person sits at a desktop."""
+    """Run the web server, by default on a free port, and open a browser if the user is at a desktop."""
     import webbrowser
 
     from fogctl.web.server import ListenOptions, WebServer

@@ -1,4 +1,7 @@
-"""What all loggers do: they write each complete round of a job once, however often they are started."""
+"""The base class of the loggers that copy a job's history to an experiment tracker.
+
+A logger writes each complete round once, even if it is started again for the same job.
+"""
 
 from __future__ import annotations
 
@@ -19,28 +22,34 @@ class Scalar(NamedTuple):
     value: float
     round: int
     timestamp: float
-    """Seconds since 1970."""
+    """Unix time, in seconds."""
 
 
 def require_library(extra: str) -> None:
-    """ConfigError if the library is missing; library, extra and option have the same name."""
+    """Raise ConfigError if a tracker's library is missing. The library, the extra and the option share one name."""
     if find_spec(extra) is None:
         raise ConfigError(f'--{extra} needs its library: pip install "foglearn[{extra}]"')
 
 
 def run_name(status: JobStatus) -> str:
-    """'digits-20261224-231500', with the time of the submit in UTC: a removed job's name may be used again."""
+    """Return a name such as 'digits-20261224-231500'.
+
+    It includes the time of submission in UTC, because the name of a removed job may be used again.
+    """
     return f"{status.job}-{datetime.fromtimestamp(status.submitted_at, UTC):%Y%m%d-%H%M%S}"
 
 
 class RoundLogger(ABC):
-    """One run of a tracking tool. place: where it is, for a person. newest: the last round that it has."""
+    """Writes a job's rounds to one run of an experiment tracker.
+
+    `location` tells the user where to find the run. `last_logged_round` is the last round that the run already has.
+    """
 
     def __init__(self, location: str, last_logged_round: int) -> None:
         self.location, self.last_logged_round = location, last_logged_round
 
     def log(self, status: JobStatus) -> None:
-        """Write the new rounds of a status, up to the first whose bytes are still to be reported."""
+        """Write the rounds that are new in this status, stopping at the first whose byte counts are still pending."""
         new_rounds = list(
             takewhile(
                 lambda entry: entry.counted != "pending",
@@ -69,4 +78,4 @@ class RoundLogger(ABC):
 
     @abstractmethod
     def close(self, status: JobStatus) -> None:
-        """Write nothing more. status: the newest that is known."""
+        """Finish logging. `status` is the job's latest known status."""

@@ -1,4 +1,7 @@
-"""A job as a run of MLflow: its file as parameters, its rounds as metrics. Needs the extra foglearn[mlflow]."""
+"""Logs a job as an MLflow run, with its settings as parameters and its rounds as metrics.
+
+This needs the extra foglearn[mlflow].
+"""
 
 from __future__ import annotations
 
@@ -21,12 +24,14 @@ from fogctl.show.comparison import flatten_settings
 
 RUN_STATUS_BY_STATE: Final = {FINISHED: "FINISHED", FAILED: "FAILED", CANCELLED: "KILLED"}
 RUN_TAG, LAST_ROUND_TAG, ENERGY_SOURCE_TAG = "foglearn.run", "foglearn.round", "foglearn.energy_source"
-"""Tags: the job, its last round that was written, and how its joules are known."""
+"""The MLflow tags for the run's name, its last logged round, and the source of its energy values."""
 
 
 @contextmanager
 def _redacted_errors(uri: str) -> Iterator[None]:
-    """Turn any error of MLflow or of a database's driver into a FogError. Neither it nor their logs hold a password of the URI."""
+    """Turn any error of MLflow or a database driver into a FogError, and keep the URI's password out of errors and
+    logs.
+    """
     original_factory = logging.getLogRecordFactory()
 
     def redacting_factory(*arguments: Any, **options: Any) -> logging.LogRecord:
@@ -50,7 +55,10 @@ def _redacted_errors(uri: str) -> Iterator[None]:
 
 
 class MlflowLogger(RoundLogger):
-    """The run is in the experiment $MLFLOW_EXPERIMENT_NAME, by default `foglearn`. FogError if the store refuses or does not answer."""
+    """Logs to a run in the experiment $MLFLOW_EXPERIMENT_NAME, which defaults to `foglearn`.
+
+    Its methods raise FogError if the tracking store refuses a request or does not answer.
+    """
 
     def __init__(self, uri: str, status: JobStatus) -> None:
         self._uri = uri

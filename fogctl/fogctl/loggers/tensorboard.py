@@ -1,4 +1,7 @@
-"""A job's rounds as scalars of TensorBoard. Needs the extra foglearn[tensorboard], and neither TensorFlow nor torch."""
+"""Logs a job's rounds as TensorBoard scalars.
+
+This needs the extra foglearn[tensorboard], but neither TensorFlow nor torch.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from fogctl.loggers.base import RoundLogger, Scalar, run_name
 
 
 class TensorBoardLogger(RoundLogger):
-    """The run is a folder in `logdir`. ConfigError if it cannot be written."""
+    """Logs to a subfolder of `logdir`. The constructor raises ConfigError if that cannot be written."""
 
     def __init__(self, logdir: Path, status: JobStatus) -> None:
         folder = logdir / run_name(status)

@@ -1,1 +1,4 @@
-"""`fogctl predict` and `fogctl infer`: from a file to rows, and from outputs to answers. Read `request_rows.py` first."""
+"""Reads samples from files and turns model outputs into answers, for `fogctl predict` and `fogctl infer`.
+
+Read `request_rows.py` first.
+"""

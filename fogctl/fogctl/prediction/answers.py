@@ -1,4 +1,7 @@
-"""Answers of a finished model to the rows of a file, and how many are right. Imports torch."""
+"""Runs a trained model on the rows of a file with torch, and scores its answers against any labels.
+
+A model may have several sources, which are named inputs that each hold some of an example's features.
+"""
 
 from __future__ import annotations
 
@@ -43,10 +46,22 @@ def predict_from_result(
     v1_metadata: SuppliedDetails = SuppliedDetails(),
     format: TableFormat = TableFormat(),
 ) -> dict[str, Any]:
-    """The data of --json: `predict_from_result`, one per row, and `accuracy` (of a regression `rmse`), null without labels.
+    """Run a result's model on the given files, and return the data for --json.
 
-    result: JOB.safetensors. words: a file with rows; or, for a model over several sources, a file for each: NAME=FILE. ConfigError if the
-    model cannot be loaded here, or the rows do not fit it. `notes` also say what a result of format version 1 never stored.
+    Args:
+        result_file: The job's .safetensors file.
+        file_args: One file of rows, or NAME=FILE for each source of the model.
+        node: The node whose personalised model or input scaling is used.
+        allow_models: The Python modules that the result may import.
+        v1_metadata: The details that a result of format version 1 did not store.
+        format: How tables are written.
+
+    Returns:
+        The dictionary of `row_answers` or `anomaly_answers`, with `result` and `file`. Its `notes` also say what had to
+            be assumed about a result of format version 1.
+
+    Raises:
+        ConfigError: The model cannot be loaded here, or the rows do not fit it.
     """
     model = load(result_file, node, allow_models, v1_metadata)
     paths = parse_source_files(file_args, model.sources)
@@ -148,7 +163,11 @@ def _require_finite(path: Path, samples: PredictionInputs) -> PredictionInputs:
 
 
 def _run_model(model: LoadedModel, x: Mapping[str, Array], row_indices: Mapping[str, Array]) -> torch.Tensor:
-    """(examples, outputs) of the model. x: by source. rows: each example's row there, -1 for none."""
+    """Run the model in batches, and return its outputs with the shape (examples, outputs).
+
+    `x` holds the rows of each source. `row_indices` gives each example's row in each source, or -1 if it has none
+    there. Examples that have the same sources are batched together, and the original order is restored at the end.
+    """
     if ALL_SOURCES in x and x[ALL_SOURCES].dtype == object:
         examples = x[ALL_SOURCES][row_indices[ALL_SOURCES]].tolist()
         with torch.no_grad():

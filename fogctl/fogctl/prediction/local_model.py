@@ -1,4 +1,4 @@
-"""A pushed file or a Learner's result on this machine, checked and run as a node would serve it."""
+"""Checks and runs an ONNX file or a Learner's result on this machine, in the way that a serving node would."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class _Route(NamedTuple):
 
 
 class LocalModel:
-    """Answers as an InferenceClient does, from a session in this process."""
+    """A stand-in for InferenceClient that answers from an ONNX session in this process."""
 
     def __init__(self, name: str, files: ExportFiles) -> None:
         from fog_learning.serving.inference.onnx_sessions import CpuGraph, runtime_session
@@ -43,7 +43,7 @@ class LocalModel:
     def infer(
         self, inputs: Sequence[InferTensor], id: str = "", deadline_s: float = 0.0, version: int = 0
     ) -> tuple[str, InferAnswer]:
-        """Raises ConfigError for inputs that the model does not take, and JobFailed if it fails on them."""
+        """Run the model. Raises ConfigError for inputs that it does not take, and JobFailed if it fails on them."""
         from fog_learning.serving.runtime.model_ops import run_requests
 
         if problem := request_problem(InferRequest(tuple(inputs)), self.signature):
@@ -55,7 +55,7 @@ class LocalModel:
 
 
 def load_onnx_model(file: Path) -> LocalModel:
-    """Raises ConfigError if the file cannot be read or served."""
+    """Load an ONNX file. Raises ConfigError if it cannot be read or served."""
     _require_onnx()
     from fog_learning.serving.export.source import export_source
     from foglearn.registry import model_source
@@ -68,7 +68,10 @@ def load_onnx_model(file: Path) -> LocalModel:
 
 
 def load_learner_model(result: Path, card: ModelCard, project: Path | None, allow_models: Sequence[str]) -> LocalModel:
-    """Export the result with the Learner's code, which runs in a process of its own. Raises ConfigError, or Refused if it may not run."""
+    """Export a result to ONNX with its Learner's code, which runs in a separate process, and load the export.
+
+    Raises ConfigError if the export fails, and Refused if the code is not allowed to run.
+    """
     _require_onnx()
     from fog_learning.core.arrays import Arrays
     from fog_learning.core.model_card import check_base_digest

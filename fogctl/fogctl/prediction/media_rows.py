@@ -1,4 +1,4 @@
-"""The images or texts about which `predict` and `infer` ask a model that takes such."""
+"""Reads the samples of `predict` and `infer` for a model that takes images or texts."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ from fog_learning.job.images import ImageSection
 def load_media_samples(
     path: Path, load_options: LoadOptions, image: ImageInput | None, text: TextInput | None
 ) -> PredictionInputs | None:
-    """Rows whose x holds the path of each image, or each text; None if the place holds nothing of the kind that the model takes. ConfigError."""
+    """Return samples whose `x` holds the path of each image, or each text.
+
+    Returns None if `path` is not of the kind that the model takes. Raises ConfigError if it cannot be read.
+    """
     if image is not None and (path.is_dir() or path.suffix.lower() in IMAGE_SUFFIXES):
         samples = load_prediction_inputs(
             path,

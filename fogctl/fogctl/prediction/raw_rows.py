@@ -1,4 +1,8 @@
-"""Rows of a model whose columns are not all numbers: between a table, the inputs of its served form, and the body of a request."""
+"""Converts between tables, request bodies and model inputs when a model's columns are not all numeric.
+
+A "raw" row holds the values as they are in the table, before they are encoded as numbers. A column of kind "word" is
+categorical.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,10 @@ def takes_raw_rows(signature: Signature) -> bool:
 
 
 def load_raw_rows(file: Path, load_options: LoadOptions, signature: Signature) -> tuple[PredictionInputs, list[Array]]:
-    """(the rows of a file, the array of each input). The vocabulary and the values for missing ones are known only to the graph."""
+    """Return the rows of a file, and an array for each input of the model.
+
+    The values are not encoded, because only the ONNX graph knows the vocabulary and how to fill in missing values.
+    """
     signature_columns = signature.columns or column_inputs(signature)[0][1]
     inputs = [InputColumn(each.name, each.kind, fill=0.0 if each.optional else None) for each in signature_columns]
     samples = load_prediction_inputs(file, load_options, (-1,), inputs)
@@ -62,7 +69,7 @@ def load_raw_rows(file: Path, load_options: LoadOptions, signature: Signature) -
 def load_rows_by_input(
     file: Path, load_options: LoadOptions, signature: Signature
 ) -> tuple[PredictionInputs, list[Array]]:
-    """As `load_raw_rows`, for a model that has an input for each column."""
+    """Do the same as `load_raw_rows` for a model that has a separate input for each column."""
     inputs = [InputColumn(spec.name, "word" if spec.datatype == "BYTES" else "number") for spec in signature.inputs]
     samples = load_prediction_inputs(
         file, replace(load_options, features=tuple(each.name for each in inputs)), (-1,), inputs
@@ -75,7 +82,7 @@ def load_rows_by_input(
 
 
 def served_signature(features: tuple[str, ...], shape: tuple[int, ...], inputs: Sequence[InputColumn]) -> Signature:
-    """The inputs that a result has when it is served, as far as reading a request needs them."""
+    """Return the signature that a result would have if it were served, with just enough detail to parse a request."""
     if not inputs:
         return Signature((TensorSpec("input", "FP64", (-1, *shape)),), (), features=features)
     word_column_count = sum(each.kind == "word" for each in inputs)
@@ -91,7 +98,7 @@ def served_signature(features: tuple[str, ...], shape: tuple[int, ...], inputs: 
 def rows_from_request(
     file: Path, tensors: InferTensors, by_name: bool, signature: Signature, inputs: Sequence[InputColumn]
 ) -> PredictionInputs:
-    """The encoded rows of a request to a model with raw columns. ConfigError if they do not fit."""
+    """Encode the rows of a request to a model with raw columns. Raises ConfigError if they do not fit the model."""
     tensors_by_name = {tensor.name: tensor for tensor in tensors}
     values: dict[str, list[Any]] = {}
     for spec, columns in column_inputs(signature):

@@ -1,4 +1,8 @@
-"""The rows about which `predict` and `infer` ask a model, and what its outputs say of each. Needs no torch."""
+"""Reads the input rows of `predict` and `infer`, and turns a model's outputs into an answer for each row.
+
+A model may have several sources, which are named inputs that can each come from a separate file. This module does not
+need torch.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.inference.scores import softmax
 
 ALL_SOURCES: Final = ""
-"""In place of a source: rows that all sources see."""
+"""Takes the place of a source's name when one file provides the rows for all sources."""
 SUFFIX_BY_MAGIC_BYTES: Final = {
     rb"\x89PNG": ".png",
     rb"\xff\xd8": ".jpg",
@@ -47,11 +51,11 @@ SUFFIX_BY_MAGIC_BYTES: Final = {
     rb"(\xef\xbb\xbf|\xff\xfe|\xfe\xff)?[\s\0]*[\[{]": ".json",
     rb"": ".csv",
 }
-"""Pattern of the first bytes of standard input -> its format."""
+"""Maps a pattern for the first bytes of standard input to the suffix of that format. The first match wins."""
 
 
 def parse_table_format(settings: Sequence[str]) -> TableFormat:
-    """The format that `--format KEY=VALUE` gives. ConfigError for an unknown key or a wrong value."""
+    """Parse the `--format KEY=VALUE` options. Raises ConfigError for an unknown key or an invalid value."""
     pairs = (setting.partition("=") for setting in settings)
     try:
         return msgspec.convert(
@@ -69,9 +73,10 @@ def parse_table_format(settings: Sequence[str]) -> TableFormat:
 def predict_with_stdin(
     file_args: Sequence[str], predict: Callable[[Sequence[str]], dict[str, Any]], text: TextInput | None = None
 ) -> dict[str, Any]:
-    """Call `predict` with the words of the command, for `-` with a file that holds standard input. Notes and errors speak of what the user typed.
+    """Call `predict` with the file arguments, replacing `-` with a temporary file that holds standard input.
 
-    text: of a model for which standard input has a text on each line, unless its first line is a header with that column.
+    Notes and errors are reworded to refer to what the user typed. `text` is given for a text model. Standard input then
+    has one text on each line, unless its first line is a header with the model's text column.
     """
     uses_stdin = list(file_args) == ["-"]
     with _stdin_as_file(text) if uses_stdin else nullcontext("") as file:
@@ -110,7 +115,10 @@ def _stdin_as_file(text: TextInput | None) -> Iterator[str]:
 
 
 def parse_source_files(file_args: Sequence[str], sources: Collection[str]) -> dict[str, Path]:
-    """Source -> its file; WHOLE for the one that all sources see. words: FILE, or NAME=FILE for each source. ConfigError for others."""
+    """Map each source to its file, given either one FILE or NAME=FILE for each source.
+
+    A single file is returned under ALL_SOURCES. Raises ConfigError for any other form.
+    """
     if len(file_args) == 1 and (Path(file_args[0]).expanduser().exists() or "=" not in file_args[0]):
         return {ALL_SOURCES: Path(file_args[0]).expanduser()}
     if not sources:
@@ -129,7 +137,10 @@ def parse_source_files(file_args: Sequence[str], sources: Collection[str]) -> di
 def load_rows_of_shape(
     path: Path, load_options: LoadOptions, shape: tuple[int, ...], source: str, inputs: Sequence[InputColumn] = ()
 ) -> PredictionInputs:
-    """As `load_prediction_inputs`; ConfigError for rows of another shape. Images are turned for a model that has its channels last, or none."""
+    """Load rows with `load_prediction_inputs`, and raise ConfigError unless they have this shape.
+
+    Images are rearranged for a model that expects the channel axis last, or has none.
+    """
     channels_last = len(shape) == 3 and shape[2] in (1, 3) and shape[0] not in (1, 3)
     is_image = path.is_dir() or path.suffix.lower() in IMAGE_SUFFIXES
     samples = load_prediction_inputs(
@@ -148,7 +159,10 @@ def load_rows_of_shape(
 
 
 def read_request_file(file: Path, signature: Signature) -> ParsedRequest | None:
-    """The HTTP request to this model whose body a file holds; None for any other file. ConfigError for a malformed body."""
+    """Parse a file that holds the body of an HTTP inference request, or return None for any other file.
+
+    Raises ConfigError if the body is malformed.
+    """
     try:
         content = file.read_bytes() if file.suffix.lower() == ".json" else b""
         content = content.decode(json.detect_encoding(content), errors="replace").encode()
@@ -165,10 +179,19 @@ def row_answers(
     classes: tuple[str, ...],
     model_classification: tuple[list[str], Array | None] | None = None,
 ) -> dict[str, Any]:
-    """`rows`, `answers` with one for each, and `accuracy` (without classes `rmse`) on the rows that are `labelled`, null without any.
+    """Turn a model's outputs into an answer for each row, and score the answers against any labels.
 
-    `column_order` is that in which values without names were taken, and `notes` are for a person. outputs: (rows, outputs).
-    told: each row's class and probabilities, in place of the best score and the softmax.
+    Args:
+        samples: The input rows.
+        outputs: An array with the shape (rows, outputs).
+        classes: The names of the classes. It is empty for a regression.
+        model_classification: Each row's class and probabilities, if the model gives them itself. Otherwise they come
+            from the argmax and the softmax of `outputs`.
+
+    Returns:
+        A dictionary with the number of `rows`, their `answers`, and `notes` for the user. `accuracy`, or `rmse` for a
+            regression, is measured on the `labelled` rows, and is None if there are none. `column_order` is the order
+            that was assumed for values without names.
     """
     with np.errstate(all="ignore"):
         if classes:
@@ -186,7 +209,10 @@ def row_answers(
 
 
 def anomaly_answers(samples: PredictionInputs, scores: Array, anomalies: Array) -> dict[str, Any]:
-    """As `row_answers`, of a model that finds anomalies: each answer has `score` and `anomaly`, and `anomalies` counts them."""
+    """Do the same as `row_answers` for an anomaly detector.
+
+    Each answer has `score` and `anomaly`, and `anomalies` counts the rows that were flagged.
+    """
     answers = [
         {"row": row, "answer": "anomaly" if anomaly else "normal", "score": score, "anomaly": anomaly}
         for row, score, anomaly in zip(samples.names, scores.tolist(), anomalies.tolist(), strict=True)
@@ -204,7 +230,7 @@ def _with_row_info(samples: PredictionInputs, predictions: dict[str, Any]) -> di
 
 
 def _match_labels_to_classes(labels: Sequence[str], classes: tuple[str, ...]) -> tuple[dict[str, str], list[str]]:
-    """(label -> the class from which it differs only in case, sentences about the labels that are no classes)."""
+    """Map labels to the classes from which they differ only in case, and return notes on labels that are not classes."""
     casefold_counts = Counter(map(str.casefold, classes))
     class_by_casefold = {name.casefold(): name for name in classes if casefold_counts[name.casefold()] == 1}
     unmatched_labels = sorted({*labels} - {"", *classes})
@@ -230,7 +256,7 @@ def _match_labels_to_classes(labels: Sequence[str], classes: tuple[str, ...]) ->
 def _classification_answers(
     samples: PredictionInputs, classes: tuple[str, ...], predicted_classes: list[str], probabilities: Array | None
 ) -> dict[str, Any]:
-    """Each row's class, with the probability of every class if the model gives them."""
+    """Return each row's class, with the probability of every class if those are known."""
     scores = (
         [{} for _ in predicted_classes]
         if probabilities is None
@@ -255,7 +281,7 @@ def _classification_answers(
 
 
 def _regression_answers(samples: PredictionInputs, outputs: Array) -> dict[str, Any]:
-    """Each row's value in the unit of the target; a list where the model has several outputs."""
+    """Return each row's value in the unit of the target, or a list of values if the model has several outputs."""
     values = outputs[:, 0] if outputs.shape[1] == 1 else outputs
     answers = [{"row": row, "answer": value} for row, value in zip(samples.names, values.tolist(), strict=True)]
     if samples.targets is None or values.dtype == object:

@@ -1,4 +1,4 @@
-"""Answers of a model that nodes serve to the rows of a file. Needs no torch."""
+"""Sends the rows of a file to a served model, and turns its outputs into answers. This does not need torch."""
 
 from __future__ import annotations
 
@@ -58,9 +58,11 @@ def query_served_model(
 def served_answers(
     model: ServedModel, file_args: Sequence[str], id: str, deadline_s: float, format: TableFormat = TableFormat()
 ) -> dict[str, Any]:
-    """The data of --json: that of `row_answers` for the first output, all `outputs`, and which version and nodes gave them.
+    """Query a model with the rows of these files, and return the data for --json.
 
-    words: FILE, or NAME=FILE for each input. deadline_s: of each request. ConfigError if the rows do not fit; errors of `infer`.
+    The result has the fields of `row_answers` for the first output, all `outputs`, and the version and nodes that
+    answered. `file_args` is one FILE, or NAME=FILE for each input. `deadline_s` applies to each request. Raises
+    ConfigError if the rows do not fit the model, and passes on the errors of the model's `infer`.
     """
     samples, arrays = _load_inputs(file_args, model.signature, format)
     prediction = predict(model, arrays, id, deadline_s)
@@ -72,7 +74,7 @@ def served_answers(
             ),
             first_output[None],
         )
-    is_ragged = first_output.size > 0 and isinstance(first_output.flat[0], np.ndarray)  # in length, from row to row
+    is_ragged = first_output.size > 0 and isinstance(first_output.flat[0], np.ndarray)  # the rows differ in length
     first_output = first_output.reshape(len(first_output), first_output.size // len(first_output))
     if (
         samples.targets is not None and samples.targets.size != first_output.size
@@ -127,7 +129,7 @@ def _is_anomaly_detector(signature: Signature) -> bool:
 def _load_inputs(
     file_args: Sequence[str], signature: Signature, format: TableFormat
 ) -> tuple[PredictionInputs, list[Array]]:
-    """(names and labels of the rows, the array of each input)."""
+    """Return the names and labels of the rows, and an array for each input of the model."""
     specs = signature.inputs
     has_raw_rows = takes_raw_rows(signature)
     paths = parse_source_files(file_args, [spec.name for spec in specs] if len(specs) > 1 and not has_raw_rows else ())
@@ -179,7 +181,10 @@ def _load_inputs(
 
 
 def _load_media(path: Path, load_options: LoadOptions, signature: Signature) -> PredictionInputs | None:
-    """The files or texts of a model that takes such; None if the place holds numbers. ConfigError for files of the wrong kind."""
+    """Load images, recordings or texts for a model that takes them, or return None if `path` holds numeric data.
+
+    Raises ConfigError for media of the wrong kind.
+    """
     suffix = path.suffix.lower()
     if suffix in SOUND_SUFFIXES and not signature.sound:
         expected_input = f"{signature.media_noun}s" if signature.takes_media else f"numbers; {HOW_TO_DECLARE}"
@@ -192,7 +197,11 @@ def _load_media(path: Path, load_options: LoadOptions, signature: Signature) -> 
 
 
 def _load_tensor_rows(path: Path, load_options: LoadOptions, spec: TensorSpec, source: str) -> PredictionInputs:
-    """As `load_rows_of_shape`. Images for a model that declares none must have its size, and are not scaled; an error or a note says so."""
+    """Load rows as `load_rows_of_shape` does.
+
+    If the model declares no image input, images must already have its size and are not scaled. An error or a note tells
+    the user so.
+    """
     if not (path.is_dir() or path.suffix.lower() in IMAGE_SUFFIXES):
         return load_rows_of_shape(path, load_options, spec.shape[1:], source)
     try:
@@ -204,7 +213,7 @@ def _load_tensor_rows(path: Path, load_options: LoadOptions, spec: TensorSpec, s
 
 
 def _load_request_file(file: Path, signature: Signature) -> tuple[PredictionInputs, list[Array]] | None:
-    """As `_load_inputs`, for a file that holds the body of an HTTP request; None for any other file."""
+    """Do the same as `_load_inputs` for a file with the body of an HTTP request. Return None for any other file."""
     if (request := read_request_file(file, signature)) is None:
         return None
     if problem := request_problem(InferRequest(request.inputs), signature):

@@ -1,4 +1,4 @@
-"""The WAV files about which `predict` and `infer` ask a model that takes sound."""
+"""Reads the samples of `predict` and `infer` for a model that takes WAV files."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ SOUND_SUFFIXES: Final = (
 
 
 def load_sound_samples(path: Path, sound: SoundInput) -> PredictionInputs | None:
-    """Rows whose x holds each path: of one file, of those in a folder, or in its subfolders, whose names are labels. None for other files."""
+    """Return samples whose `x` holds the path of each recording, or None if `path` is some other kind of file.
+
+    `path` is one recording, a folder of recordings, or a folder with a subfolder for each label.
+    """
     if not path.is_dir():
         return _sound_samples({path.name: path}, (), sound) if path.suffix.lower() in SOUND_SUFFIXES else None
     try:

@@ -1,1 +1,1 @@
-"""Replies as text for a person. Read `output.py` first."""
+"""Formats the coordinator's replies for the terminal. Read `output.py` first."""

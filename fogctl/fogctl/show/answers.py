@@ -1,4 +1,4 @@
-"""A model's answers as a table."""
+"""Formats a model's predictions as a table."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from fogctl.show.output import align_columns, format_full_table, format_number
 from fogctl.show.tensors import is_shortened, shape_of, value_lines
 
 MAX_ANSWER_VALUES: Final = 100
-"""A longer answer is shown as an output is."""
+"""An answer with more values than this is summarised in the table of outputs."""
 
 
 def answer_lines(predictions: dict[str, Any]) -> list[Any]:
-    """found: as `fogctl.prediction.request_rows.row_answers` gives it."""
+    """Format predictions in the form that `fogctl.prediction.request_rows.row_answers` returns."""
     footer_lines = [
         f"{name} {format_number(predictions[name])} on {predictions['labelled']} samples"
         for name in ("accuracy", "rmse")
@@ -46,7 +46,7 @@ def _needs_output_table(predictions: dict[str, Any]) -> bool:
 
 
 def _output_lines(predictions: dict[str, Any]) -> list[str]:
-    """Each row's outputs by name, and then those that are not by row."""
+    """Return a table of each row's outputs by name, followed by the outputs that belong to no single row."""
     rows, outputs = [answer["row"] for answer in predictions["answers"]], predictions["outputs"]
     per_row_outputs = [
         name for name, values in outputs.items() if isinstance(values, list) and len(values) == len(rows)

@@ -1,4 +1,4 @@
-"""The metrics of each class and the confusion matrix, for a person. Pure."""
+"""Formats the per-class metrics and the confusion matrix."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from fog_common.wire.api.class_metrics import ClassMetrics
 from fogctl.show.output import align_columns, format_number, format_table, screen_width
 
 MAX_CLASSES_SHOWN: Final = 30
-"""Classes in the table; of more, those with the lowest recall are shown."""
+"""The most classes in the table. If there are more, those with the lowest recall are shown."""
 MARGIN: Final = 2
 
 
 def class_metric_lines(metrics: ClassMetrics | Mapping[str, Any] | UnsetType | None) -> list[str]:
-    """Return both tables for a status's `class_metrics` or its JSON; [] without any."""
+    """Return both tables for a status's `class_metrics` or its JSON form, or no lines if there are no metrics."""
     if not metrics:
         return []
     class_metrics = metrics if isinstance(metrics, ClassMetrics) else msgspec.convert(metrics, ClassMetrics)
@@ -44,7 +44,7 @@ def class_metric_lines(metrics: ClassMetrics | Mapping[str, Any] | UnsetType | N
 
 
 def _confusion_matrix_lines(metrics: ClassMetrics) -> list[str]:
-    """Columns have the names of the classes if the screen has room, otherwise their numbers."""
+    """Format the matrix. Columns are headed by class names if the screen has room, and otherwise by class numbers."""
     if not metrics.confusion:
         return []
     names, labels = [entry.name for entry in metrics.classes], [str(entry.label) for entry in metrics.classes]

@@ -1,4 +1,4 @@
-"""Jobs side by side: what they reached, what it cost, and in which keys their files differ."""
+"""Compares jobs by the quality that they reached, their costs, and the settings in which they differ."""
 
 from __future__ import annotations
 
@@ -21,35 +21,39 @@ from fogctl.show.usage import joules_text, mark_if_inexact
 
 
 class ComparedJob(Struct, frozen=True, kw_only=True):
+    """One job's column in a comparison."""
+
     job: str
     state: str
     nodes: int
     rounds: int
-    """Closed ones."""
+    """The number of completed rounds."""
     last: dict[str, float]
-    """The newest value of each number."""
+    """The latest value of each metric."""
     best: float | None
-    """Of JobComparison.by."""
+    """The job's best value of the metric `JobComparison.by`."""
     wall_s: float
     bytes: int
     energy_j: Energy
     reached: RoundInfo | None
-    """The first round that is as good as the target; null without one."""
+    """The first round that was at least as good as the target, or None if no round was."""
     settings: dict[str, str | None]
-    """Keys of the job file in which the jobs differ; null where this one lacks the key."""
+    """The keys in which the job files differ, with this job's values. A value is None if this job lacks the key."""
 
 
 class JobComparison(Struct, frozen=True, kw_only=True):
     headline: tuple[MetricInfo, ...]
-    """Of any of the jobs."""
+    """The primary metrics of all the jobs together."""
     by: MetricInfo | None
-    """The first headline number that all jobs have measured, and on whose direction they agree."""
+    """The metric by which the jobs are compared. It is the first primary metric that all of them have measured, and for
+    which they agree whether more or less is better.
+    """
     target: float | None
     jobs: tuple[ComparedJob, ...]
 
 
 def flatten_settings(spec: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
-    """A job file as {'train.lr': '0.1', …}, without keys that are null."""
+    """Flatten a job file into the form {'train.lr': '0.1'}, leaving out keys whose value is null."""
     flat: dict[str, str] = {}
     for key, value in spec.items():
         if isinstance(value, dict):
@@ -60,7 +64,11 @@ def flatten_settings(spec: Mapping[str, Any], prefix: str = "") -> dict[str, str
 
 
 def compare_jobs(statuses: Sequence[JobStatus], target: float | None = None) -> JobComparison:
-    """statuses: with their whole histories. target: the value up to which costs are compared; None: the best that all jobs reached."""
+    """Compare jobs, whose statuses must include their full histories.
+
+    Costs are compared up to the round in which each job reached `target`. By default, that is the best value that all
+    of them reached.
+    """
     primary_metrics = tuple({metric.name: metric for status in statuses for metric in status.headline}.values())
     ambiguous_metrics = {
         metric.name
@@ -121,7 +129,7 @@ def _metric_curve(status: JobStatus, metric: MetricInfo) -> list[tuple[RoundInfo
 
 
 def comparison_lines(comparison: JobComparison) -> list[str]:
-    """A table with a column for each job."""
+    """Return a table with a column for each job, followed by the settings that differ."""
     jobs, ranking_metric = comparison.jobs, comparison.by
 
     def until_target_row(

@@ -43,6 +43,6 @@ def contribution_lines(report: ContributionReport) -> list[str]:
 
 
 def contribution_csv(report: ContributionReport) -> list[str]:
-    """The cells are ids and numbers, so none needs quotes."""
+    """Return the report as CSV lines. The cells are ids and numbers, so none needs quoting."""
     rows = [NodeContribution.__struct_fields__, *map(astuple, report.nodes)]
     return [",".join("" if cell is None else str(cell) for cell in row) for row in rows]

@@ -1,4 +1,4 @@
-"""Statistics of a data set, for a person."""
+"""Formats the statistics of a data set for `fogctl data stats`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from fogctl.show.output import format_table
 
 MAX_COLUMNS_SHOWN: Final = 40
 MAX_FINDINGS_PER_KIND: Final = 10
-"""Of one kind."""
 BARS: Final = "▁▂▃▄▅▆▇█"
 BAR_WIDTH: Final = 40
 
@@ -65,7 +64,7 @@ def stats_lines(stats: DataStats) -> list[str]:
 
 
 def column_lines(stats: DataStats, name: str) -> list[str]:
-    """One column in detail. ConfigError if no node has it."""
+    """Describe one column in detail. Raises ConfigError if no node has it."""
     if not stats.columns:
         return stats_lines(stats)
     column = next((each for each in stats.columns if each.name == name), None)
@@ -118,7 +117,10 @@ def _finding_lines(findings: Sequence[DataFinding]) -> list[str]:
 
 
 def _statistic_cells(column: ColumnStats) -> list[str]:
-    """Missing values, mean, deviation and median."""
+    """Return the cells for missing values, mean, standard deviation and median.
+
+    Nodes do not disclose very small counts, so the number of missing values may be shown as a bound.
+    """
     missing = (
         f"<{column.missing + (MIN_REPORTED_COUNT - 1) * column.few_missing + 1}"
         if column.few_missing
@@ -154,7 +156,7 @@ def _format_value(column: ColumnStats, value: float | None) -> str:
 
 
 def _distribution_text(column: ColumnStats) -> str:
-    """The most frequent words, or the histogram with two bins for each character."""
+    """Return the most frequent values of a categorical column, or a histogram with two bins to each character."""
     if column.histogram is None:
         return format_list([f"{word} {count}" for word, count in column.counts.items()]) or "-"
     counts = column.histogram.counts

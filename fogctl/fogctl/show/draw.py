@@ -1,4 +1,4 @@
-"""Drawings of a tree as text, Graphviz and SVG."""
+"""Draws the topology of a job or a fleet as text, Graphviz or SVG."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from fog_common.wire.api.states import ONLINE
 from fog_common.wire.text import printable
 
 MAX_UNFOLDED_LEAVES: Final = 12
-"""Largest number of equal leaves of one parent that the terminal shows one by one."""
+"""The most similar leaves under one parent that are listed one by one. A larger group is folded into one line."""
 TIER_COLOURS: Final = {"cloud": "#cfe2f3", "fog": "#d9ead3", "edge": "#fff2cc", "thing": "#f4f4f4"}
 ROW_HEIGHT, COLUMN_WIDTH, BOX_WIDTH, BOX_HEIGHT = 26, 230, 190, 20
 
 
 def entry_label(entry: TreeEntry) -> str:
-    """'aggregator-1-1 on gate-1', or only the node for a data task."""
+    """Return a label such as 'aggregator-1-1 on gate-1'. A task that holds data is labelled with its node alone."""
     node, role = entry.node, entry.role
     if entry.slot >= 0 or entry.id == node:
         return node
@@ -25,7 +25,7 @@ def entry_label(entry: TreeEntry) -> str:
 
 
 def entry_details(entry: TreeEntry) -> str:
-    """'edge, site hall-1, offline'"""
+    """Return a description such as 'edge, site hall-1, offline'."""
     parts = [
         entry.tier or "unknown",
         f"site {entry.site}" if entry.site else "",
@@ -35,7 +35,7 @@ def entry_details(entry: TreeEntry) -> str:
 
 
 def render_text(entries: Sequence[TreeEntry]) -> list[str]:
-    """One line per entry, and one line for many equal leaves of one parent."""
+    """Draw the tree with one line for each entry. A large group of similar leaves shares one line."""
     children_by_parent = _children_by_parent(entries)
     lines: list[str] = []
 
@@ -78,7 +78,7 @@ def _children_by_parent(entries: Sequence[TreeEntry]) -> dict[str | None, list[T
 
 
 def render_dot(entries: Sequence[TreeEntry], title: str) -> str:
-    """The tree for Graphviz, e.g. `dot -Tpdf`."""
+    """Return the tree as input for Graphviz, for example for `dot -Tpdf`."""
     lines = [
         f'digraph "{_escape_dot(title)}" {{',
         "  rankdir=LR;",
@@ -103,8 +103,10 @@ def _escape_dot(text: str) -> str:
 
 
 def render_svg(entries: Sequence[TreeEntry], title: str) -> str:
-    """The tree as SVG: root at the left, leaves in rows at the right, each parent beside the middle of its children, a box around each cluster
-    of one site."""
+    """Draw the tree as SVG, with the root on the left and one leaf in each row on the right.
+
+    Each parent is level with the middle of its children. Siblings that are all at one site get a box around them.
+    """
     children_by_parent = _children_by_parent(entries)
     depth: dict[str, int] = {}
     row: dict[str, float] = {}
@@ -157,7 +159,7 @@ def render_svg(entries: Sequence[TreeEntry], title: str) -> str:
 
 
 def escape_svg(text: str) -> str:
-    """Text of other nodes in a picture."""
+    """Escape text, which may come from other nodes, for use in SVG."""
     return escaped(printable(text))
 
 
@@ -166,7 +168,7 @@ def _truncate(text: str, max_chars: int = 32) -> str:
 
 
 def _post_order(children_by_parent: dict[str | None, list[TreeEntry]]) -> list[TreeEntry]:
-    """Entries with children before their parents, leaves from top to bottom."""
+    """Return the entries with children before their parents, and leaves from top to bottom."""
     ordered: list[TreeEntry] = []
     stack = [(root, False) for root in children_by_parent.get(None, [])[::-1]]
     while stack:

@@ -1,4 +1,4 @@
-"""A number for each pair of a job's nodes, as a heat map of characters."""
+"""Draws a matrix with a value for each pair of a job's nodes as a heat map of characters."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from fogctl.show.output import screen_width
 SHADES: Final = "·░▒▓█"
 MAX_ROWS: Final = 64
 MARGIN: Final = 4
-"""Characters of a line beside name and cells."""
+"""The characters that a line needs besides the node's name and the cells."""
 
 
 def heat_map_lines(pairs: PairMatrixInfo | None) -> list[str]:
-    """[] for a job without pairs. The shades divide the range of the numbers evenly."""
+    """Draw the matrix, or return no lines if there is none. The shades divide the range of the values evenly."""
     if pairs is None:
         return []
     heading, name_width = f"{pairs.title}, round {pairs.round}", max(map(len, pairs.nodes))

@@ -1,4 +1,4 @@
-"""The closed rounds of a job: a table for a person, and named numbers for CSV and loggers. Pure."""
+"""Formats a job's completed rounds as a table, as CSV, or as named metrics for the loggers."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from fogctl.show.output import error_bar_rows, format_bytes, format_duration, fo
 from fogctl.show.usage import joules_text, mark_if_inexact
 
 SAFE_METRIC_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_]*")
-"""A node names the numbers of a round; any other name could be a formula in a spreadsheet."""
+"""The metric names that are exported. Nodes choose the names, and any other could be a formula in a spreadsheet."""
 MAX_METRIC_COLUMNS: Final = 100
-"""Columns for the numbers of the method."""
+"""The most columns for the metrics that the learning method reports."""
 COST_COLUMNS: Final = (
     "updates",
     "examples",
@@ -35,7 +35,7 @@ SINGLE_PEER_NOTE: Final = (
 
 
 def round_metrics(entry: RoundInfo) -> dict[str, float | None]:
-    """The numbers of the method, and COSTS; None where unknown or not complete."""
+    """Return a round's metrics and its COST_COLUMNS. A value is None if it is unknown or still incomplete."""
     usage = (
         (None,) * 4
         if entry.counted == "pending"
@@ -49,7 +49,7 @@ def round_metrics(entry: RoundInfo) -> dict[str, float | None]:
 
 
 def extra_learner_metrics(status: JobStatus) -> list[MetricInfo]:
-    """Return the metrics that a Learner has returned and that are not in its job's headline."""
+    """Return the metrics that a Learner has reported besides the job's primary metrics (`headline`)."""
     if "learner" not in status.spec:
         return []
     titles = {"rated_loss": "evaluation loss"}
@@ -59,7 +59,7 @@ def extra_learner_metrics(status: JobStatus) -> list[MetricInfo]:
 
 
 def csv_lines(status: JobStatus) -> list[str]:
-    """A head line and one line per round, with all digits; an unknown value is an empty cell."""
+    """Return a header and one line for each round, at full precision. An unknown value is an empty cell."""
     rows = [round_metrics(entry) for entry in status.history]
     names = dict.fromkeys(
         [
@@ -80,7 +80,10 @@ def csv_lines(status: JobStatus) -> list[str]:
 
 
 def arrival_order_lines(status: JobStatus) -> list[str]:
-    """The updates of asynchronous rounds as they arrived. node: the one that has the slot now."""
+    """List the updates of asynchronous rounds in their order of arrival.
+
+    A slot is a numbered share of the job's data. The column "node" names the node that holds the slot now.
+    """
     node_by_slot = {slot.slot: slot.node for slot in status.slots}
     rows = [
         tuple(

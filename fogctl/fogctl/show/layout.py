@@ -1,4 +1,4 @@
-"""Tables and sentences within a width; nothing is cut inside a word. Pure; widths are in characters."""
+"""Fits tables and text into a given width without splitting words. All widths are in characters."""
 
 from __future__ import annotations
 
@@ -7,19 +7,22 @@ from collections.abc import Sequence
 from typing import Final
 
 Cells = Sequence[Sequence[str]]
-"""Rows of a table, the names of the columns first."""
+"""The rows of a table, starting with the names of the columns."""
 COLUMN_GAP: Final = 2
 MIN_PROSE_WIDTH: Final = 28
-"""Width below which a column of sentences is not shortened. Narrower columns hold names and figures, which stay whole."""
+"""The width below which a column of text is not shortened. Narrower columns hold names and numbers, which must stay
+intact.
+"""
 _WORD: Final = re.compile(r" *(?:`[^`]{1,56}`|\d (?:%|[µm]?s|min|h|[mk]?J|W|[KMGT]i?B|k?B)(?!\w)|[^ ])+")
 """A word with the spaces before it. A short `command` and a number with its unit count as one word."""
 
 
 def fit_table(table: Cells, width: int, optional_columns: Sequence[str] = ()) -> tuple[Cells, list[str]]:
-    """(the table with one line per row, names of the columns that had no room).
+    """Fit a table into `width` with one line for each row. Return it with the names of the columns that had no room.
 
-    Sentences are shortened first. Then columns are left out: empty ones, those of `optional_columns` in its order, the others from the right. The first
-    column always stays. A spare column of sentences goes before any sentence is shortened.
+    Long texts are shortened first. If that is not enough, columns are dropped: empty ones, then `optional_columns` in
+    their order, then the rest from the right. The first column always stays. An optional column of long texts is
+    dropped before any text is shortened.
     """
     names, columns = table[0], list(zip(*table, strict=True))
     widths = {i: max(map(len, column)) for i, column in enumerate(columns)}
@@ -46,8 +49,11 @@ def fit_table(table: Cells, width: int, optional_columns: Sequence[str] = ()) ->
 
 
 def split_table(table: Cells, width: int) -> list[Cells]:
-    """A table of which nothing may be lost, as tables that fit, one below the other. Each repeats the first columns that tell the
-    rows apart, up to three; later ones leave out the rows for which they have nothing."""
+    """Split a wide table into several that fit `width`, without losing any cell.
+
+    Each part repeats the first columns that identify a row, up to three. Parts after the first leave out the rows for
+    which they have no values.
+    """
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     key_column_count = next(
         (count for count in (1, 2, 3) if len({tuple(row[:count]) for row in table}) == len(table)), 1
@@ -68,7 +74,7 @@ def split_table(table: Cells, width: int) -> list[Cells]:
 
 
 def shorten_text(text: str, width: int) -> str:
-    """The words that fit, at least the first, and ' …' for the others."""
+    """Keep the words that fit, or at least the first, and replace the rest with ' …'."""
     if len(text) <= width:
         return text
     first, *rest = _fill_lines(text, width - 2)
@@ -76,7 +82,10 @@ def shorten_text(text: str, width: int) -> str:
 
 
 def wrap_line(line: str, width: int) -> list[str]:
-    """A line broken between words. The rest is indented: below the last cell of a table's row, if that leaves half the width."""
+    """Break a line between words, and indent the continuation lines.
+
+    In a table's row they are aligned with the last cell, provided that this leaves half the width.
+    """
     if len(line) <= width:
         return [line]
     indent = len(line) - len(line.lstrip(" "))
@@ -87,7 +96,7 @@ def wrap_line(line: str, width: int) -> list[str]:
 
 
 def _fill_lines(text: str, width: int, hanging_indent: int = 0) -> list[str]:
-    """hang: by which all lines but the first are shorter."""
+    """Fill lines with words. Every line but the first is shorter by `hanging_indent`."""
     lines = [""]
     for word in _WORD.findall(text):
         if lines[-1] and len(lines[-1]) + len(word) > width - (hanging_indent if len(lines) > 1 else 0):

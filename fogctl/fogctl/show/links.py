@@ -1,4 +1,4 @@
-"""A node's link, a job's transfers and its bytes on the links, for a person."""
+"""Formats a node's network link, a job's transfers in progress, and the bytes that it has sent over the links."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MAX_TRANSFERS_SHOWN: Final = 4
 
 
 def link_lines(link: LinkReport) -> list[str]:
-    """Lines of `node show`."""
+    """Return the lines about a node's link for `fogctl node show`."""
     facts = [
         *(["metered"] if link.metered else []),
         *([f"round trip {1000 * link.rtt_s:.0f} ms"] if link.rtt_s is not None else []),
@@ -49,7 +49,7 @@ def transfer_lines(status: JobStatus) -> list[str]:
 
 
 def link_rows(counts: LinkBytes) -> list[tuple[str, str]]:
-    """Rows of a job's summary."""
+    """Return the rows of a job's summary that count the bytes on the links."""
     unreported_remark = (
         f", without {counts.nodes_unreported} node(s) that do not count them" if counts.nodes_unreported else ""
     )

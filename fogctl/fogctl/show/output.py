@@ -1,6 +1,8 @@
-"""Output of fogctl: one JSON envelope, lines that fit a terminal, whole lines for a pipe; errors in one line.
+"""Prints the output of fogctl, and formats common values.
 
-What is printed may come from other nodes: no control character reaches the terminal. With --json only the envelope of fog_common.cli.json_envelope goes to stdout. Otherwise results go to stdout, notes and errors to stderr.
+With --json, standard output gets only the envelope of `fog_common.cli.json_envelope`. Otherwise results go to standard
+output, and notes and errors to standard error. Lines are fitted to a terminal, but left intact for a pipe. Text may
+come from other nodes, so no control character is allowed to reach the terminal.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Output:
-    """Output of one command."""
+    """Prints one command's result, notes and errors, either as text or as JSON."""
 
     json: bool = False
     debug: bool = False
@@ -41,9 +43,9 @@ class Output:
         return not self.json and sys.stdout.isatty()
 
     def result(self, data: Any, lines: Iterable[str] = (), wrap: bool = True) -> None:
-        """Print the command's result, once: `data` (a reply's body, or builtins) as JSON, or `lines` for a person.
+        """Print the command's result: `data` with --json, and otherwise `lines`.
 
-        wrap: False for lines that are copied into a shell.
+        `data` is a reply or plain Python values. Pass `wrap=False` for lines that will be copied into a shell.
         """
         if self.json:
             write_line(json_envelope.success_json(reply_to_json(data) if isinstance(data, Struct) else data))
@@ -54,7 +56,7 @@ class Output:
     def table(
         self, data: Any, columns: Sequence[str], rows: Cells, empty_text: str, optional_columns: Sequence[str] = ()
     ) -> None:
-        """Print the result as a list with one line per row. empty: text without rows. spare: see `format_table`."""
+        """Print the result as a table, or `empty_text` if it has no rows. See `format_table` for `optional_columns`."""
         self.result(data, format_table(columns, rows, optional_columns) if rows and not self.json else [empty_text])
 
     def note(self, text: str) -> None:
@@ -77,23 +79,23 @@ class Output:
 
 
 def safe_rich_text(text: str, style: str = "") -> Text:
-    """Text for rich, which itself lets escape sequences pass."""
+    """Return a rich Text without escape sequences, which rich itself would let through."""
     from rich.text import Text
 
     return Text(printable(text, len(text)), style=style)
 
 
 def screen_width() -> int:
-    """Columns of the terminal; a pipe or a file has room for everything."""
+    """Return the width of the terminal. For a pipe or a file, it is unlimited."""
     return shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
 
 
 def format_table(
     columns: Sequence[str], rows: Cells, optional_columns: Sequence[str] = (), indent: str = ""
 ) -> list[str]:
-    """A head line and one line per row, within the terminal's width; a last line names the columns that had no room.
+    """Return a header and one line for each row, fitted to the terminal.
 
-    spare: columns that a narrow terminal does without, the least important first.
+    A narrow terminal drops `optional_columns` first, in their order. A last line names the columns that had no room.
     """
     table, hidden_columns = fit_table([columns, *rows], screen_width() - len(indent), optional_columns)
     note = [f"(no room for {', '.join(hidden_columns)}; `| cat` shows all)"] if hidden_columns else []
@@ -101,18 +103,18 @@ def format_table(
 
 
 def format_full_table(columns: Sequence[str], rows: Cells) -> list[str]:
-    """A table of results: columns without room on the terminal follow below, with the first columns again."""
+    """Return a table that loses nothing. Columns that do not fit follow below, with the first columns repeated."""
     return [line for block in split_table([columns, *rows], screen_width()) for line in ("", *align_columns(block))][1:]
 
 
 def align_columns(rows: Sequence[Sequence[str]]) -> list[str]:
-    """Columns padded to their widest cell, two spaces apart."""
+    """Pad each column to its widest cell, and separate the columns by two spaces."""
     widths = [max(len(row[i]) for row in rows) for i in range(len(rows[0]))]
     return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
 
 
 def format_bytes(byte_count: float | None) -> str:
-    """1536 -> '1.5 KiB'; '-' if unknown."""
+    """Format 1536 as '1.5 KiB', and None as '-'."""
     if byte_count is None:
         return "-"
     value, unit = float(byte_count), "B"
@@ -124,7 +126,7 @@ def format_bytes(byte_count: float | None) -> str:
 
 
 def format_duration(seconds: float | None) -> str:
-    """75 -> '1 min 15 s'; '-' if unknown."""
+    """Format 75 as '1 min 15 s', and None as '-'."""
     if seconds is None:
         return "-"
     if seconds < 60:
@@ -135,24 +137,27 @@ def format_duration(seconds: float | None) -> str:
 
 
 def format_timestamp(timestamp: float) -> str:
-    """Seconds since 1970 as local time: '2026-03-01 12:00:00'."""
+    """Format a Unix time as local time, as in '2026-03-01 12:00:00'."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(timestamp))
 
 
 def node_state_text(state: str, draining: bool, stopped: bool = False, revoked: bool = False) -> str:
-    """A node's state in a table: 'draining' for a node that is online and leaves, 'stopped' for one that went offline in order."""
+    """Return a node's state for a table.
+
+    It is 'draining' for an online node whose tasks are being moved away, and 'stopped' after a clean shutdown.
+    """
     if stopped or revoked:
         return "revoked" if revoked else "stopped"
     return "draining" if draining and state == ONLINE else state
 
 
 def rounds_text(job: JobSummary) -> str:
-    """'3/30'; '-' for a serving job."""
+    """Return the progress, as in '3/30', or '-' for a serving job."""
     return f"{job.round}/{job.rounds}" if job.rounds else "-"
 
 
 def format_literal(value: Any) -> str:
-    """A value in the notation of a job file."""
+    """Format a value as it would be written in a job file."""
     return value if isinstance(value, str) and value else json.dumps(value, default=str, ensure_ascii=False)
 
 
@@ -161,19 +166,19 @@ def format_number(value: float | None, digits: int = 4) -> str:
 
 
 def format_metric_value(value: float | None, unit: str) -> str:
-    """A headline number: '0.9125', '1.5 KiB' (B), '1 min 15 s' (s), '12.0 J'; '-' if unknown."""
+    """Format a metric for its unit, as in '0.9125', '1.5 KiB', '1 min 15 s' or '12 J'. None becomes '-'."""
     if value is None or not unit:
         return format_number(value)
     return format_bytes(value) if unit == "B" else format_duration(value) if unit == "s" else f"{value:.4g} {unit}"
 
 
 def format_metric(metrics: Mapping[str, float | None], metric: MetricInfo) -> str:
-    """One of these metrics as `format_metric_value` gives it, with its error bar if it has one: '0.9125 ± 0.0080'."""
+    """Format one of these metrics with its error bar, if it has one, as in '0.9125 ± 0.0080'."""
     return format_metric_value(metrics.get(metric.name), metric.unit) + error_bar_text(metric.name, metrics)
 
 
 def format_named_metrics(metrics: Mapping[str, float]) -> list[str]:
-    """Each metric after its name: 'accuracy 0.9125 ± 0.0080'."""
+    """Format each metric after its name, as in 'accuracy 0.9125 ± 0.0080'."""
     return [
         f"{name} {format_number(value)}{error_bar_text(name, metrics)}"
         for name, value in metrics.items()
@@ -182,12 +187,12 @@ def format_named_metrics(metrics: Mapping[str, float]) -> list[str]:
 
 
 def error_bar_rows(metrics: Mapping[str, float]) -> list[tuple[str, str]]:
-    """The row of a table that explains the error bar among these metrics; [] without one."""
+    """Return a table row that explains the error bar, or no row if the metrics have none."""
     return [("error bar", ERROR_BAR_EXPLANATION)] if ERROR_BAR in metrics else []
 
 
 def metric_label(metric: MetricInfo) -> str:
-    """Short label of a number: its name if its title begins with it ('accuracy'), otherwise the title ('training loss')."""
+    """Return a short label: the metric's name if its title starts with that, and otherwise the title."""
     return metric.name if metric.title.startswith(metric.name) else metric.title
 
 
@@ -201,13 +206,13 @@ def write_line(line: str) -> None:
 
 
 def write_wrapped(line: str) -> None:
-    """Print a line for a person, broken between words where the terminal is too narrow."""
+    """Print a line, broken between words if the terminal is too narrow."""
     for part in wrap_line(line, screen_width()):
         write_line(part)
 
 
 def write_note(line: str) -> None:
-    """Print to standard error; a command goes on when nobody reads its notes any more."""
+    """Print a line to standard error. The command carries on even if the reader has closed the pipe."""
     try:
         print(printable(line, len(line)), file=sys.stderr, flush=True)  # noqa: T201
     except BrokenPipeError:

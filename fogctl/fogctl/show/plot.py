@@ -1,4 +1,7 @@
-"""Picture of `fogctl job plot`: headline numbers, bytes and energy per round. matplotlib comes with the extra foglearn[plot]."""
+"""Draws the chart of `fogctl job plot`, with the primary metrics, bytes and energy of each round.
+
+It needs matplotlib, which comes with the extra foglearn[plot].
+"""
 
 from __future__ import annotations
 
@@ -16,12 +19,12 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure as Picture
 
 MAX_METRICS_PER_CHART: Final = 4
-"""Headline numbers in one chart; more are drawn in pairs, one chart below the other."""
+"""The most metrics in one chart. If there are more, they are drawn in pairs, one chart below the other."""
 IMAGE_SUFFIXES: Final = (".png", ".svg", ".pdf")
 
 
 def validate_plot_path(out: Path) -> Path:
-    """The file, checked before any request. ConfigError if it cannot be written as a picture, or matplotlib is missing."""
+    """Return the path, or raise ConfigError if its suffix or folder is wrong or matplotlib is missing."""
     if out.suffix.lower() not in IMAGE_SUFFIXES:
         raise ConfigError(f"--out {out}: the file name must end in {', '.join(IMAGE_SUFFIXES)}")
     if not out.parent.is_dir():
@@ -32,7 +35,10 @@ def validate_plot_path(out: Path) -> Path:
 
 
 def series_by_name(status: JobStatus) -> dict[str, list[float | None]]:
-    """Figures of each round by name, including the headline numbers; None if unknown. Bytes and joules are those of the round itself."""
+    """Return the values of each plotted series by round, with None where a value is unknown.
+
+    Bytes and joules are those of the single round, not running totals.
+    """
     history = status.history
     return {
         **{metric.name: [entry.numbers.get(metric.name) for entry in history] for metric in status.headline},
@@ -43,17 +49,17 @@ def series_by_name(status: JobStatus) -> dict[str, list[float | None]]:
 
 
 def axis_lower_limit(values: list[float | None]) -> float:
-    """Lower end of an axis whose upper end is known: 0, or the smallest value if that is less."""
+    """Return the lower limit of an axis whose upper limit is fixed: 0, or the smallest value if that is negative."""
     return min([0.0, *(value for value in values if value is not None)])
 
 
 def save_plot(status: JobStatus, out: Path) -> None:
-    """Write the picture. Refused for a job that has closed no round yet."""
+    """Write the plot to a file. Raises Refused if the job has not completed a round."""
     build_figure(status).savefig(out)
 
 
 def build_figure(status: JobStatus) -> Picture:
-    """The picture, its first axes those of the first headline number. Refused as of `save_plot`."""
+    """Build the plot, whose first axes show the first primary metric. Raises Refused if no round is complete."""
     if not status.history:
         raise Refused(f"{status.job} has completed no round yet: {status.line}")
     from matplotlib.figure import Figure  # pyplot would need a display and global state
@@ -115,7 +121,7 @@ def build_figure(status: JobStatus) -> Picture:
 
 
 def _twin_axes(first: Axes, count: int) -> list[Axes]:
-    """One y axis for each headline number over the same rounds; axes after the second are drawn further to the right."""
+    """Return `count` y axes that share one x axis. Those after the second are moved further to the right."""
     all_axes = [first, *(first.twinx() for _ in range(count - 1))][:count]
     for index, axes in enumerate(all_axes[2:], start=1):
         axes.spines["right"].set_position(("axes", 1.0 + 0.15 * index))

@@ -1,7 +1,10 @@
-"""Progress of long work with an estimate of the time left, on standard error: a bar on a terminal, plain lines elsewhere.
+"""Shows the progress of long work on standard error, with an estimate of the time left.
 
-with ProgressView() as view:
-    view.show("digits", 0.25, "round 5 of 20")
+A terminal gets a bar, and any other output gets plain lines.
+
+Example:
+    with ProgressView() as view:
+        view.show("digits", 0.25, "round 5 of 20")
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ if TYPE_CHECKING:
 
 TICK_S: Final = 0.25
 LINE_INTERVAL_RANGE_S: Final = (5.0, 60.0)
-"""Shortest and longest time between two plain lines; in between it is a tenth of the time so far."""
+"""The shortest and the longest time between two plain lines. Within that range it is a tenth of the elapsed time."""
 MIN_ESTIMATE_WINDOW_S: Final = 1.0
 """Time over which the pace is measured before there is an estimate."""
 BAR_COLUMNS: Final = 20
@@ -38,17 +41,19 @@ class WorkProgress(Struct, frozen=True):
     started_at: float
     fraction: float
     count: str = ""
-    """'round 5 of 20'."""
+    """The progress in words, such as 'round 5 of 20'."""
     detail: str = ""
     first_advance: tuple[float, float] | None = None
-    """(time, fraction) of the first advance. The pace counts from there, without start-up and without work that was resumed."""
+    """The time and the fraction at which the work first advanced. The pace is measured from there, which leaves out
+    start-up time and resumed work.
+    """
 
     def with_progress(self, now: float, fraction: float, count: str, detail: str) -> WorkProgress:
         first_advance = self.first_advance or ((now, fraction) if fraction > self.fraction else None)
         return replace(self, fraction=fraction, count=count, detail=detail, first_advance=first_advance)
 
     def remaining_s(self, now: float) -> float | None:
-        """Seconds until the end at the mean pace so far; None while the pace is unknown, and at the end."""
+        """Estimate the seconds left from the mean pace. Returns None while the pace is unknown, and at the end."""
         if (
             self.first_advance is None
             or now - self.first_advance[0] < MIN_ESTIMATE_WINDOW_S
@@ -58,7 +63,7 @@ class WorkProgress(Struct, frozen=True):
         return (now - self.first_advance[0]) * (1 - self.fraction) / (self.fraction - self.first_advance[1])
 
     def timing_text(self, now: float) -> str:
-        """'12 s so far, about 36 s left'."""
+        """Return a text such as '12 s so far, about 36 s left'."""
         elapsed, remaining_s = _format_rounded_duration(now - self.started_at), self.remaining_s(now)
         if self.fraction >= 1:
             return f"took {elapsed}"
@@ -73,7 +78,7 @@ class WorkProgress(Struct, frozen=True):
 
 
 class ProgressView:
-    """Shows the newest state from a thread of its own, so that the time goes on while the work is silent."""
+    """Draws the latest progress from a background thread, so that the clock keeps running between reports."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -102,7 +107,10 @@ class ProgressView:
             self._live.stop()
 
     def show(self, title: str, fraction: float, count: str, detail: str = "") -> None:
-        """fraction: 0 to 1. Another title, or progress after the end, begins a new piece of work; its beginning and its end show at once."""
+        """Report progress as a fraction from 0 to 1.
+
+        A new title, or progress after the end, starts a new piece of work. Its start and its end are drawn at once.
+        """
         now, previous = self._clock(), self._work
         if previous is None or previous.title != title or fraction < 1 <= previous.fraction:
             self._draw(now, work := WorkProgress(title, now, fraction, count, detail))
@@ -114,7 +122,7 @@ class ProgressView:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Leave the terminal to somebody else during the block."""
+        """Stop drawing inside the `with` block, so that other code can use the terminal."""
         with self._tick_lock:
             if self._live is not None:
                 self._live.update("")

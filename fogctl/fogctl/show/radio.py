@@ -1,4 +1,4 @@
-"""The four metrics of a simulated job on a cell that grants its uplink."""
+"""Formats the loss, time, energy and reliability of a job simulated on a radio cell that schedules its uplink."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def radio_json(report: RadioReport) -> dict[str, Any]:
 
 
 def radio_cells(report: RadioReport) -> dict[str, str]:
-    """Columns of a table of seeds."""
+    """Return this run's cells for the table that compares several seeds."""
     return {
         "evaluation loss": format_number(_loss_or_none(report)),
         "energy": f"{report.joules:.3g} J",

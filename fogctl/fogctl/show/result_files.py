@@ -1,4 +1,4 @@
-"""The files of a result, for a person."""
+"""Lists the files to which a job's result was written."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from fogctl.show.slots import group_nodes_by_reason
 
 
 def result_file_lines(written: dict[str, Any]) -> list[str]:
-    """The files of `write_result`, and the nodes whose models they lack."""
+    """List the files that `write_result` wrote, and the nodes whose personalised models are missing."""
     personalised_files = list(written.get("own_models", {}).values())
     folder_lines = (
         [

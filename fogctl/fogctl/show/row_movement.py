@@ -1,4 +1,4 @@
-"""Rows that arrive during a job: where they are to go, before it is submitted, and where they went."""
+"""Formats how nodes offload training samples to each other, both as planned and as measured during a job."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ MAX_FLOWS_SHOWN: Final = 4
 
 
 def planned_movement_lines(spec: dict[str, Any], dry_run: DryRun) -> Iterator[str]:
-    """Which node would send which part of its rows where; nothing for a job that plans no flows. The plan is made here, not by the coordinator."""
+    """Yield lines that say what share of its samples each node would send to which other node.
+
+    Nothing is yielded for a job that plans no such flows. The plan is computed here, not by the coordinator.
+    """
     from fog_learning.protocols.offload.movement.preview import INSTALL_COMMAND, preview_movement
     from fog_learning.validation.job_reader import job_from
 
@@ -47,7 +50,7 @@ def planned_movement_lines(spec: dict[str, Any], dry_run: DryRun) -> Iterator[st
 
 
 def movement_summary_rows(movement: RowMovementReport | None) -> list[tuple[str, str]]:
-    """('rows', '1 200 sent (pi-1 -> pi-2 900, …), 30 discarded') and their cost, measured beside planned."""
+    """Return summary rows with the samples that were sent and discarded, and their measured and planned costs."""
     if movement is None:
         return []
     flows = ", ".join(f"{flow.sender} -> {flow.receiver} {flow.rows:,}" for flow in movement.flows[:MAX_FLOWS_SHOWN])

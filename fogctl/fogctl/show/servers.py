@@ -1,4 +1,7 @@
-"""The nodes of a serving job, and a first request to one of them."""
+"""Formats the nodes of a serving job, and example requests to them.
+
+When a model is split across nodes, an entry node takes the requests, and helper nodes run the later blocks.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +20,14 @@ from fogctl.show.output import format_table
 from foglearn.job_polling import server_notes
 
 MAX_INLINE_VALUES: Final = 64
-"""Values of an input that a command line spells out."""
+"""The most values of one input that an example command writes out. The shell generates a longer list."""
 MAX_ARGUMENT_VALUES: Final = 20_000
-"""Values that surely fit into one argument of a command."""
+"""The most values that are sure to fit into one argument of a command."""
 LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
 
 
 def server_lines(serving: ServingInfo, indent: str = "") -> list[str]:
-    """A table of the nodes, and their notes below it; [] without nodes."""
+    """Return a table of the serving nodes, followed by their notes."""
     rows = [
         (
             server.node,
@@ -57,12 +60,12 @@ def server_lines(serving: ServingInfo, indent: str = "") -> list[str]:
 
 
 def _request_count_cells(server: ServingNodeInfo) -> tuple[str, str]:
-    """A helper takes no requests: 0 would say that it has no work."""
+    """Return the counts of requests and errors. A helper takes no requests, and shows '-' since 0 would look idle."""
     return ("-", "-") if server.state == "helping" else (str(server.requests), str(server.errors))
 
 
 def monitor_lines(serving: ServingInfo) -> list[str]:
-    """Drift and labels, of the nodes that have any to tell."""
+    """Describe data drift and captured examples, for the nodes that report any."""
     return group_nodes_by_text(
         (server.node, text) for server in serving.nodes if (text := "; ".join(_monitor_facts(server)))
     )
@@ -84,7 +87,7 @@ def _monitor_facts(server: ServingNodeInfo) -> Iterator[str]:
 
 
 def provider_lines(serving: ServingInfo) -> list[str]:
-    """'pi-1, pi-2: provider cpu', each text once."""
+    """Group the nodes by their execution provider, as in 'pi-1, pi-2: provider cpu'."""
     return group_nodes_by_text(
         (server.node, provider_text(server.provider, server.provider_note))
         for server in serving.nodes
@@ -97,7 +100,7 @@ def provider_text(provider: str, note: str) -> str:
 
 
 def cut_lines(serving: ServingInfo) -> list[str]:
-    """The exits of the job, and a line for each entry that runs blocks."""
+    """Describe the job's early exits, and how each entry node splits the model."""
     lines = [
         f"exit after {early_exit.block}: from a confidence of {early_exit.threshold:.4g}, for {early_exit.share:.0%} of the held-out samples"
         for early_exit in serving.exits
@@ -124,7 +127,7 @@ _MEDIA_EXAMPLES: Final = {
 
 
 def example_request_lines(serving: ServingInfo) -> list[str]:
-    """How to get a first answer. The indented lines are for a shell."""
+    """Return instructions for sending a first request. The indented lines are shell commands."""
     order = describe_column_order(serving.signature) if serving.signature is not None else ""
     lines = [f"columns, in the order in which values without names are taken: {order}"] if order else []
     lines += ["from anywhere, over the broker:", f"  fogctl infer {serving.model} FILE"]
@@ -154,7 +157,10 @@ def example_request_lines(serving: ServingInfo) -> list[str]:
 
 
 def _zero_request_body(signature: Signature) -> str:
-    """A request as one word of a shell; '' for inputs that are too large for that, or cannot be JSON."""
+    """Return a request full of zeros, quoted as one shell argument.
+
+    The result is empty if the inputs are too large for that, or cannot be sent as JSON.
+    """
     input_jsons, value_count = [], 0
     for spec in signature.inputs:
         shape, zero = [abs(length) for length in spec.shape], {"BOOL": "false", "BYTES": '"0"'}.get(spec.datatype, "0")

@@ -1,4 +1,8 @@
-"""The nodes with data of a job: their part in its rounds, the model's rating on their rows, and their classes."""
+"""Formats a job's per-node results: participation in the rounds, evaluation on local data, and classes.
+
+A slot is a numbered share of the job's data, held by one node. Its `rating` is the primary metric as evaluated on that
+data. In a status, `headline` lists the primary metrics and `own_models` the personalised models.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ PEER_EXCLUSION_REASONS: Final = {
 
 
 def slot_lines(status: JobStatus) -> list[str]:
-    """The table of `fogctl job nodes`, without columns that are unknown for all nodes."""
+    """Return the table of `fogctl job nodes`, without the columns that are unknown for all nodes."""
     if not status.slots:
         return [f"{status.job} has no nodes with data: {status.line}"]
     cells = [_slot_cells(status, slot) for slot in status.slots]
@@ -77,7 +81,7 @@ def _slot_cells(status: JobStatus, slot: SlotInfo) -> dict[str, object]:
 
 
 def adaptation_rows(status: JobStatus) -> list[tuple[str, str]]:
-    """Rows for the summary of a job with `adaptation`: means over the nodes that have trained, and over those that were held out."""
+    """Return summary rows for a job with `adaptation`, with separate means for training and held-out nodes."""
     steps, rows = sorted({each.steps for slot in status.slots for each in slot.adapted}), []
     for held_out, kind in ((False, "trained"), (True, "held-out")):
         if nodes := [
@@ -96,7 +100,7 @@ def adaptation_rows(status: JobStatus) -> list[tuple[str, str]]:
 
 
 def per_node_summary_rows(status: JobStatus) -> list[tuple[str, str]]:
-    """Rows for the summary: the ratings of single nodes, and their own models."""
+    """Return summary rows on the evaluation of individual nodes, and on their personalised models."""
     rows = []
     if (by_node := status.by_node) is not None and len(by_node.nodes) > 1:
         metric = status.headline[0]
@@ -118,7 +122,7 @@ def per_node_summary_rows(status: JobStatus) -> list[tuple[str, str]]:
 
 
 def peer_summary_rows(status: JobStatus) -> list[tuple[str, str]]:
-    """Rows for the summary that say whose models the figures are of, where each peer has its own."""
+    """Return summary rows that say whose models were evaluated, for a job in which each peer has its own."""
     if not status.peer_models:
         newest = next((entry for entry in reversed(status.history) if entry.evaluated_peer), None)
         return [("evaluated", evaluated_peer_text(newest))] if newest else []
@@ -136,17 +140,17 @@ def peer_summary_rows(status: JobStatus) -> list[tuple[str, str]]:
 
 
 def evaluated_peer_text(entry: RoundInfo) -> str:
-    """'the model of pi-2 after round 6'; '' unless the round has evaluated a single peer's model."""
+    """Return a text such as 'the model of pi-2 after round 6', or '' if the round did not evaluate a single peer."""
     return f"the model of {peer.node} after round {peer.round}" if (peer := entry.evaluated_peer) else ""
 
 
 def group_nodes_by_reason(reasons: Mapping[str, str]) -> list[str]:
-    """'pi-1, pi-2: REASON' for each reason. reasons: by node."""
+    """Turn a mapping from node to reason into one line for each reason, as in 'pi-1, pi-2: REASON'."""
     return group_nodes_by_text(reasons.items(), MAX_NODES_NAMED)
 
 
 def participation_rows(status: JobStatus) -> list[tuple[str, str]]:
-    """A row for the summary of a job that has left nodes out of its rounds."""
+    """Return a summary row on how often nodes took part, if the job has left any out of a round."""
     rounds = [slot.rounds for slot in status.slots if slot.rounds is not None and not slot.held_out]
     if not any(each.unchosen for each in rounds):
         return []

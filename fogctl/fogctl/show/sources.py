@@ -1,4 +1,4 @@
-"""What each source of a model is worth, as text."""
+"""Formats what each source contributes to a model. A source is a named input with some of an example's features."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from fog_common.wire.api.jobs import MetricInfo, SourceInfo
 from fogctl.show.output import format_metric_value, metric_label
 
 MAX_SOURCES_SHOWN: Final = 12
-"""Sources in a table; of more, those that add most and those that add least."""
+"""The most sources in a table. If there are more, those that add most and those that add least are shown."""
 
 
 def gain_text(gain: float, metric: MetricInfo) -> str:
-    """'adds 0.3 points' to a ratio, 'improves rmse by 0.0123' for any other number."""
+    """Return 'adds 0.3 points' for a metric that is a ratio, and 'improves rmse by 0.0123' for any other."""
     if metric.most == 1 and not metric.unit:
         return f"adds {round(100 * gain, 1) + 0.0:.1f} points"  # + 0.0: not -0.0
     return (
@@ -24,7 +24,10 @@ def gain_text(gain: float, metric: MetricInfo) -> str:
 def source_rows(
     sources: Sequence[SourceInfo], primary_metrics: Sequence[MetricInfo], details: bool = True
 ) -> list[tuple[str, str]]:
-    """('source camera-4', 'adds 0.3 points, costs 21 % of the bytes'), the one that adds most first. details: include weight, node and round."""
+    """Return a row with the gain and the cost of each source, starting with the one that adds most.
+
+    With `details`, a row also gives the source's share of the weights, its node and the round.
+    """
     ranked_sources = sorted(sources, key=lambda source: (source.adds is None, -(source.adds or 0.0)))
     rows = [
         (f"source {source.name}", _contribution_text(source, primary_metrics, details)) for source in ranked_sources
@@ -54,7 +57,7 @@ def _contribution_text(source: SourceInfo, primary_metrics: Sequence[MetricInfo]
 
 
 def source_gains_text(sources: Sequence[SourceInfo], primary_metrics: Sequence[MetricInfo]) -> str:
-    """'blurred adds 4.2 points, cropped adds 0.3 points'; '' without sources."""
+    """Return a text such as 'blurred adds 4.2 points, cropped adds 0.3 points', or '' without sources."""
     return ", ".join(
         f"{source.name} {gain_text(source.adds, primary_metrics[0])}"
         for source in sources

@@ -1,4 +1,4 @@
-"""The values of one output as a few lines that a person can read."""
+"""Formats the values of one model output as a few readable lines."""
 
 from __future__ import annotations
 
@@ -10,18 +10,21 @@ from fog_common.wire.text import printable
 
 MAX_COLUMNS: Final = 10
 MAX_LINES: Final = 10
-"""Of a vector or a matrix that is printed. Others are summarised."""
+"""The most rows of a matrix that are printed."""
 
 
 def shape_of(values: Any) -> list[int]:
-    """values: a value, or nested lists of them."""
+    """Return the shape of nested lists. A single value has the shape []."""
     if not isinstance(values, list):
         return []
     return [len(values), *(shape_of(values[0]) if values else ())]
 
 
 def value_lines(values: Any) -> list[str]:
-    """A vector on one line, a matrix with a line for each of its first rows, and of anything wider the first values and the range."""
+    """Format a vector as one line, and a matrix as one line for each of its first rows.
+
+    Anything wider than MAX_COLUMNS is summarised by its first values and its range.
+    """
     shape = shape_of(values)
     if not prod(shape):
         return ["none"]

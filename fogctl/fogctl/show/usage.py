@@ -1,4 +1,4 @@
-"""Bytes of a round, bytes and joules of a job, for a person."""
+"""Formats the bytes and the energy that a round or a job has used."""
 
 from __future__ import annotations
 
@@ -7,17 +7,20 @@ from fogctl.show.output import format_bytes
 
 
 def mark_if_inexact(entry: RoundInfo, text: str) -> str:
-    """Bytes or joules of a round: '…' until all nodes have reported them, '~1.2 MB' where reports were lost."""
+    """Return the text for a round's bytes or joules, marked if it is not exact.
+
+    It is replaced by '…' until all nodes have reported, and prefixed with a tilde if reports were lost.
+    """
     return {"exact": text, "spread": f"~{text}", "pending": "…"}[entry.counted]
 
 
 def bytes_so_far(entry: RoundInfo) -> str:
-    """Bytes up to and with a round."""
+    """Format the bytes up to and including this round."""
     return mark_if_inexact(entry, format_bytes(entry.bytes))
 
 
 def byte_breakdown_rows(parts: BytesByUse, total: int) -> list[tuple[str, str]]:
-    """Rows of a job's summary below its bytes in all: their uses, the Saves, the saving."""
+    """Return summary rows with a job's bytes by use, the size of its checkpoints, and what compression saved."""
     uses = {
         "payload": parts.payload,
         "full models": parts.joiners,
@@ -36,12 +39,12 @@ def byte_breakdown_rows(parts: BytesByUse, total: int) -> list[tuple[str, str]]:
 
 
 def joules_text(joules: float | None) -> str:
-    """'0.0421 J', '3.17 J', '1200.0 J'; '-' if unknown."""
+    """Format energy, as in '0.0421 J', '3.17 J' or '1200.0 J'. None becomes '-'."""
     return "-" if joules is None else f"{joules:.3g} J" if joules < 10 else f"{joules:.1f} J"
 
 
 def energy_rows(energy: Energy, activity: str = "training") -> list[tuple[str, str]]:
-    """Rows of a job's summary: the energy of its work, then the other uses."""
+    """Return summary rows with the energy of the job's main activity, followed by its other uses."""
     if energy.value is None:
         return [("energy", "unknown")]
     source = (

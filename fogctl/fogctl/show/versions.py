@@ -1,4 +1,4 @@
-"""Versions of the registry as text."""
+"""Formats the model versions in the registry for `fogctl model list` and `fogctl model show`."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ from fogctl.show.output import (
 VERSION_COLUMNS: Final = ("model", "tags", "from", "result", "size", "exports", "used by", "created", "digest")
 MAX_NAMES_SHOWN: Final = 12
 EXAMPLE_ACCURACY_LOSS: Final = 0.005
-"""Of accuracy, for the example of a model's exits."""
+"""The loss of accuracy for which a model's early exits are shown as an example."""
 
 
 def version_cells(row: ModelRow) -> tuple[str, ...]:
-    """In the order of COLUMNS."""
+    """Return a version's table cells, in the order of VERSION_COLUMNS."""
     return (
         row.model,
         ",".join(row.tags) or "-",
@@ -47,7 +47,7 @@ def version_cells(row: ModelRow) -> tuple[str, ...]:
 
 
 def version_lines(details: ModelDetails) -> Iterator[str]:
-    """The lines of `model show`."""
+    """Yield the lines of `fogctl model show`."""
     version = details.version
     yield version.ref + (f" ({', '.join(version.tags)})" if version.tags else "")
     uses = [
@@ -173,7 +173,7 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
 
 
 def _learner_override_text(section: Mapping[str, Any]) -> str:
-    """The Learner of an export, with its project's digest and its arguments."""
+    """Describe the Learner with which an export was made, including its project's digest and its arguments."""
     code = project.title if (project := pinned_project(section)) else section.get("import") or section.get("flower")
     arguments = f", arguments {json.dumps(section['arguments'])}" if section.get("arguments") else ""
     return printable(f"{code}{arguments}", 500)

@@ -1,7 +1,7 @@
-"""A job's progress: a refreshed view on a terminal, one line per round elsewhere. Used by `submit --wait`, `job watch` and `demo`.
+"""Formats a job's progress and its summary, for `submit --wait`, `job watch`, `job status` and `demo`.
 
-with Watch(out) as watch:
-    watch.show(status)               # for each new status
+A terminal gets a view that is refreshed. Any other output gets plain lines, one for each round. In a status, `headline`
+lists the primary metrics, and `waits` says what the job is waiting for. A round's `numbers` are its metrics.
 """
 
 from __future__ import annotations
@@ -57,21 +57,24 @@ STATE_MESSAGES: Final = {
     RUNNING: "training begins",
 }
 MAX_METRICS_SHOWN: Final = 6
-"""Headline numbers in the refreshed view."""
+"""The most primary metrics in the refreshed view."""
 MAX_ROUNDS_SHOWN: Final = 8
 MAX_WAITS_SHOWN: Final = 6
 SLOW_WAIT_S: Final = 3.0
-"""Length of a wait from which the plain lines mention it."""
+"""How long a wait must last before the plain lines mention it."""
 TRANSFER_LINE_INTERVAL_S: Final = 30.0
 """Time between two plain lines on the progress of transfers."""
 _DURATION_PATTERN = re.compile(r"\b\d+(\.\d+)? (s|min|h)\b")
 
 
 class JobProgressView:
-    """Shows the statuses of one job as they come, or none with --json."""
+    """Shows the progress of one job. Use it as a context manager, and call `show` with each new status.
+
+    With --json it prints only warnings.
+    """
 
     def __init__(self, out: Output, initial_status: JobStatus | None = None) -> None:
-        """known: a status after which the plain lines begin."""
+        """If `initial_status` is given, the plain lines report only what happens after it."""
         self.out = out
         self._live: Live | None = None
         self._history: list[RoundInfo] = []
@@ -81,7 +84,7 @@ class JobProgressView:
         self._skip_through_round = initial_status.round if initial_status is not None else 0
         self._last_printed_key = ""
         self._printed_problems: set[str] = set()
-        """The gist of those that were printed."""
+        """The problems that have been printed, with their paths and numbers masked."""
         self._warnings = WarningDeduplicator()
         self._transfers_printed_at: float | None = None
 
@@ -103,7 +106,7 @@ class JobProgressView:
         return self._history[-1].round if self._history else 0
 
     def show(self, status: JobStatus) -> None:
-        """Show a status, whose history may be whole or hold only new rounds."""
+        """Show a status, whose history may be complete or hold only the new rounds."""
         new_rounds = [entry for entry in status.history if entry.round > self.last_round]
         self._pending_rounds = [entry for entry in new_rounds if entry.counted == "pending"]
         new_rounds = [entry for entry in new_rounds if entry.counted != "pending"]
@@ -138,7 +141,7 @@ class JobProgressView:
                 write_line(line)
 
     def _print_new_problems(self, status: JobStatus) -> None:
-        """Print each problem once, however its figures change."""
+        """Print each problem once, even if the numbers in it change."""
         for problem in _unmentioned_problems(status, [wait.what for wait in status.waits]):
             if mask_paths_and_numbers(problem) not in self._printed_problems:
                 self._printed_problems.add(mask_paths_and_numbers(problem))
@@ -152,7 +155,7 @@ class JobProgressView:
             write_line("; ".join(transfer_lines(status)))
 
     def _print_serving_changes(self, status: JobStatus, serving: ServingInfo) -> None:
-        """Print the job's line when a node changes; further requests alone do not count."""
+        """Print the job's status line when it or a node changes. A rising count of requests is not a change."""
         change_key = repr(
             (status.state, status.why, [(server.node, server.state, server.version) for server in serving.nodes])
         )
@@ -161,7 +164,7 @@ class JobProgressView:
         self._last_printed_key = change_key
 
     def _print_slow_waits(self, status: JobStatus) -> None:
-        """Print the slow waits when their words change; other seconds alone do not count."""
+        """Print the slow waits when their text changes, ignoring the durations in it."""
         slow_waits = [wait for wait in status.waits if not wait.minor and wait.since_s >= SLOW_WAIT_S]
         text = _waits_line(slow_waits)
         change_key = _DURATION_PATTERN.sub("", text)
@@ -170,7 +173,7 @@ class JobProgressView:
         self._last_printed_key = change_key
 
     def render(self, status: JobStatus) -> RenderableType:
-        """The refreshed view: the job's progress, its last rounds, its waits."""
+        """Build the refreshed view, with the job's progress, its last rounds and what it is waiting for."""
         from rich.console import Group
         from rich.progress_bar import ProgressBar
         from rich.table import Table
@@ -227,7 +230,7 @@ class JobProgressView:
 
 
 def model_quality_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
-    """The rows of `summary_rows` that say how good the model is."""
+    """Return the rows of `summary_rows` that say how good the model is."""
     extra_metrics = [] if status.spec.get("learner", {}).get("metrics") else extra_learner_metrics(status)
     measured_metrics = [
         metric for metric in (*status.headline, *extra_metrics) if status.metrics.get(metric.name) is not None
@@ -244,7 +247,10 @@ def model_quality_rows(status: JobStatus, details: bool = True) -> list[tuple[st
 
 
 def summary_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
-    """Figures of a job as (name, text) pairs for a table. details: include predictions, bytes by formula and by the paper's count, places of sources."""
+    """Return a job's results and costs as (name, text) pairs for a table.
+
+    `details` adds the predicted costs, the bytes by formula and as the paper counts them, and the nodes of the sources.
+    """
     sent_bytes = status.bytes
     rows = model_quality_rows(status, details)
     if (serving := status.serving) is not None:
@@ -308,7 +314,10 @@ def summary_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str
 
 
 def prediction_rows(plan: PlanReport | None) -> list[tuple[str, str]]:
-    """The plan, and '14.0 ms measured, 12.3 ms predicted (-12 %)'; no percentage for a step that is mostly the fixed costs of messages."""
+    """Return rows with the placement plan and its step time, as in '14.0 ms measured, 12.3 ms predicted (-12 %)'.
+
+    The percentage is left out if the fixed costs of messaging dominate a step.
+    """
     if plan is None:
         return []
     text = f"{format_step_time(plan.predicted.step_s)} predicted"
@@ -322,7 +331,7 @@ def prediction_rows(plan: PlanReport | None) -> list[tuple[str, str]]:
 
 
 def _step_bytes_rows(step: StepBytes, wall_s: float) -> list[tuple[str, str]]:
-    """('bytes per step', '81.0 kB measured, 74.5 kB by formula, +8.7 % (tensors alone +2.2 %)'), and the comparisons."""
+    """Return rows that compare the measured bytes of a step with those that the formulas give."""
     text = f"{format_bytes(step.formula)} by formula"
     if step.measured is not None:
         text = f"{format_bytes(step.measured)} measured, {text}"
@@ -341,7 +350,7 @@ def _step_bytes_rows(step: StepBytes, wall_s: float) -> list[tuple[str, str]]:
 
 
 def summary_lines(status: JobStatus, details: bool = True, *extra_rows: tuple[str, str]) -> list[str]:
-    """The closing table of a job. more: further rows."""
+    """Return the final summary of a job, with `extra_rows` added to its table."""
     return [
         *align_columns([*summary_rows(status, details), *extra_rows]),
         *heat_map_lines(status.pairs),
@@ -350,7 +359,7 @@ def summary_lines(status: JobStatus, details: bool = True, *extra_rows: tuple[st
 
 
 def job_status_lines(status: JobStatus) -> Iterator[str]:
-    """The lines of `job status`."""
+    """Yield the lines of `fogctl job status`."""
     if status.serving is not None:
         yield f"{status.job} ({status.method}): {status.line}"
         yield from (
@@ -393,12 +402,12 @@ def job_status_lines(status: JobStatus) -> Iterator[str]:
 
 
 def problem_lines(status: JobStatus) -> list[str]:
-    """The problems of an ended job that its own line does not name."""
+    """List the problems of an ended job that its status line does not mention."""
     return [f"problem: {problem}" for problem in _unmentioned_problems(status, [status.line])]
 
 
 def _unmentioned_problems(status: JobStatus, shown_lines: Sequence[str]) -> list[str]:
-    """The problems, each 'NODES: CAUSE (REMARK)', whose cause is in none of the lines that are shown."""
+    """Return the problems whose cause appears in none of `shown_lines`. Each has the form 'NODES: CAUSE (REMARK)'."""
     shown_gist = mask_paths_and_numbers("\n".join(shown_lines))
     return [
         problem
@@ -433,7 +442,10 @@ def _round_line(entry: RoundInfo, status: JobStatus) -> str:
 
 
 def _wait_line(wait: WaitInfo) -> str:
-    """A wait with its length so far and the time left: '3 of 4 updates, closes in 12 s at the latest (for 4 s so far)'."""
+    """Describe a wait with its deadline and its duration so far.
+
+    An example is '3 of 4 updates, closes in 12 s at the latest (for 4 s so far)'.
+    """
     elapsed_text = (
         ""
         if wait.since_s < 1

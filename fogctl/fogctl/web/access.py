@@ -1,4 +1,4 @@
-"""Who may use the server: the token, the one-time code that a browser trades for it, and the names under which the server answers."""
+"""Authentication for the web server, and the check of the host names under which it answers."""
 
 from __future__ import annotations
 
@@ -16,17 +16,28 @@ _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::[0-9]{1,5})?
 
 
 class AccessControl:
+    """Holds the bearer token that API requests need, and the one-time code that a browser exchanges for it."""
+
     def __init__(
         self, token: str = "", host_names: Iterable[str] = (), on_login: Callable[[], None] = lambda: None
     ) -> None:
-        """token: '' makes a random one, and a code for it. names: of this server, beside loopback. on_login: called once there is a new code."""
+        """Set up the token and the allowed host names.
+
+        Args:
+            token: The bearer token. If it is empty, a random token and a login code are generated.
+            host_names: The names of this server, besides those of the loopback interface.
+            on_login: Called after a code has been used and replaced by a new one.
+        """
         self.token = token or secrets.token_urlsafe(32)
         self.login_code = "" if token else secrets.token_urlsafe(16)
         self._host_names = {name.lower() for name in (*LOOPBACK_NAMES, *host_names)}
         self._on_login = on_login
 
     def is_allowed_host(self, header: str) -> bool:
-        """A foreign name that resolves to this machine is DNS rebinding. The port is free, because an SSH tunnel changes it."""
+        """Whether a Host header names this server. Refusing other names prevents DNS rebinding.
+
+        Any port is accepted, because an SSH tunnel changes it.
+        """
         if (match := _HOST.fullmatch(header.lower())) is None:
             return False
         name = match[1] or match[2]
@@ -37,7 +48,7 @@ class AccessControl:
         return scheme.lower() == "bearer" and secrets.compare_digest(token.strip().encode(), self.token.encode())
 
     def redeem_code(self, code: str) -> bool:
-        """Whether this is the code, which is then replaced."""
+        """Return whether this is the current login code. If so, replace it, so that it works only once."""
         if not self.login_code or not secrets.compare_digest(code.encode(), self.login_code.encode()):
             return False
         self.login_code = secrets.token_urlsafe(16)
@@ -46,7 +57,7 @@ class AccessControl:
 
 
 def read_token(file: Path) -> str:
-    """ConfigError, which never quotes the file, unless it holds one long word."""
+    """Read the token from a file. Raises ConfigError, without quoting the contents, unless it is one long word."""
     try:
         with file.open("rb") as stream:
             token = config.decode_text(stream.read(4096), f"--token-file {file}").strip()
@@ -60,7 +71,7 @@ def read_token(file: Path) -> str:
 
 
 def certificate_names(file: Path) -> list[str]:
-    """The names and addresses for which a PEM certificate holds. ConfigError without any."""
+    """Return the names and addresses for which a PEM certificate is valid. Raises ConfigError if it lists none."""
     from cryptography import x509
 
     try:

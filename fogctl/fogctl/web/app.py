@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 
 STATIC_FOLDER: Final = Path(__file__).parent / "static"
 POLL_PERIOD_S: Final = 2.0
-"""The period of the page's polls."""
+"""How often the web page polls the server."""
 MEDIA_TYPES: Final = {
     ".html": "text/html",
     ".css": "text/css",
@@ -47,7 +47,6 @@ SECURITY_HEADERS: Final = {
     "Cache-Control": "no-store",
 }
 HTTP_STATUS_BY_EXIT_CODE: Final = {1: 409, 2: 400, 3: 503, 4: 403, 5: 504}
-"""Exit code of fogctl -> HTTP status."""
 
 
 class HttpError(FogError):
@@ -57,7 +56,10 @@ class HttpError(FogError):
 
 
 class ResponseCache:
-    """Equal questions within one period, or while one is under way, share an answer. So further tabs cost the coordinator nothing."""
+    """Shares one response among identical requests, so that more browser tabs add no load on the coordinator.
+
+    A response is reused until the end of the polling period, and for as long as it is still being fetched.
+    """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock, self._period = clock, 0.0
@@ -78,6 +80,12 @@ class ResponseCache:
 
 
 class WebApp:
+    """Serves the page's static files and the operations of the API.
+
+    Every request must have an allowed host and origin. Every operation except `login` also needs the token, and one
+    that changes the fleet needs a server that was started with --write.
+    """
+
     def __init__(self, gateway: Gateway, server_info: About, access: AccessControl) -> None:
         self._gateway, self._server_info, self._access = gateway, server_info, access
         self._response_cache = ResponseCache(time.monotonic)

@@ -1,4 +1,4 @@
-"""The server's way to a coordinator, live or simulated, for many threads."""
+"""Gives the web server's threads access to a coordinator, which is either live or simulated."""
 
 from __future__ import annotations
 
@@ -23,17 +23,22 @@ ACQUIRE_TIMEOUT_S: Final = 10.0
 
 
 class Gateway(Protocol):
+    """What the operations of the HTTP API need from a coordinator. It may be used from several threads."""
+
     def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody: ...
 
     def write_result(self, request: FetchResult, folder: Path) -> None:
         """Write the files of `fogctl job result`."""
 
     def client(self) -> AbstractContextManager[Client]:
-        """A connection for this thread alone."""
+        """Return a connection that only the calling thread uses."""
 
 
 class ClientPool:
-    """A Client serves one request at a time, so connections are opened as they are needed, and kept."""
+    """The gateway to a live coordinator.
+
+    A Client handles one request at a time, so the pool opens up to MAX_CONNECTIONS on demand and reuses them.
+    """
 
     def __init__(self, connect: Callable[[], Client]) -> None:
         self._connect = connect
@@ -70,7 +75,7 @@ class ClientPool:
             self._free_slots.release()
 
     def close(self) -> None:
-        """A connection that is in use is closed when it comes back."""
+        """Close the idle connections. One that is in use is closed when it is returned."""
         self._closed = True
         with suppress(IndexError):
             while True:
@@ -78,7 +83,7 @@ class ClientPool:
 
 
 class SimulatedGateway:
-    """A simulation whose time stands still."""
+    """The gateway to the coordinator of a finished simulation, whose clock no longer advances."""
 
     def __init__(self, world: Simulation) -> None:
         self._coordinator, self._lock = world.coordinator, threading.Lock()

@@ -1,4 +1,7 @@
-"""The operations of the HTTP API: the coordinator's verbs, and the workflows. Routes and OpenAPI document are both made from this table."""
+"""The table of the HTTP API's operations, from which both the routes and the OpenAPI document are built.
+
+An operation either forwards one request to the coordinator, or runs a function of `workflows`.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +28,9 @@ UNEXPOSED_REQUESTS: Final = (
     requests.PutFile,
     requests.ReadUpload,
 )
-"""Their replies hold keys, or belong to one MQTT session."""
+"""Requests that the API does not offer, because their replies hold keys or belong to one MQTT session."""
 _POST_ONLY_REQUESTS: Final = (requests.PlanJob, requests.ReadPush)
-"""They change nothing, but their arguments do not fit into a query."""
+"""Requests that change nothing, but whose arguments do not fit into a query string."""
 
 
 class About(Struct, frozen=True):
@@ -48,16 +51,18 @@ class Token(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Operation:
+    """One endpoint of the HTTP API. `writes` says whether it needs a server that was started with --write."""
+
     arguments: type[Struct]
     returns: Any
-    """The type of `data`; Path for a file."""
+    """The type of `data` in the response, or Path if the response is a file."""
     description: str
     methods: tuple[str, ...]
     run: Callable[[OperationContext, Any], Any] | None = None
-    """None: the server answers by itself."""
+    """The function that performs the operation, or None if WebApp answers it directly."""
     writes: bool = False
     max_upload_bytes: int = 0
-    """Not 0: the body is a file of at most this size, and the arguments are in the query."""
+    """If this is not 0, the body is a file of at most this size, and the arguments are in the query string."""
 
     @property
     def has_files(self) -> bool:

@@ -1,4 +1,4 @@
-"""uvicorn on a thread of its own, and the rules for where it may listen."""
+"""Runs uvicorn on a background thread, and enforces the rules for where it may listen."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from fogctl.web.operations import About
 
 @dataclass(frozen=True, slots=True)
 class ListenOptions:
-    """The options of `fogctl ui`. ConfigError for a combination that would expose the token."""
+    """Where and how `fogctl ui` listens. A combination that would expose the token raises ConfigError."""
 
     host: str = "127.0.0.1"
     port: int = 0
@@ -43,7 +43,7 @@ class ListenOptions:
 
 
 class WebServer:
-    """It answers inside its `with` block."""
+    """The HTTP server, which answers requests for the duration of its `with` block."""
 
     def __init__(
         self,
@@ -52,7 +52,10 @@ class WebServer:
         listen_options: ListenOptions = ListenOptions(),
         on_link: Callable[[str], None] = lambda link: None,
     ) -> None:
-        """on_link: gets the next link when one was used. ConfigError if a file is wrong, or the port is taken."""
+        """Bind the socket. Raises ConfigError if a file is invalid or the port is taken.
+
+        `on_link` is called with a new login link whenever the previous one has been used.
+        """
         host_names = certificate_names(listen_options.tls_cert) if listen_options.tls_cert else [listen_options.host]
         self.access = AccessControl(
             read_token(listen_options.token_file) if listen_options.token_file else "",
@@ -101,7 +104,7 @@ class WebServer:
 
     @property
     def link(self) -> str:
-        """For a browser. The code is in the fragment, which reaches no log."""
+        """The login link for a browser. The code is in the URL's fragment, so that it reaches no log."""
         return f"{self.url}/#code={self.access.login_code}" if self.access.login_code else f"{self.url}/"
 
     def __enter__(self) -> Self:
@@ -120,6 +123,6 @@ class WebServer:
             self._stopped.set()
 
     def wait(self) -> None:
-        """Until KeyboardInterrupt."""
+        """Block until KeyboardInterrupt. Raises FogError if the server stops first."""
         self._stopped.wait()
         raise FogError("the web server has stopped; run it again with --debug to see why")

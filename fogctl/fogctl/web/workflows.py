@@ -1,4 +1,8 @@
-"""Operations that take more than one verb, each with its arguments. They never read a file that a request names on this machine."""
+"""The HTTP operations that need more than one request to the coordinator, and the structs for their arguments.
+
+They never read a file on this machine that a request names. The operations' docstrings are published in the OpenAPI
+document, and the annotation of their parameter `asked` gives the type of their arguments.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ from foglearn.exporting import ensure_export
 from foglearn.job_polling import brief_status
 
 EXPORT_TIMEOUT_S: Final = 240.0
-"""Longest wait for a node's export. Browsers give a request up after five minutes."""
+"""How long to wait for a node's export. Browsers abandon a request after five minutes."""
 DOCUMENT_NAME: Final = "job file"
 
 
@@ -37,11 +41,11 @@ DOCUMENT_NAME: Final = "job file"
 class OperationContext:
     gateway: Gateway
     folder: Path = Path()
-    """Of an operation with files: temporary, and deleted after the response."""
+    """For an operation that handles files, a temporary folder that is deleted after the response."""
 
     @property
     def upload_path(self) -> Path:
-        """The request's body."""
+        """The file that holds the request's body."""
         return self.folder / ".upload"
 
 
@@ -56,7 +60,7 @@ class JobCheck(Struct, frozen=True, kw_only=True):
     problem: str = ""
     """Why the file cannot be submitted."""
     line: int | None = None
-    """Where that problem is, from 1."""
+    """The line of that problem, counted from 1."""
     warnings: tuple[str, ...] = ()
     plan: DryRun | None = None
     waits: str = ""
@@ -100,7 +104,10 @@ def _parse_job(text: str) -> tuple[dict[str, Any], tuple[str, ...]]:
 
 
 def _reject_local_references(document: config.Document, job: dict[str, Any]) -> None:
-    """Otherwise whoever has the token could have this machine's folders signed and shipped, or make it download."""
+    """Refuse a job that names a local project folder, or a model to download.
+
+    Otherwise anyone with the token could have this machine's folders signed and uploaded, or make it download files.
+    """
     for section, key in (("learner", "project"), ("strategy", "project"), ("model", "source")):
         reference = job[section].get(key) if isinstance(job.get(section), dict) else None
         if reference and not (key == "source" and re.fullmatch(r"[a-z0-9-]+:[a-z0-9-]+", str(reference))):
