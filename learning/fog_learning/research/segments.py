@@ -1,9 +1,10 @@
-"""One segment of a cut model in training: what crosses a cut, its forward and backward pass, and its optimiser step.
+"""Training one segment of a cut model: its forward and backward pass, its optimiser step, and its activations.
 
-The backward pass has two halves. The segment below waits only for the gradient of the input; that of the weights can be computed while the
-first one travels. The halves share no work. A user's own module is not taken apart: its first half does everything.
+The backward pass has two halves, which share no work. The previous segment waits only for the gradient of the input,
+so the gradient of the weights can be computed while that one travels. A custom module is not taken apart, and its
+first half does everything.
 
-B rows, Z values at the cut (an example's shape there).
+In shapes, B is the batch size and Z the shape of an example at the cut.
 """
 
 from __future__ import annotations
@@ -35,9 +36,9 @@ class ForwardGraph:
     output: Tensor
     parameters: dict[str, Tensor]
     layers: list[tuple[Tensor, dict[str, Tensor]]] = field(default_factory=list)
-    """(output, parameters) of each layer with weights; empty for a user's own module."""
+    """The (output, parameters) of each layer with weights. It is empty for a custom module."""
     inputs_by_slot: dict[int, Tensor] = field(default_factory=dict)
-    """slot -> input (B, Z) whose gradient goes back."""
+    """The inputs (B, Z) whose gradients are sent back, by slot."""
 
 
 @dataclass(slots=True)
@@ -49,7 +50,7 @@ class WeightGradients:
     """(output, parameters, dl/doutput) of the layers that are still to do."""
 
     def compute(self) -> Weights:
-        """dl/dw by name. Call it once, before the weights change; it frees the graph."""
+        """Return dl/dw by parameter name, and free the graph. Call it once, before the weights change."""
         gradients, self.computed = self.computed, Weights()
         while self.pending:
             output, parameters, gradient = self.pending.pop()
@@ -60,7 +61,7 @@ class WeightGradients:
 
 
 def forward(backend: TensorBackend, module: nn.Module, parameters: dict[str, Tensor], value: Any) -> ForwardGraph:
-    """The module's forward pass on `value` with these parameters."""
+    """Run the module on `value` with these parameters, and keep what the backward pass needs."""
     if backend.models.spec.factory:
         return ForwardGraph(functional_call(module, parameters, (value,)), parameters)
     outputs = []
@@ -84,9 +85,16 @@ def forward(backend: TensorBackend, module: nn.Module, parameters: dict[str, Ten
 def backward(
     graph: ForwardGraph, output: Tensor, gradient: Tensor | None = None, defer_weight_gradients: bool = True
 ) -> tuple[dict[int, Tensor], WeightGradients]:
-    """(dl/dz by inlet, dl/dw). output: the loss, or the graph's output with its `gradient`. halve: dl/dw is computed when it is asked for.
+    """Run the backward pass of a segment.
 
-    A parameter that the forward pass did not use has a gradient of 0.
+    Args:
+        graph: The forward pass.
+        output: The loss, or the graph's output.
+        gradient: The gradient of `output`, unless that is the loss.
+        defer_weight_gradients: Whether dl/dw is computed only when it is asked for.
+
+    Returns:
+        dl/dz of each input by slot, and dl/dw. A parameter that the forward pass did not use has a gradient of 0.
     """
     inputs, input_count = list(graph.inputs_by_slot.values()), len(graph.inputs_by_slot)
     if defer_weight_gradients and inputs and graph.layers:
@@ -108,9 +116,10 @@ _layer_cache: WeakKeyDictionary[nn.Module, list[tuple[nn.Module, dict[str, str]]
 
 
 def layers_of(module: nn.Module) -> list[tuple[nn.Module, dict[str, str]]]:
-    """The layers of one of our models in the order in which they run, each with (a parameter's name in the layer -> its name in the model).
+    """Return the layers of a built-in model in the order in which they run.
 
-    Max pooling runs before its ReLU: values and gradients are the same, and the ReLU sees fewer values.
+    Each comes with a map from its parameters' names in the layer to their names in the model. Max pooling is moved
+    before its ReLU: values and gradients stay the same, and the ReLU sees fewer values.
     """
     if module not in _layer_cache:
         layers = _layer_cache[module] = _flatten_layers(module, "")
@@ -129,7 +138,10 @@ def _flatten_layers(module: nn.Module, prefix: str) -> list[tuple[nn.Module, dic
 
 
 def _convolve(layer: nn.Conv2d, x: Tensor, allow_channels_last: bool, weight: Tensor, bias: Tensor) -> Tensor:
-    """With the channels last in memory, a CPU convolves and pools float32 faster; that does not pay for reordering weights that outweigh the input."""
+    """Convolve, in the channels-last memory format where that is faster.
+
+    A CPU convolves and pools float32 faster that way, unless the weights to reorder are larger than the input.
+    """
     use_channels_last = allow_channels_last and x.is_cpu and x.dtype == torch.float32 and x.numel() > weight.numel()
     memory_format = torch.channels_last if use_channels_last else torch.contiguous_format
     return conv2d(
@@ -138,7 +150,10 @@ def _convolve(layer: nn.Conv2d, x: Tensor, allow_channels_last: bool, weight: Te
 
 
 class _InjectGradient(torch.autograd.Function):
-    """A scalar whose gradient with regard to `output` is `gradient`. torch's own `grad_outputs` imports sympy to compare two shapes."""
+    """A scalar whose gradient with respect to `output` is `gradient`.
+
+    It replaces torch's `grad_outputs`, which imports sympy just to compare two shapes.
+    """
 
     @staticmethod
     def forward(context: Any, output: Tensor, gradient: Tensor) -> Tensor:
@@ -161,18 +176,20 @@ def _compute_gradients(
 
 
 def _name_gradients(parameters: dict[str, Tensor], gradients: Sequence[Tensor]) -> Weights:
-    """Row by row, as restored optimiser state is: in another memory format a step may round differently."""
+    """Name the gradients, and make them contiguous like restored optimiser state, so that steps round alike."""
     return Weights({name: gradient.cpu().contiguous() for name, gradient in zip(parameters, gradients, strict=True)})
 
 
 MAX_CODED_VALUES: Final = 1 << 28
-"""Of the coded rows of one message: half of what the largest message could hold as float32."""
+"""The limit on encoded values in one message: half of what the largest message could hold as float32."""
 
 
 def pack_activations(name: str, values: Tensor, wire: CutCodec) -> dict[str, Tensor]:
-    """values (B, Z) as they travel: `name`; with float16 and int8 also `name.scale` (B,), values = sent x scale.
+    """Encode `values` (B, Z) with the codec `wire`, as the tensors to send.
 
-    With another codec the rows are `name.coded` (B, bytes of a row), and `name` (0, Z) tells their shape.
+    With float32, they are sent as `name`. With float16 and int8, the receiver multiplies `name` by `name.scale` (B,).
+    With any other codec, the rows are in `name.coded` (B, bytes of a row), and an empty `name` (0, Z) gives their
+    shape.
     """
     values = values.detach()
     if wire == "float32":
@@ -193,9 +210,10 @@ def pack_activations(name: str, values: Tensor, wire: CutCodec) -> dict[str, Ten
 def unpack_activations(
     name: str, tensors: dict[str, Tensor], backend: TensorBackend, wire: CutCodec, aligned: bool = True
 ) -> Tensor:
-    """The inverse of `pack_activations`, in the job's dtype, on the device. aligned False: for a caller that copies it anyway.
+    """Decode the result of `pack_activations` into the job's dtype, on the backend's device.
 
-    Raises OpError for coded rows that do not fit the codec or their shape.
+    A caller that copies the result anyway can pass `aligned=False` to skip aligning it in memory. Raise OpError for
+    encoded rows that do not fit the codec or their shape.
     """
     coded = tensors.get(f"{name}.coded")
     tensor = (tensors[name] if coded is None else _decode_activations(coded, tensors[name].shape[1:], wire)).to(
@@ -223,16 +241,21 @@ def _decode_activations(coded: Tensor, shape: tuple[int, ...], wire: CutCodec) -
 
 
 def _ensure_aligned(tensor: Tensor) -> Tensor:
-    """Itself, or a copy that begins at a multiple of 64 bytes, where torch puts its own tensors: MKL sums in another order elsewhere.
-    Received and restored tensors lie anywhere; with the copy, a task that moved goes on with the same losses."""
+    """Return the tensor, or a copy of it, at an address that is a multiple of 64 bytes, as torch's own tensors are.
+
+    Received and restored tensors can lie anywhere, and MKL then sums in another order. With the copy, a task that has
+    moved continues with the same losses.
+    """
     return tensor if tensor.data_ptr() % 64 == 0 else tensor.clone()
 
 
 def leaf_parameters(
     backend: TensorBackend, module: nn.Module, weights: Weights, grad: bool = True, skipped_names: Collection[str] = ()
 ) -> dict[str, Tensor]:
-    """A module's trained parameters from weights, as leaves of a graph of their own, which other forward passes leave alone. without: names of
-    parameters that the forward pass does not need."""
+    """Take a module's trained parameters from `weights`, as leaves of a new graph that no other forward pass shares.
+
+    Those in `skipped_names` are left out. Raise OpError if another one is missing or has the wrong shape.
+    """
     parameters = {}
     for name, parameter in trained_parameters(backend, module).items():
         if name in skipped_names:
@@ -261,7 +284,10 @@ def load_untrained_tensors(backend: TensorBackend, module: nn.Module | None) -> 
 
 
 def evaluation_segment(backend: TensorBackend, first: int, last: int | None) -> nn.Module:
-    """Blocks first..last-1 for `forward_in_eval_mode`. A custom module is cut anew for it, since its parts keep the mode in which they were cut."""
+    """Return the blocks from `first` up to but excluding `last`, for `forward_in_eval_mode`.
+
+    A custom module is cut again for this, because its parts keep the mode in which they were cut.
+    """
     if not backend.models.spec.factory:
         return backend.models.module(first, last)
     module = build_module(backend.models.spec, first, last, backend.job.seed, backend.dtype, training=False).to(
@@ -272,7 +298,7 @@ def evaluation_segment(backend: TensorBackend, first: int, last: int | None) -> 
 
 
 def forward_in_eval_mode(module: nn.Module, weights: Mapping[str, Tensor], value: Any) -> Tensor:
-    """Output of the module in evaluation mode with these weights."""
+    """Return the module's output in evaluation mode with these weights."""
     module.eval()
     output: Tensor = functional_call(module, dict(weights), (value,))
     module.train()
@@ -282,7 +308,11 @@ def forward_in_eval_mode(module: nn.Module, weights: Mapping[str, Tensor], value
 def apply_optimiser_step(
     backend: TensorBackend, weights: Weights, gradients: Weights, opt: Weights | None, count_step: bool = True
 ) -> tuple[Weights, Weights]:
-    """(weights, optimiser state) after one step, in place. opt None: begins anew. counts False: the same step follows on other weights with this state."""
+    """Take one optimiser step in place, and return the weights and the optimiser state.
+
+    If `opt` is None, the optimiser starts fresh. Pass `count_step=False` if the same step continues on other weights
+    with this state.
+    """
     weights, opt, train = weights.own(), prepare_optimizer_state(opt), backend.job.train
     optimizer_step(
         weights.items(), [gradients.get(name) for name in weights], opt, train, train.lr, int(opt[STEP_COUNT_KEY]) + 1
@@ -298,7 +328,7 @@ def require_finite_loss(loss: float, backend: TensorBackend) -> float:
 
 
 def suffix_numbers(inputs: Mapping[str, Any], prefix: str) -> list[int]:
-    """The numbers N of all names PREFIXN, in order."""
+    """Return the numbers that follow `prefix` in the names, in ascending order: "rows2" gives 2."""
     return sorted(
         int(name.removeprefix(prefix))
         for name in inputs

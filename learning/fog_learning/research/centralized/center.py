@@ -1,4 +1,7 @@
-"""The tasks of centralized training: sources send their samples, and the center trains on them (protocol and ops: method.py)."""
+"""The tasks of centralised training: the sources send their samples, and the center trains on them.
+
+`method.py` describes the protocol and its ops.
+"""
 
 from __future__ import annotations
 
@@ -38,11 +41,11 @@ from fog_learning.research.centralized.messages import Plan, Samples, SamplesReq
 
 
 class SampleSource(Machine):
-    """A source of centralized training: a node with data (protocol and ops: fog_learning.research.centralized.method)."""
+    """A node with data. It sends its samples when asked, and evaluates models on its held-out rows."""
 
     slot: int
     requester: str = field(default="", name="asked")
-    """Task that waits for the samples; '' for none."""
+    """The task that is waiting for the samples. It is empty if none is."""
     waiting_since: float = field(default=0.0, name="since")
 
     def step(self, event: Event, now: float) -> list[Command]:
@@ -79,22 +82,32 @@ class SampleSource(Machine):
 
 OPT = Handle("opt")
 EVALUATION_TIMEOUT_S = 300.0
-"""For the next answer in a federated evaluation."""
+"""How long a federated evaluation waits for the next answer."""
 
 
 class Center(Machine):
+    """The root of a centralised job. It collects the sources' samples once, and trains on all of them.
+
+    In the phase `starting` it makes the initial weights. `collecting` lasts until it has some samples and every live
+    source has sent its own. In `training` it runs one op for each round, and pauses for any federated evaluation. The
+    tag "rated" marks a central evaluation.
+
+    It saves a checkpoint, which includes the samples, before the first round and after every round. After a crash it
+    asks only for the samples that it lacks.
+    """
+
     plan: Plan
     round_log: RoundLog = field(name="ledger")
     phase: Literal["starting", "collecting", "training"] = "starting"
     weights: Ref | None = None
     opt: Ref | None = None
     sources: dict[str, int] = field(default_factory=dict)
-    """Live sources: task -> slot."""
+    """The slot of each live source, by task."""
     task_by_slot: dict[int, str] = field(default_factory=dict, name="owners")
-    """slot -> its source, for all sources so far."""
+    """The source of each slot, for all sources seen so far."""
     samples: dict[int, Ref] = field(default_factory=dict)
     example_counts: dict[int, int] = field(default_factory=dict, name="counts")
-    """slot -> number of its examples."""
+    """The number of examples in each slot."""
     waiting_since: float = field(default=0.0, name="since")
     evaluation: PeerEvaluations | UnsetType = UNSET
     """The federated evaluation of the round that has just ended, for which training waits."""

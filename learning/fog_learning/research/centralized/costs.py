@@ -1,4 +1,7 @@
-"""Traffic and demands of centralized training by formula. A cycle is a step. Bytes are those of tensors only."""
+"""Estimates of the traffic and resource requirements of centralised training, for placement and reports.
+
+One cycle of the cost model is one optimiser step. Only the bytes of tensors are counted.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,10 @@ from fog_learning.research.centralized.messages import Plan
 
 
 def traffic_per_step(spec: ModelSpec, samples: int, steps: int, value_bytes: int = 4, number_bytes: int = 0) -> Traffic:
-    """Bytes of one of `steps` steps if all samples (values and target) go up once. number_bytes: as of target_bytes."""
+    """Return the bytes of uploading all samples and their targets once, spread evenly over `steps` steps.
+
+    `value_bytes` is the size of an input value. `number_bytes` is that of a regression target, or 0 for class labels.
+    """
     return Traffic(
         up=samples * (value_bytes * prod(spec.input_shape) + target_bytes(spec.classes, number_bytes)) / steps,
         down=0.0,
@@ -33,14 +39,17 @@ def traffic_per_step(spec: ModelSpec, samples: int, steps: int, value_bytes: int
 
 
 def paper_values_per_step(spec: ModelSpec, batches: Sequence[int]) -> int:
-    """Values per step by the formula of the FCDDT paper: sum_i B_i d, for B_i rows of node i and d values per sample."""
+    """Return the values per step by the FCDDT paper's formula: sum_i B_i d, for batches of B_i samples of d values."""
     return sum(batches) * prod(spec.input_shape)
 
 
 def traffic(
     job: JobFile, plan: Plan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None
 ) -> TrafficEstimate | None:
-    """None without `stored_value_bytes`, because samples travel as they are stored."""
+    """Estimate the traffic of the recorded rounds.
+
+    Samples travel as they are stored, so the result is None if `stored_value_bytes` is not known.
+    """
     if stored_value_bytes is None:
         return None
     steps = plan.round_steps * len(records)
@@ -62,7 +71,7 @@ def traffic(
 
 
 def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
-    """The only way to run the job. slots: number of sources."""
+    """Return the requirements of the only option for running the job, with `slots` sources."""
     batch, parameters = job.train.batch_size * slots, spec.parameters
     activation_values = activation_count(spec) * batch * 2
     return (

@@ -1,4 +1,4 @@
-"""The plan of centralized training and the messages between its tasks."""
+"""The settings of centralised training, and the messages between the center and its sources (the nodes with data)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Samples(Struct, frozen=True, tag="Samples"):
 
 
 class SamplesUnavailable(Struct, frozen=True, tag="Trouble"):
-    """Source -> center: the node cannot or will not send its samples. why: the reason, for a person."""
+    """Source -> center: the node cannot or will not send its samples. `reason` is shown to the user."""
 
     slot: NonNegativeInt
     reason: Text = field(name="why")

@@ -1,21 +1,25 @@
-"""Centralized training (CC), the baseline of the other methods: the samples go up once, and one node trains on them.
+"""Centralised training, the baseline for the other methods: the samples are uploaded once, and one node trains.
 
-The job file must consent by `privacy: {share_samples: true}`, and the op `samples` asks the node as well. Every step takes each slot's
-batch of that step, as fedavg with local_steps: 1 and fcddt do, so all three see the same rows at the same step.
+The nodes with data are the sources, and the node that trains is the center. The job file must consent with `privacy:
+{share_samples: true}`, which the op `samples` checks again on the node. Every step takes each slot's batch for that
+step, as fcddt and fedavg with `local_steps: 1` do, so all three see the same rows at the same step.
 
-| op         | runs on | inputs                          | numbers in         | outputs       | numbers out             |
-|------------|---------|---------------------------------|--------------------|---------------|-------------------------|
-| samples    | source  |                                 | slot               | samples       | examples                |
-| init       | center  |                                 | layers ('')        | weights       | bytes                   |
-| train_union| center  | weights, opt?, samples{slot} ...| round, steps       | weights, opt  | loss, examples          |
-| evaluate   | center  | weights                         | round              |               | metrics, loss, examples |
+| op | runs on | inputs | params in  | outputs | metrics out |
+|---|---|---|---|---|---|
+| samples | source | | slot | samples | examples |
+| init | center | | layers ('') | weights | bytes |
+| train_union| center | weights, opt?, samples{slot} ...| round, steps | weights, opt | loss, examples |
+| evaluate | center | weights | round | | metrics, loss, examples |
 
-metrics: those of the job's loss, e.g. accuracy. With federated evaluation the sources keep their held-out rows, and run `evaluate_local` on them.
+`?` marks an optional input, and "metrics" are those of the job's loss, such as accuracy. With federated evaluation,
+the sources keep their held-out rows and run `evaluate_local` on them.
 
-The nodes with data are trusted: false rows of one, or values that are not finite, spoil the model or end the job. Each speaks for its own slot only.
+The sources are trusted: false rows or non-finite values from one of them spoil the model or end the job. Each source
+can send only for its own slot.
 
-A round is `round_steps` steps; at its end the center saves (the samples with it, once) and evaluates. A source that joins later is
-asked at once, and its samples count from the next round on; the samples of a source that leaves stay.
+A round is `round_steps` steps. At its end the center saves a checkpoint, in which the samples are stored only once,
+and evaluates. A source that joins later is asked at once, and its samples count from the next round on. The samples
+of a source that leaves are kept.
 """
 
 from __future__ import annotations

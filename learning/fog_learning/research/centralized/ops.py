@@ -1,4 +1,4 @@
-"""Ops of centralized training: samples leave their node, one node trains on all of them."""
+"""The tensor ops of centralised training: each node exports its samples, and one node trains on all of them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,11 @@ from fog_learning.training.optimizers import STEP_COUNT_KEY, optimizer_step, pre
 
 
 def samples(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """The slot's training rows as stored: x (rows, …), y (rows,) in a byte where that holds the classes, and shift, divide that scale x. Refused without the job's consent."""
+    """Return the slot's training rows as they are stored. Raise Refused unless the job consents to sharing them.
+
+    The output holds the inputs `x`, the targets `y` (one byte each if the classes fit), and the `shift` and `divide`
+    that scale the inputs.
+    """
     if backend.job.privacy.share_samples is not True:
         raise Refused("samples stay on this node: the job does not set `privacy: {share_samples: true}`")
     rows = backend.rows.train(backend.slot_of(task, params))
@@ -30,7 +34,7 @@ def samples(backend: TensorBackend, task: str, inputs: dict[str, Any], params: A
 
 
 def try_samples(backend: TensorBackend, slot: int) -> None:
-    """Two rows to a message and back."""
+    """Dry-run the upload by encoding and decoding two rows."""
     tensors = samples(backend, "", {}, {"slot": slot})[0]["samples"]
     two_rows = Weights({name: tensor[:2] if name in ("x", "y") else tensor for name, tensor in tensors.items()})
     ReceivedRows(
@@ -39,9 +43,10 @@ def try_samples(backend: TensorBackend, slot: int) -> None:
 
 
 def train_union(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """`steps` optimiser steps, in place, on the union of the slots' batches; the optimiser goes on where it was (opt None: anew).
+    """Take `steps` optimiser steps in place, each on the union of the slots' batches.
 
-    Gives the mean loss, weighted by the batches' sizes, and the examples seen.
+    The optimiser continues from `opt`, or starts fresh without it. The op reports the mean loss, weighted by batch
+    size, and the number of examples seen.
     """
     samples_by_slot = {
         int(name.removeprefix("samples")): tensors

@@ -1,4 +1,8 @@
-"""The server and the trainer of distillation: those of a star, whose `weights` are a consensus."""
+"""The server and the trainer of federated distillation.
+
+They extend those of the star protocol, in which one server calls all trainers. What the star calls `weights` is here
+a consensus: the combined outputs of the nodes' models. Ops call a node's personalised model `own`.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +20,17 @@ from fog_learning.protocols.star.trainer_channel import ReceivedCall
 
 
 class ConsensusServer(Server, kw_only=True):
-    """Adds up outputs in place of weights, and makes the next consensus of them by the op `next_consensus`."""
+    """A server that sums the nodes' outputs instead of weights, and turns the sum into the next consensus."""
 
     public_rows: int = field(name="rows")
-    """Public rows of a turn; 0: the outputs are per label."""
+    """The number of public examples in a round, or 0 if the nodes send one mean output for each label."""
     temperature: float
-    """0: the consensus is the plain mean."""
+    """The temperature of the softmax that sharpens the consensus, or 0 for the plain mean."""
     regression: bool | UnsetType = UNSET
 
     @property
     def _update_shape_params(self) -> OpParams:
-        """What an update must be like."""
+        """The op params that describe the shape of a valid update."""
         return {"rows": self.public_rows, **({"regression": 1} if self.regression else {})}
 
     def _handle_event(self, event: ServerEvent, now: float) -> list[Command]:
@@ -69,13 +73,16 @@ DIGEST_TAG: Final = "learning from the consensus"
 
 
 class Student(Trainer):
-    """Keeps its model, and learns from the consensus before it evaluates or trains."""
+    """A trainer that keeps its own model, and trains it on the consensus ("digests" it) before anything else."""
 
     def personalised_model(self, shared: Ref | None) -> RunOp | None:
         return None if shared is None or self.state_after is None else self._digest_op(shared, self.state_after, ())
 
     def _start_ops(self, call: ReceivedCall, model: Ref) -> list[Command]:
-        """The digested model is not state: a round that is called again digests its own consensus."""
+        """Digest the consensus, and then evaluate or train as the call asks.
+
+        The digested model is not kept as state, because a round that is called again must digest its own consensus.
+        """
         assert self.ops
         round_number, self.state_in_use = call.message.round_number, self.state_before_round(call.message.round_number)
         digest_op = self._digest_op(model, self.state_in_use, (DIGEST_TAG, round_number))

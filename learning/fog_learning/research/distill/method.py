@@ -1,20 +1,26 @@
-"""Federated distillation: nodes keep their models, which may differ, and exchange outputs.
+"""Federated distillation: the nodes keep their models, which may differ, and exchange outputs instead of weights.
 
-fd: Jeong et al. 2018, "Communication-efficient on-device machine learning", Algorithm 1. fedmd: Li and Wang 2019, "FedMD", with probabilities in
-place of class scores. dsfl: Itahara et al. 2021, "Distillation-based semi-supervised federated learning", section III.
+The variants are:
+- `fd`: Jeong et al. 2018, "Communication-efficient on-device machine learning", Algorithm 1.
+- `fedmd`: Li and Wang 2019, "FedMD", with probabilities instead of class scores.
+- `dsfl`: Itahara et al. 2021, "Distillation-based semi-supervised federated learning", section III.
 
-The protocol is that of `fog_learning.protocols.star`. A call brings a consensus in place of weights, and an update holds outputs (`ops.consensus`):
+The protocol is that of `fog_learning.protocols.star`, but an update holds a node's outputs, and a call brings their
+combination, the consensus (see `ops.consensus`). As in FedMD, a node first "digests" the consensus by training on
+it, and then "revisits" its local data. In the table, `own` is the node's personalised model, and `?` marks an
+optional value.
 
-| op                   | inputs               | numbers in                      | outputs      | numbers out             |
-|----------------------|----------------------|---------------------------------|--------------|-------------------------|
-| first_consensus      |                      |                                 | weights      |                         |
-| digest               | weights, own?        | slot, rows, digest_steps        | own          |                         |
-| evaluate(_local)     | weights              | slot                            |              | metrics, loss, examples |
-| revisit              | model, weights, own? | slot, round, steps, rows, gamma | weights, own | examples, loss          |
-| add_outputs          | sum?, add            | slot, rows, regression?         | sum          |                         |
-| next_consensus       | before, sum or add0… | rows, temperature, rule? …      | weights      |                         |
+| op | inputs | params in  | outputs | metrics out |
+|---|---|---|---|---|
+| first_consensus | | | weights | |
+| digest | weights, own? | slot, rows, digest_steps | own | |
+| evaluate(_local) | weights | slot | | metrics, loss, examples |
+| revisit | model, weights, own? | slot, round, steps, rows, gamma | weights, own | examples, loss |
+| add_outputs | sum?, add | slot, rows, regression? | sum | |
+| next_consensus | before, sum or add0… | rows, temperature, rule? … | weights | |
 
-A node's model of round r is the one that has digested the consensus of round r. It is rated with the next call, and the last one is its result.
+A node's model of round r is the one that has digested the consensus of round r. It is evaluated with the next call,
+and the last one is the node's result.
 """
 
 from __future__ import annotations
@@ -52,14 +58,18 @@ from fog_learning.research.distill.machines import ConsensusServer, Student
 
 class DistillPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     variant: Literal["fd", "fedmd", "dsfl"] = "fd"
-    """With `fd`, the nodes exchange their mean output for each label. With `fedmd`, they exchange their outputs on examples from `data.public`, and
-    learn from the mean. `dsfl` is like `fedmd`, but sharpens the mean with `temperature`. A regression needs `fedmd`."""
+    """With `fd`, the nodes exchange their mean output for each label. With `fedmd`, they exchange their outputs on
+    examples from `data.public`, and learn from the mean. `dsfl` is like `fedmd`, but sharpens the mean with
+    `temperature`. A regression needs `fedmd`.
+    """
     local_steps: Count = 10
     """The number of optimiser steps that a node takes on its own data in each round."""
     gamma: NonNegative = 1.0
     """For `fd`, the weight of the other nodes' mean output in the loss. With 0, each node trains alone."""
     public_per_round: Count = 500
-    """For `fedmd` and `dsfl`, the number of public examples that are drawn for each round. It can be at most `data.public.rows`."""
+    """For `fedmd` and `dsfl`, the number of public examples that are drawn for each round. It can be at most
+    `data.public.rows`.
+    """
     distill_steps: Count = 10
     """For `fedmd` and `dsfl`, the number of optimiser steps on the public examples in each round."""
     temperature: Positive = 0.1
@@ -67,11 +77,11 @@ class DistillPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
 
     @property
     def per_label(self) -> bool:
-        """The outputs are means for each label, and the job has no public rows."""
+        """Whether the nodes send a mean output for each label, in which case the job has no public examples."""
         return self.variant == "fd"
 
     def public_rows_per_round(self, job: JobFile) -> int:
-        """Public rows of a round; 0 without any."""
+        """Return the number of public examples in a round, or 0 if the job has none."""
         return 0 if job.data.public is UNSET else min(self.public_per_round, job.data.public.rows)
 
 
@@ -84,7 +94,7 @@ def digest_flops(workload: Workload, params: Arguments) -> float:
 
 
 def revisit_flops(workload: Workload, params: Arguments) -> float:
-    """Per label a node's rows count as those of its steps."""
+    """Estimate the FLOPs of `revisit`. With outputs per label, assume as many local rows as its steps use."""
     steps = steps_from_params(params)
     return TRAINING_STEP_COST * workload.batch * steps + workload.forward * (
         float(params["rows"]) or steps * workload.batch_size
@@ -92,19 +102,19 @@ def revisit_flops(workload: Workload, params: Arguments) -> float:
 
 
 def consensus_flops(workload: Workload, params: Arguments) -> float:
-    """A row counts as a hundred outputs."""
+    """Estimate the FLOPs of a consensus op, assuming a hundred outputs in a row."""
     return UPDATE_FLOPS * 100 * float(params.get("rows") or 10)
 
 
 def outputs_bytes(job: JobFile, plan: DistillPlan, spec: ModelSpec) -> int:
-    """Of an update, and of a consensus."""
+    """Return the size of an update, which is also that of a consensus."""
     return (plan.public_rows_per_round(job) or spec.classes) * spec.classes * value_bytes(job)
 
 
 def requirements(
     job: JobFile, plan: DistillPlan, spec: ModelSpec, slots: int, test_examples: int
 ) -> tuple[Requirements, ...]:
-    """The only way to run the job. slots: number of trainers."""
+    """Return the requirements of the only option for running the job, with `slots` trainers."""
     batch, message_bytes = job.train.batch_size, outputs_bytes(job, plan, spec)
     steps = plan.local_steps + (0 if plan.per_label else plan.distill_steps)
     evaluated_examples = test_examples / job.evaluation.every if job.evaluation.where == "central" else 0.0
@@ -148,7 +158,7 @@ def requirements(
 def traffic(
     job: JobFile, plan: DistillPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None
 ) -> Traffic:
-    """The papers count an update and a consensus for each node."""
+    """Estimate the traffic of the recorded rounds. The papers count an update and a consensus for each node."""
     message_bytes, updates = outputs_bytes(job, plan, spec), sum(record.updates for record in records)
     return Traffic(
         plan.local_steps * len(records),
@@ -189,7 +199,7 @@ _OPS: Final = (
 
 
 def build(job: JobFile, plan: DistillPlan, peer: Peer) -> Machine:
-    """To the star every rating is federated, since it comes from the nodes."""
+    """Build the state machine of a task. The star treats any evaluation as federated, because the nodes run it."""
     where, public_rows = job.evaluation.where, plan.public_rows_per_round(job)
     star_job = job if where == "none" else replace(job, evaluation=replace(job.evaluation, where="federated"))
     params: dict[str, Any] = {

@@ -1,1 +1,1 @@
-"""Environments in which agents act: numpy alone, several copies at a time. Read `base.py` first."""
+"""Reinforcement-learning environments in numpy, each of which runs several episodes at once. Read `base.py` first."""

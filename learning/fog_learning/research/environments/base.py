@@ -1,4 +1,8 @@
-"""The interface of an environment. Shapes: E copies, n agents; all values are float32."""
+"""The interface of a multi-agent reinforcement-learning environment.
+
+An environment is vectorised: it runs several copies of itself, one episode in each. In shapes, E is the number of
+copies and n the number of agents. Values are float32 unless stated otherwise.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,8 @@ from fog_learning.research.environments.spaces import Spaces
 
 
 class Observed(NamedTuple):
+    """What each agent observes, and the global state, in all copies."""
+
     observations: Array
     """(E, n, *Spaces.observation)"""
     state: Array
@@ -20,11 +26,14 @@ class Observed(NamedTuple):
 
 
 class Stepped(NamedTuple):
-    """One step of all copies. The step at which a copy ends has its last observation; its later rows are zeros."""
+    """The result of one step in all copies.
+
+    The step at which a copy ends has its last observation. In later steps that copy's rows are zeros.
+    """
 
     observed: Observed
     team: Array
-    """(E,): the reward of the team, in which each thing counts once."""
+    """(E,): the team's reward, which counts a gain once even if several agents earned it."""
     own: Array
     """(E, n): the reward of each agent as if it were alone."""
     split: Array
@@ -34,8 +43,9 @@ class Stepped(NamedTuple):
     truncated: Array
     """(E,) bool: the episode is cut off, and could have gone on. It stays True."""
     served: Array | None = None
+    """(E,): the number of requests that were served, each counted once. None for an environment without requests."""
     asked: Array | None = None
-    """(E,) each: requests that were served, counted once, and all requests; None for an environment without requests."""
+    """(E,): the number of requests that were made. None for an environment without requests."""
 
 
 class Environment(Protocol):
@@ -45,16 +55,19 @@ class Environment(Protocol):
     def spaces(self) -> Spaces: ...
 
     def reset(self, seeds: Sequence[int]) -> Observed:
-        """Begin one episode for each seed (0 to 2^31 - 1). A copy's episode is a function of its seed and its actions alone."""
+        """Begin one episode for each seed (0 to 2^31 - 1). An episode depends only on its seed and its actions."""
         ...
 
     def step(self, actions: Array) -> Stepped:
-        """actions: (E, n) whole numbers; those of a copy that has ended are ignored."""
+        """Apply the integer `actions` (E, n). Those of a copy that has ended are ignored."""
         ...
 
 
 class JointAgent:
-    """Digit i of the joint action, to the base `actions` and from the lowest, is the action of agent i. All rewards are the team's."""
+    """Wraps an environment so that one agent acts for all, and gets the team's reward.
+
+    Written in base `actions`, digit i of the joint action, counted from the lowest, is the action of agent i.
+    """
 
     def __init__(self, inner: Environment) -> None:
         self._inner, self.spaces = inner, joint_spaces(inner.spaces)
@@ -67,7 +80,7 @@ class JointAgent:
         digits = np.asarray(actions) // self._digit_values
         digits[:, :-1] %= (
             self._inner.spaces.actions
-        )  # The highest digit stays whole, so that the check finds an action out of range.
+        )  # The highest digit is not reduced, so that an action out of range is still detected.
         step_result = self._inner.step(digits)
         return step_result._replace(
             observed=self._join_observations(step_result.observed),

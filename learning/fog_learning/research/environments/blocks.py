@@ -1,7 +1,8 @@
-"""The environment `blocks`: links that compete for resource blocks.
+"""The environment `blocks`, in which wireless links compete for resource blocks.
 
-In each step Poisson(`load`) requests reach a link's queue, and the link has a new Rayleigh gain g in each block. Action 0 is silence, action b
-sends in block b. A link that is alone in its block serves up to floor(log2(1 + snr * g)) requests; links in one block collide and serve none.
+In each step, Poisson(`load`) requests reach a link's queue, and the link has a new Rayleigh gain g in each block.
+Action 0 is silence, and action b sends in block b. A link that is alone in its block serves up to floor(log2(1 + snr
+* g)) requests. Links in the same block collide and serve none.
 """
 
 from __future__ import annotations
@@ -16,9 +17,10 @@ from fog_learning.research.environments.settings import BlocksSettings
 
 
 class CompetingLinks:
-    """A link sees its gain in each block, its queue as a share of `queue`, and whether its last step served requests or collided.
+    """An `Environment` in which each agent controls one link.
 
-    A reward is a number of requests divided by the mean number that reaches all links in a step.
+    An agent observes its gain in each block, how full its queue is, and whether its last step served requests or
+    collided. A reward is a number of requests, divided by the mean number that reaches all links in a step.
     """
 
     def __init__(self, settings: BlocksSettings, agents: int) -> None:

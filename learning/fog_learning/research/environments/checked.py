@@ -1,4 +1,7 @@
-"""An environment that is held to the interface, whoever wrote it."""
+"""A wrapper that checks every result of an environment against the interface in `base.py`.
+
+An environment runs several copies of itself at once, one episode in each. It may be a user's code.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +18,16 @@ _PER_AGENT_FIELDS: Final = ("Observed.observations", "Stepped.own", "Stepped.spl
 
 
 def describe_exception(error: BaseException) -> str:
-    """'raised ValueError: …' on one line of bounded length."""
+    """Describe an exception on one line of bounded length, as in "raised ValueError: …"."""
     return f"raised {type(error).__name__}: {' '.join(str(error).split())[:300]}".removesuffix(": ")
 
 
 class CheckedEnvironment:
-    """Gives new arrays of float32 and bool, zeros for a copy that has ended, and truncates at `Spaces.steps`.
+    """Validates and normalises what an environment takes and returns.
 
-    OpError names the environment, the step (the first is 1), and where they matter the agent and the copy's seed.
+    It returns fresh arrays of float32 and bool, zeroes the rows of a copy that has ended, and truncates episodes at
+    `Spaces.steps`. Any problem raises an OpError that names the environment, the step (counted from 1) and, where they
+    matter, the agent and the episode's seed.
     """
 
     def __init__(self, inner: Environment, title: str) -> None:
@@ -92,7 +97,7 @@ class CheckedEnvironment:
     def _check_array(
         self, name: str, array: object, shape_per_env: tuple[int, ...] = (), dtype: type = np.float32
     ) -> Array:
-        """each: the shape for one copy."""
+        """Return a checked copy of an array, which must have one row of shape `shape_per_env` for each episode."""
         shape = (len(self._seeds), *shape_per_env)
         if not isinstance(array, np.ndarray) or array.dtype.kind not in ("b" if dtype is bool else "fiub"):
             kind = f"an array of {array.dtype}" if isinstance(array, np.ndarray) else f"a {type(array).__name__}"

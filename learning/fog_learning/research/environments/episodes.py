@@ -1,4 +1,7 @@
-"""Episodes in which the agents follow a policy and learn nothing. Shapes: E copies, n agents."""
+"""Plays episodes in which the agents follow a fixed policy, and sums their rewards and requests.
+
+In shapes, E is the number of parallel episodes and n the number of agents.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,11 @@ from fog_learning.core.arrays import Array
 from fog_learning.research.environments.base import Environment, Stepped
 
 ActingPolicy = Callable[[Array], Array]
-"""Observations (E, n, *Spaces.observation) -> actions (E, n)."""
+"""Maps observations (E, n, *Spaces.observation) to actions (E, n)."""
 
 
 class EpisodeSums(NamedTuple):
-    """(E,) each: sums over an episode."""
+    """The team's return and the numbers of served and of all requests in each episode. All have the shape (E,)."""
 
     returns: Array
     served: Array
@@ -23,17 +26,17 @@ class EpisodeSums(NamedTuple):
 
     @property
     def served_ratio(self) -> float | None:
-        """Over all episodes; None without requests."""
+        """The fraction of all episodes' requests that were served, or None if there were no requests."""
         return float(self.served.sum() / self.requested.sum()) if self.requested.any() else None
 
     def to_metrics(self) -> dict[str, float]:
-        """return: the mean over the episodes; served: `served_ratio`, if there is one."""
+        """Return the mean `return` of the episodes and, if there were requests, the `served` ratio."""
         served = self.served_ratio
         return {"return": float(self.returns.mean())} | ({} if served is None else {"served": served})
 
 
 def iterate_steps(environment: Environment, policy: ActingPolicy, seeds: Sequence[int]) -> Iterator[Stepped]:
-    """One episode for each seed, until all have ended."""
+    """Play one episode for each seed, and yield each step until all have ended."""
     observed = environment.reset(seeds)
     for _ in range(environment.spaces.steps):
         step_result = environment.step(policy(observed.observations))
@@ -44,7 +47,7 @@ def iterate_steps(environment: Environment, policy: ActingPolicy, seeds: Sequenc
 
 
 def sum_episodes(steps: Iterable[Stepped], env_slice: slice = slice(None)) -> EpisodeSums:
-    """The team's reward and the requests of these copies, over one step or more."""
+    """Sum the team's reward and the requests of the episodes in `env_slice`. There must be at least one step."""
     sums: list[Any] = [0.0] * 3
     for step_result in steps:
         for row, values in enumerate((step_result.team, step_result.served, step_result.asked)):
@@ -53,5 +56,5 @@ def sum_episodes(steps: Iterable[Stepped], env_slice: slice = slice(None)) -> Ep
 
 
 def play_episodes(environment: Environment, policy: ActingPolicy, seeds: Sequence[int]) -> EpisodeSums:
-    """One episode for each seed."""
+    """Play one episode for each seed, and return their sums."""
     return sum_episodes(iterate_steps(environment, policy, seeds))

@@ -1,4 +1,7 @@
-"""Environments of Gymnasium and PettingZoo (the extra `rl`) behind our interface: one object of theirs for each copy."""
+"""Adapts environments of Gymnasium and PettingZoo to the interface in `base.py`. It needs the extra `rl`.
+
+That interface runs several episodes at once, so the adapter keeps one of their environments for each episode.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ ONLY_AGENT: Final = "agent"
 
 
 class SingleAgentAdapter:
-    """A Gymnasium environment with the calls of a parallel environment."""
+    """Gives a Gymnasium environment the interface of a PettingZoo parallel environment with one agent."""
 
     possible_agents: Final = (ONLY_AGENT,)
 
@@ -51,10 +54,13 @@ class SingleAgentAdapter:
 
 
 class VectorisedParallelEnv:
-    """make: gives one parallel environment. Agent i is its `possible_agents[i]`. ConfigError if its spaces do not fit the interface.
+    """Runs several PettingZoo parallel environments, each made by `make_env`, as one `Environment`.
 
-    A Box keeps its shape; other observations are flattened, discrete ones as one-hot. An agent's reward is its `agent_rewards` and its `split`, and their
-    sum is the team's. The state is the environment's if it has a `state_space`, otherwise all observations side by side.
+    Agent i is `possible_agents[i]`. A Box observation keeps its shape, and others are flattened, discrete ones as
+    one-hot. An agent's reward serves as both `Stepped.own` and `Stepped.split`, and the team's reward is their sum. The
+    state is the environment's if it has a `state_space`, and otherwise the concatenated observations.
+
+    The constructor raises ConfigError if the spaces do not fit the interface.
     """
 
     def __init__(self, make_env: Callable[[], Any], steps: int) -> None:
@@ -161,5 +167,5 @@ class VectorisedParallelEnv:
 
 
 def _flatten_observation(space: Any, value: Any) -> Array:
-    """A Box of whole numbers is not cast to its type, which would hide a NaN."""
+    """Convert an observation to float32. A Box of integers is not cast to its dtype first, which would hide a NaN."""
     return np.asarray(value if isinstance(space, Box) else flatten(space, value), np.float32)

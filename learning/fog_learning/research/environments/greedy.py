@@ -1,4 +1,4 @@
-"""The policy of trained networks. Imports torch."""
+"""The greedy policy of trained Q-networks. Unlike the environments, it imports torch."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from fog_learning.research.environments.episodes import ActingPolicy
 
 
 def greedy_policy(networks: Sequence[nn.Module]) -> ActingPolicy:
-    """Each agent takes the action to which its network gives the highest value. networks: one for each agent, on the CPU."""
+    """Return the policy in which each agent takes the action that its network values highest.
+
+    `networks` has one network for each agent, on the CPU.
+    """
     dtypes = [next(network.parameters()).dtype for network in networks]
 
     def act(observations: Array) -> Array:

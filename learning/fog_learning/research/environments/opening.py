@@ -1,4 +1,4 @@
-"""From the settings of a job to an environment that is checked."""
+"""Creates the environment that a job's settings describe, and wraps it so that its results are checked."""
 
 from __future__ import annotations
 
@@ -29,10 +29,17 @@ from fog_learning.research.environments.uav import UavField
 def open_environment(
     settings: EnvironmentSettings, agents: int, joint: bool = False, allowed: Sequence[str] = ()
 ) -> Environment:
-    """agents: of the environment. joint: one agent acts for all of them. allowed: the node's `allow_models`.
+    """Create an environment whose `reset` and `step` raise OpError for any problem.
 
-    Refused: code that the node does not allow; nothing has been imported then. ConfigError: it cannot be made, or differs from the job.
-    Its `reset` and `step` raise OpError.
+    Args:
+        settings: The job's `method.environment`.
+        agents: The number of agents in the environment.
+        joint: Whether one agent acts for all of them.
+        allowed: The code that this node may import (its `allow_models`).
+
+    Raises:
+        Refused: The environment is code that the node does not allow. Nothing has been imported then.
+        ConfigError: The environment cannot be created, or does not match the job.
     """
     if settings.import_target and not is_factory_allowed(settings.import_target, allowed):
         raise Refused(
@@ -57,7 +64,7 @@ def open_environment(
 
 
 def _create_environment(settings: EnvironmentSettings, agents: int) -> Environment:
-    """The texts of its ConfigErrors go on after `environment NAME`."""
+    """Create the unchecked environment. The caller puts "environment NAME" in front of any ConfigError's text."""
     match settings:
         case UavSettings():
             return UavField(settings, agents)
@@ -84,7 +91,11 @@ def _create_environment(settings: EnvironmentSettings, agents: int) -> Environme
 
 
 def _import_factory(name: str) -> Any:
-    """An allowed module does not lend the functions that it imports from other packages, apart from PettingZoo's makers of environments."""
+    """Import the factory "pkg.mod:Name", which must be defined in that module's own top-level package.
+
+    Allowing a module must not also allow whatever it imports from other packages. The only exception is PettingZoo's
+    conversion functions.
+    """
     module, _, attribute = name.partition(":")
     factory = getattr(import_module(module), attribute)
     defining_module = str(getattr(factory, "__module__", ""))

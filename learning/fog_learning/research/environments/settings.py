@@ -1,4 +1,7 @@
-"""The section `method.environment` of a job. Imports no numpy."""
+"""The section `method.environment` of a job, which chooses a reinforcement-learning environment.
+
+This module does not import numpy.
+"""
 
 from __future__ import annotations
 
@@ -23,32 +26,38 @@ class EnvironmentKind(Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     @property
     def title(self) -> str:
-        """Its name in texts for a person."""
+        """The environment's name in messages to the user."""
         return str(self.__struct_config__.tag)
 
     @property
     def import_target(self) -> str:
-        """The "pkg.mod:Factory" or "pkg.mod" that a node must allow before it opens the environment; '' for none."""
+        """The "pkg.mod:Factory" or "pkg.mod" that a node must allow. It is empty if no such code is imported."""
         return ""
 
     def spaces(self, agents: int) -> Spaces | None:
-        """None: only the node that opens the environment can know. ConfigError for a number of agents that it cannot have."""
+        """Return the environment's sizes, or None if only the node that opens it can know them.
+
+        Raise ConfigError if it cannot have this number of agents.
+        """
         return None
 
 
 HEADING_COUNTS: Final = {"grid": 4, "plane": 8}
-"""Directions in which a UAV can fly; one more action hovers."""
+"""The number of directions in which a UAV can fly. There is one more action, which hovers."""
 
 _Length = Annotated[float, Meta(gt=0, le=1000)]
 _Cell = Annotated[int, Meta(ge=0, lt=1000)]
 
 
 class UavSettings(EnvironmentKind, tag="uav", frozen=True, kw_only=True):
-    """UAVs fly over clusters of users and serve their random uplink requests (Hu et al. 2021). All lengths are in cells."""
+    """UAVs fly over clusters of users and serve their random uplink requests (Hu et al. 2021). All lengths are in
+    cells.
+    """
 
     space: Literal["grid", "plane"] = "grid"
-    """With `grid`, a UAV is always in a cell and has 5 actions. With `plane`, it can be anywhere and has 9. In one step it flies the length of one
-    cell."""
+    """With `grid`, a UAV is always in a cell and has 5 actions. With `plane`, it can be anywhere and has 9. In one step
+    it flies the length of one cell.
+    """
     side: Annotated[int, Meta(ge=3, le=1000)] = 10
     """The number of cells along each side of the square area."""
     steps: Annotated[int, Meta(ge=1, le=1000)] = 25
@@ -60,17 +69,21 @@ class UavSettings(EnvironmentKind, tag="uav", frozen=True, kw_only=True):
         6,
         5,
     )
-    """The number of users in each cluster. The largest cluster is always busy. Each of the others is busy for half of the episode, and they start one
-    after another."""
+    """The number of users in each cluster. The largest cluster is always busy. Each of the others is busy for half of
+    the episode, and they start one after another.
+    """
     layout: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
     """The number of the layout. Each number places the clusters and users differently."""
     spread: _Length = 1.0
     """The largest distance of a user from the centre of its cluster."""
     requests: Annotated[float, Meta(gt=0, le=1)] = 0.6
-    """The probability that a user in a busy cluster makes a request in a step. A request that is not served in the same step is lost."""
+    """The probability that a user in a busy cluster makes a request in a step. A request that is not served in the same
+    step is lost.
+    """
     coverage: Literal["distance", "snr"] = "distance"
-    """Which users a UAV serves. With `distance`, it serves those within `radius`. With `snr`, it serves those whose SNR, with Rayleigh fading,
-    reaches the mean SNR at `radius`."""
+    """Which users a UAV serves. With `distance`, it serves those within `radius`. With `snr`, it serves those whose
+    SNR, with Rayleigh fading, reaches the mean SNR at `radius`.
+    """
     radius: _Length = 1.5
     """The radius that a UAV covers on the ground."""
     height: _Length = 1.0
@@ -80,16 +93,19 @@ class UavSettings(EnvironmentKind, tag="uav", frozen=True, kw_only=True):
     base: tuple[_Cell, _Cell] | None = None
     """The cell `[x, y]` where all UAVs start and recharge. If it is left out, each starts at a random position."""
     battery: Annotated[int, Meta(ge=1, le=1000)] | None = None
-    """The number of steps that a charge lasts. After that, a UAV can neither fly nor serve. If it is left out, there is no limit."""
+    """The number of steps that a charge lasts. After that, a UAV can neither fly nor serve. If it is left out, there is
+    no limit.
+    """
 
     def __post_init__(self) -> None:
         if self.base is not None and max(self.base) >= self.side:
             raise ValueError(f"base: {list(self.base)} is outside the square; give cells from 0 to {self.side - 1}")
 
     def spaces(self, agents: int) -> Spaces:
-        """An agent sees x, y, its charge if it has a battery, the requests that it has just served, the time, and which agent it is (one-hot).
+        """Return the environment's sizes.
 
-        The state is x, y and charge of each UAV, and the time.
+        An agent observes x, y, its charge if it has a battery, the requests that it has just served, the time, and
+        which agent it is (one-hot). The state is the x, y and charge of each UAV, and the time.
         """
         per_uav = 2 if self.battery is None else 3
         return Spaces(
@@ -167,8 +183,9 @@ class ImportedSettings(EnvironmentKind, frozen=True, kw_only=True):
         str,
         Meta(pattern=rf"^{_MODULE_PATTERN}:[A-Za-z_]\w*\Z", max_length=256, description="a name like pkg.mod:Factory"),
     ] = field(name="import")
-    """The class or function that creates the environment, as `"package.module:Factory"`. It must be installed on the nodes, and their agents must
-    allow it."""
+    """The class or function that creates the environment, as `"package.module:Factory"`. It must be installed on the
+    nodes, and their agents must allow it.
+    """
     arguments: Builtins = field(default_factory=dict)
     """Keyword arguments for that class or function."""
 
@@ -193,7 +210,10 @@ EnvironmentSettings = UavSettings | BlocksSettings | GymnasiumSettings | Petting
 
 
 def joint_spaces(spaces: Spaces) -> Spaces:
-    """The spaces of one agent that sees all observations side by side and acts for all. ConfigError for more than 65 536 joint actions."""
+    """Return the spaces of one agent that sees the concatenated observations and acts for all.
+
+    Raise ConfigError if that makes more than MAX_JOINT_ACTIONS actions.
+    """
     if spaces.actions**spaces.agents > MAX_JOINT_ACTIONS:
         raise ConfigError(
             f"method.agents: one agent that acts for {spaces.agents} has {spaces.actions}^{spaces.agents} actions, "

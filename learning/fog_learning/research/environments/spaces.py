@@ -1,4 +1,4 @@
-"""The sizes of an environment, which a process knows without opening it. Imports no numpy."""
+"""The sizes of an environment, which a process can know without opening it. This module does not import numpy."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from msgspec import Struct
 
 
 class Spaces(Struct, frozen=True, kw_only=True):
-    """All agents of an environment see and do things of one size."""
+    """The sizes of an environment's observations, actions and episodes, which are the same for all its agents."""
 
     agents: int
     observation: tuple[int, ...]
     """Shape of one agent's observation."""
     actions: int
-    """An action is a whole number from 0 to `actions` - 1."""
+    """The number of actions. An action is an integer from 0 to `actions` - 1."""
     state: int
-    """Values of the global state, which only the mixer of QMIX reads."""
+    """The number of values in the global state, which only the mixing network of QMIX reads."""
     steps: int
-    """Steps of the longest episode."""
+    """The number of steps in the longest episode."""
     ends_early: bool = False
-    """An episode may end before `steps`; otherwise that is an error of the environment."""
+    """Whether an episode may end before `steps`. If not, an early end is an error of the environment."""

@@ -1,4 +1,7 @@
-"""The environment `uav`. Shapes: E copies, n UAVs, K clusters, U users, T steps."""
+"""The environment `uav`, in which UAVs fly over clusters of users and serve their requests.
+
+In shapes, E counts the parallel episodes, n the UAVs, K the clusters, U the users and T the steps.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +15,12 @@ from fog_learning.research.environments.base import Observed, Stepped
 from fog_learning.research.environments.settings import HEADING_COUNTS, UavSettings
 
 CENTRE_CANDIDATES: Final = 16
-"""A cluster's centre is that of so many random cells which is farthest from the earlier centres."""
+"""The number of random cells drawn for a cluster's centre. The one farthest from the earlier centres is taken."""
 RECHARGE_DISTANCE: Final = 0.75
 """A UAV recharges within this distance of the base."""
 OBSERVATION_SCALE: Final = 3.0
-"""An agent sees place, charge and time so many times as large as the state has them, because small networks then tell cells apart sooner."""
+"""The factor by which observations magnify position, charge and time, so that small networks tell cells apart sooner.
+"""
 _DIAGONAL: Final = 0.5**0.5
 MOVES: Final = np.array(
     [(0, 0), (1, 0), (0, 1), (-1, 0), (0, -1), *((x * _DIAGONAL, y * _DIAGONAL) for x in (1, -1) for y in (1, -1))]
@@ -25,26 +29,31 @@ MOVES: Final = np.array(
 
 
 class UavField:
-    """An `Environment`. In a step the UAVs move, the users ask, and each UAV serves all requests that it covers.
+    """An `Environment` in whose steps the UAVs move, users make requests, and each UAV serves all that it covers.
 
-    The team's reward is the share of the step's requests that are served, 0 if there are none. The public arrays are for pictures and planners.
+    The team's reward is the fraction of the step's requests that are served, or 0 if there are none. The public arrays
+    are there for animations and planners.
     """
 
     def __init__(self, settings: UavSettings, agents: int) -> None:
         self.settings = settings
         self.spaces = settings.spaces(agents)
         self.cluster_of = np.repeat(np.arange(len(settings.clusters)), settings.clusters)
-        """(U,)"""
+        """(U,): the cluster of each user."""
         self.centres, self.users = _generate_layout(settings, self.cluster_of)
         """(K, 2) and (U, 2): x and y, from 0 to `side` - 1."""
         self.busy = _busy_schedule(settings)
-        """(T, K) bool"""
+        """(T, K) bool: whether each cluster makes requests in each step."""
         self.request_probabilities = settings.requests * self.busy[:, self.cluster_of]
-        """(T, U): of a request."""
+        """(T, U): the probability that each user makes a request in each step."""
         self.reset([])
 
     def reset(self, seeds: Sequence[int]) -> Observed:
-        """The requests of a copy and each of its UAVs have a stream of their own, so that a further UAV changes nothing for the others."""
+        """Begin one episode for each seed.
+
+        An episode's requests and each of its UAVs have separate random streams, so that adding a UAV changes nothing
+        for the others.
+        """
         settings, shape = self.settings, (len(seeds), self.spaces.agents)
         self._request_rngs = [np.random.default_rng((seed, 0)) for seed in seeds]
         self._uav_rngs = [np.random.default_rng((seed, 1 + agent)) for seed in seeds for agent in range(shape[1])]
@@ -54,11 +63,11 @@ class UavField:
             if settings.space == "grid"
             else unit_positions * (settings.side - 1)
         )
-        """(E, n, 2)"""
+        """(E, n, 2): x and y of each UAV."""
         if settings.base is not None:
             self.positions[:] = settings.base
         self.charges: Array = np.full(shape, settings.battery or settings.steps)
-        """(E, n): steps left."""
+        """(E, n): the number of steps for which each UAV still has charge."""
         self.requests: Array = np.zeros((shape[0], len(self.users)), bool)
         """(E, U): the users that asked in the last step."""
         self.serving: Array = np.zeros((*shape, len(self.users)), bool)
@@ -95,7 +104,10 @@ class UavField:
         )
 
     def covered_users(self, positions: Array) -> Array:
-        """(E, n, 2) -> (E, n, U) bool: the users that each UAV reaches. With `snr` each call draws a new fading."""
+        """Return which users each UAV reaches from `positions` (E, n, 2), as bool (E, n, U).
+
+        With `coverage: snr`, each call draws new fading.
+        """
         settings = self.settings
         squared_distances: Array = (positions[..., :1] - self.users[:, 0]) ** 2 + (
             positions[..., 1:] - self.users[:, 1]
@@ -109,7 +121,11 @@ class UavField:
         return relative_path_loss <= fading
 
     def _observe(self, served_per_uav: Array) -> Observed:
-        """The state has places and time from -1 to 1, and charges from 0 to 1. Requests are a share of the largest cluster's users."""
+        """Build the observations and the state.
+
+        In the state, positions and time range from -1 to 1, and charges from 0 to 1. Served requests are observed as a
+        fraction of the largest cluster's users.
+        """
         settings, (env_count, agents) = self.settings, served_per_uav.shape
         uav_features = 2 * self.positions / (settings.side - 1) - 1
         if settings.battery is not None:
@@ -126,7 +142,7 @@ class UavField:
 
 
 def _draw_uniform(rngs: Sequence[np.random.Generator], count: int) -> Array:
-    """(streams, count), uniform from 0 to 1."""
+    """Draw a row of `count` uniform values between 0 and 1 from each generator."""
     values = np.empty((len(rngs), count))
     for rng, row in zip(rngs, values, strict=True):
         rng.random(out=row)
@@ -134,7 +150,7 @@ def _draw_uniform(rngs: Sequence[np.random.Generator], count: int) -> Array:
 
 
 def _generate_layout(settings: UavSettings, cluster_of: Array) -> tuple[Array, Array]:
-    """Centres in cells off the edge, and users uniform in a disc around them."""
+    """Place the clusters' centres in cells away from the edge, and the users uniformly in a disc around them."""
     rng = np.random.default_rng(settings.layout)
     cells = 1 + np.floor(rng.random((len(settings.clusters), CENTRE_CANDIDATES, 2)) * (settings.side - 2))
     centres = cells[0, :1]
@@ -151,7 +167,11 @@ def _generate_layout(settings: UavSettings, cluster_of: Array) -> tuple[Array, A
 
 
 def _busy_schedule(settings: UavSettings) -> Array:
-    """The halves of the smaller clusters begin at even distances, and go on at the episode's beginning where they pass its end."""
+    """Return whether each cluster is busy in each step, as bool (T, K).
+
+    The largest cluster always is. Each of the others is busy for half of the episode. Their periods start at even
+    intervals, and wrap around the episode's end.
+    """
     smaller_clusters = len(settings.clusters) - 1
     start_steps = np.arange(smaller_clusters) * settings.steps // max(smaller_clusters, 1)
     is_busy = (np.arange(settings.steps)[:, None] - start_steps) % settings.steps < settings.steps / 2

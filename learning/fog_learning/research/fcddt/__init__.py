@@ -1,1 +1,1 @@
-"""Decomposed training: the front of a model on the nodes with data, its trunk on one node. Read `method.py` first."""
+"""Decomposed training: a model's front runs on the nodes with data, its trunk on one node. Read `method.py` first."""

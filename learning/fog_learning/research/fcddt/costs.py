@@ -1,6 +1,10 @@
-"""Traffic and demands of fcddt by formula. A cycle is a step, and each cut is one way to run the job. Bytes are those of tensors only.
+"""Estimates of the traffic and resource requirements of decomposed training (fcddt), for placement and reports.
 
-p nodes, B_i rows of node i in a step, l_m values per row at the cut, |w_local| parameters below the cut.
+The model is cut into a front, which runs on each node, and a trunk. One cycle of the cost model is one step, and
+each possible cut is one option for running the job. Only the bytes of tensors are counted.
+
+In the formulas, B_i is the batch size of node i, l_m the number of values per row at the cut, and |w_local| the
+number of parameters below the cut.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ from fog_learning.research.fcddt.messages import Plan, trunk_block_range
 def traffic_per_step(
     spec: ModelSpec, plan: Plan, batches: Sequence[float], value_bytes: int = 4, regression: bool = False
 ) -> Traffic:
-    """Bytes of one step of this implementation. batches: B_i of each node; value_bytes: of the job's dtype."""
+    """Return the bytes that one step sends. `batches` holds each node's B_i, and `value_bytes` is the dtype's size."""
     trunk_start, trunk_end = trunk_block_range(plan, spec.block_names)
     blocks = spec.facts()
     cut_values = prod(blocks[trunk_start - 1].output_shape)
@@ -53,7 +57,7 @@ def traffic_per_step(
 
 
 def paper_values_per_step(spec: ModelSpec, trunk_start: int, batches: Sequence[float]) -> float:
-    """Values per step by the paper's formula: sum_i (B_i l_m + |w_local|). first: first block of the trunk."""
+    """Return the values sent per step by the paper's formula, sum_i (B_i l_m + |w_local|)."""
     blocks = spec.facts()
     return sum(batches) * prod(blocks[trunk_start - 1].output_shape) + len(batches) * sum(
         block.parameters for block in blocks[:trunk_start]
@@ -63,7 +67,10 @@ def paper_values_per_step(spec: ModelSpec, trunk_start: int, batches: Sequence[f
 def traffic(
     job: JobFile, plan: Plan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None
 ) -> TrafficEstimate | None:
-    """None with federated evaluation, because the history does not tell how many rows the fronts hold out."""
+    """Estimate the traffic of the recorded rounds.
+
+    Return None with federated evaluation, because the history does not say how many rows the fronts hold out.
+    """
     if job.evaluation.where == "federated":
         return None
     trunk_start, _ = trunk_block_range(plan, spec.block_names)
@@ -79,13 +86,16 @@ def traffic(
             round_count
             * steps
             * (step_traffic.total + (0.0 if job.participation is None else (front_count - 1) * step_traffic.broadcast))
-        )  # no broadcast
+        )  # sampled fronts get the weights one by one, not by broadcast
         paper_bytes += round_count * steps * bytes_per_value * paper_values_per_step(spec, trunk_start, batches)
     return TrafficEstimate(steps * len(records), formula_bytes, paper_bytes)
 
 
 def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
-    """One way to run the job per possible cut, or the cut that the job names. ConfigError without a possible cut."""
+    """Return the requirements of the cut that the job names or, with `auto`, of every possible cut.
+
+    Raise ConfigError if the model cannot be cut.
+    """
     names = spec.block_names
     if plan.cut != AUTO:
         return (_requirements_for_cut(job, plan, spec, slots, test_examples),)
@@ -177,7 +187,7 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
         (replace(gradient_phase, often=1.0 / micro_batches), backward_phases[0])
         if plan.takes_local_steps or micro_batches > 1
         else ()
-    )  # the last Cuts, and the backward pass after them
+    )  # the last CutGradient messages, and the backward pass after them
     total_parameters, optimiser_copies = (
         front_parameters + trunk_parameters,
         2 if job.train.optimizer != "sgd" else 1 if job.train.momentum else 0,
@@ -225,7 +235,7 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
 def _backward_phases(
     plan: Plan, flops: float, front_parameters: int, front_bytes: float, slots: int, sync_frequency: float
 ) -> tuple[Phase, ...]:
-    """The phases from the gradient of the cut to the next step."""
+    """Return the phases between the arrival of the cut's gradient and the next step."""
     if not plan.takes_local_steps:
         return (
             Phase("front", BACKWARD_PASS_COST * flops, to="trunk", bytes=front_bytes),

@@ -1,11 +1,14 @@
-"""Federated evaluation of fcddt: each front evaluates the cut model on its held-out rows, while training waits. Pure.
+"""Federated evaluation in decomposed training: each front evaluates the cut model on its held-out rows.
 
-    trunk -> fronts  Evaluate     the front's weights
-    front -> trunk   HeldOutActivations     activations of one batch of its held-out rows, without labels
-    trunk -> front   HeldOutOutputs  the trunk's outputs for them; these two repeat for each batch
-    front -> trunk   Evaluated    loss and metrics of all its rows
+A front runs the first blocks on a node with data, and the trunk runs the rest. Training waits meanwhile.
 
-Samples and labels stay on their node, and the trunk's weights on theirs. `wire` is not applied, so the metrics are those of the joined model.
+    trunk -> fronts  FrontEvaluationRequest  the front's weights
+    front -> trunk   HeldOutActivations      the activations of one batch of held-out rows, without labels
+    trunk -> front   HeldOutOutputs          the trunk's outputs for them; these two repeat for each batch
+    front -> trunk   FrontEvaluationResult   the loss and metrics of all its rows
+
+Samples and labels stay on their node, and so do the trunk's weights. The codec in `method.wire` is not applied, so
+the metrics are those of the joined model. The classes here are pure parts of the two state machines.
 """
 
 from __future__ import annotations
@@ -36,21 +39,20 @@ from fog_learning.research.fcddt.messages import (
 )
 
 EVALUATION_TAG = "held"
-"""First part of the tags of its ops."""
+"""The first element in the tag of every evaluation op. It is short for "held-out"."""
 OUTPUTS = Handle("outputs")
 
 
 class TrunkEvaluation(Struct):
-    """The trunk's side of one evaluation. It waits for as many of the live fronts as a step does, so at least for one."""
+    """The trunk's side of one evaluation. It waits for the same quorum of live fronts as a step, at least one."""
 
     request: FrontEvaluationRequest = field(name="call")
     awaited_fronts: dict[str, int] = field(name="owed")
-    """Task -> slot, of the fronts that have not answered."""
+    """The slot of each front that has not answered, by task."""
     started_at: float = field(name="since")
     metrics_by_slot: dict[int, Metrics] = field(default_factory=dict, name="parts")
-    """By slot."""
     failures: dict[int, str] = field(default_factory=dict)
-    """Slot -> why it has no part."""
+    """The reason for each slot whose evaluation failed."""
 
     def step(self, event: Event, trunk_weights: Ref) -> list[Command]:
         evaluation_key = (self.request.trunk_instance, self.request.attempt)
@@ -118,7 +120,7 @@ class FrontEvaluation(Struct):
     outputs: Handle | None = None
     """The model's outputs for the batches before it. The host drops values that no state names."""
     awaits_outputs: bool = field(default=False, name="waits")
-    """For the trunk's outputs."""
+    """Whether the front is waiting for the trunk's outputs."""
 
     def evaluation_op(self, refs: dict[str, Ref]) -> RunOp:
         tag, params = (

@@ -1,4 +1,8 @@
-"""The front of fcddt (protocol and ops: fog_learning.research.fcddt.method)."""
+"""The front of decomposed training: the task that runs the first blocks of the model on a node's data.
+
+The trunk is the task that runs the remaining blocks. `fog_learning.research.fcddt.method` describes the protocol and
+its ops. Ops call the front's weights "local", and its activations at the cut "rows".
+"""
 
 from __future__ import annotations
 
@@ -39,31 +43,39 @@ FRONT_WEIGHTS, OPT, GRAPH, TAIL_GRADIENTS = (Handle(name) for name in ("local", 
 
 
 class Front(Machine):
-    """Holds no state beyond a step but the weights from the trunk, and makes no checkpoints."""
+    """Runs the forward and backward pass of the first blocks whenever the trunk asks for a step.
+
+    In a step it sends its activations, waits for the gradient at the cut, and finishes the backward pass. It then sends
+    its gradient to the trunk or, between syncs, takes a local optimiser step. With `u_shaped` it also runs the last
+    blocks and the loss (the op `front_head`). A frozen front only runs the forward pass.
+
+    It saves no checkpoints, because the trunk can always send the weights again. A newer step, attempt or trunk
+    instance replaces the work in progress.
+    """
 
     plan: Plan
     slot: int
     trunk_task: str = field(default="", name="trunk")
     trunk_instance: str = field(default="", name="life")
     weights_from_step: tuple[int, int] = field(default=(0, 0), name="given")
-    """(number, attempt) of the Step that brought `front_weights`."""
+    """The (step number, attempt) of the StepCall that brought `front_weights`."""
     current_step: tuple[int, int] = field(default=(0, 0), name="at")
     """The newest (number, attempt) that the trunk asked for."""
     until_step: int = field(default=0, name="until")
-    """The last step whose forward the trunk asked for."""
+    """The last step whose forward pass the trunk has asked for."""
     last_started_step: int = field(default=0, name="begun")
-    """The newest step of this attempt whose forward was begun."""
+    """The newest step of this attempt whose forward pass has been started."""
     front_weights: Ref | None = field(default=None, name="local")
     opt: Ref | None = None
     graph: Handle | None = None
     tail_gradients: Handle | None = field(default=None, name="tail")
     next_step: int = field(default=0, name="next")
     batch_examples: int = field(default=0, name="batch")
-    """Examples of the step that runs."""
+    """The number of examples in the running step."""
     examples_since_sync: int = field(default=0, name="seen")
-    """Examples of the own steps since the last sync."""
+    """The number of examples in the local steps since the last sync."""
     running_op: str = field(default="", name="running")
-    """The op whose end is awaited; '' for a front_step, which is never cancelled."""
+    """The tag of the op to cancel if the step is abandoned. It is empty for `front_step`, which is never cancelled."""
     waiting_for: str = field(default="step", name="waits")
     waiting_since: float = field(default=0.0, name="since")
     evaluation: FrontEvaluation | None = None
@@ -205,7 +217,7 @@ class Front(Machine):
         return attempt == self.current_step[1] and self.current_step[0] <= step_number <= self.until_step
 
     def _track_trunk(self, trunk_instance: str) -> None:
-        """A message of another trunk instance ends all work for the old one."""
+        """Drop all work for the old trunk instance if a message comes from another one."""
         if trunk_instance != self.trunk_instance:
             self.trunk_instance, self.weights_from_step, self.current_step, self.until_step, self.last_started_step = (
                 trunk_instance,
@@ -256,7 +268,7 @@ class Front(Machine):
                     for step_number in range(self.current_step[0], min(requested_step[0], self.until_step + 1))
                 ]
             self.current_step, self.until_step = requested_step, until_step
-        if self.front_weights is None:  # the Go came before its Step
+        if self.front_weights is None:  # ContinueSteps overtook its StepCall
             return cancellations
         first_step = max(self.current_step[0], self.last_started_step + 1)
         self.last_started_step = max(self.last_started_step, self.until_step)

@@ -1,4 +1,8 @@
-"""The plan of fcddt and the messages between its tasks (protocol: fog_learning.research.fcddt.method)."""
+"""The settings of decomposed training (fcddt) and the messages between its tasks.
+
+The model is cut into a front, which runs on each node with data, and a trunk, which runs on one node.
+`fog_learning.research.fcddt.method` describes the protocol. Tags and `name=` arguments are the names on the wire.
+"""
 
 from __future__ import annotations
 
@@ -14,33 +18,39 @@ from fog_learning.core.costs.cut_codecs import CutCodec
 from fog_learning.job.sections import Count
 
 MIN_MICRO_BATCH_BYTES: Final = 512 * 1024
-"""Least bytes of activations in a micro-batch: sending fewer early gains less than a further op costs."""
+"""The minimum size of a micro-batch's activations. For less, a further op costs more than sending early gains."""
 MAX_MICRO_BATCHES: Final = 4
-"""Most micro-batches of a step."""
 
 
 class Plan(Struct, frozen=True, forbid_unknown_fields=True):
     cut: int | str = 1
-    """Where the model is cut into the front, which runs on the nodes, and the trunk. Give the number of blocks in the front, or the name of its last
-    block. With `auto`, placement chooses the cut from the speeds of nodes and links."""
+    """Where the model is cut into the front, which runs on the nodes, and the trunk. Give the number of blocks in the
+    front, or the name of its last block. With `auto`, placement chooses the cut from the speeds of nodes and links.
+    """
     backward: Literal["cut_gradient", "frozen_front"] = "cut_gradient"
-    """With `cut_gradient`, the trunk sends back the gradient at the cut, and the whole model is trained. With `frozen_front`, only the trunk is
-    trained, and no gradients are sent back."""
+    """With `cut_gradient`, the trunk sends back the gradient at the cut, and the whole model is trained. With
+    `frozen_front`, only the trunk is trained, and no gradients are sent back.
+    """
     round_steps: Count = 20
     """The number of steps in a round. After each round, the trunk writes a checkpoint and evaluates the model."""
     sync_every: Count = 1
-    """The number of steps between averages of the nodes' fronts. It must divide `round_steps`. With 1, training is equivalent to training the uncut
-    model. Larger values send less, but let the fronts drift apart."""
+    """The number of steps between averages of the nodes' fronts. It must divide `round_steps`. With 1, training is
+    equivalent to training the uncut model. Larger values send less, but let the fronts drift apart.
+    """
     u_shaped: bool = False
-    """If `true`, the last `tail` blocks and the loss also run on the nodes, so that the labels are not sent. The gradients can still reveal them."""
+    """If `true`, the last `tail` blocks and the loss also run on the nodes, so that the labels are not sent. The
+    gradients can still reveal them.
+    """
     tail: Count = 1
     """With `u_shaped`, the number of blocks at the end of the model that run on the nodes."""
     straggler_rate: Annotated[float, Meta(ge=0, lt=1)] = 0.0
-    """The fraction of the live nodes that a step need not wait for. If the nodes' data differs, a value above 0 biases the model towards the fast
-    nodes."""
+    """The fraction of the live nodes that a step need not wait for. If the nodes' data differs, a value above 0 biases
+    the model towards the fast nodes.
+    """
     wire: CutCodec = "float32"
-    """The codec for activations and their gradients. `float32` sends them exactly, in the job's `train.dtype`. `float16`, `int8` and codecs such as
-    `{quantize: 4}` or `{topk: 0.1}` send fewer bytes, but lose precision."""
+    """The codec for activations and their gradients. `float32` sends them exactly, in the job's `train.dtype`.
+    `float16`, `int8` and codecs such as `{quantize: 4}` or `{topk: 0.1}` send fewer bytes, but lose precision.
+    """
 
     @property
     def is_front_frozen(self) -> bool:
@@ -48,7 +58,7 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def takes_local_steps(self) -> bool:
-        """Whether the nodes take steps of their own between syncs."""
+        """Whether the nodes take local optimiser steps between syncs."""
         return self.sync_every > 1 and not self.is_front_frozen
 
     @property
@@ -57,7 +67,7 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
         return not self.is_front_frozen and not self.u_shaped
 
     def micro_batches(self, fronts: int, size_bytes: float) -> int:
-        """Number of ops among which the trunk divides the fronts of a step. size_bytes: of all their rows."""
+        """Return the number of ops among which the trunk divides a step whose activations total `size_bytes`."""
         return (
             max(1, min(fronts, MAX_MICRO_BATCHES, int(size_bytes // MIN_MICRO_BATCH_BYTES))) if self.is_pipelined else 1
         )
@@ -66,12 +76,12 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
         return step % self.sync_every == 0
 
     def quorum_size(self, live_count: int) -> int:
-        """Number of the `live` fronts that make up a step."""
+        """Return how many of `live_count` fronts a step waits for."""
         return max(1, math.ceil((1.0 - self.straggler_rate) * live_count - 1e-9))
 
 
 def trunk_block_range(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, int]:
-    """(first block of the trunk, first block of the tail or the number of blocks). ConfigError for an impossible cut."""
+    """Return the first block of the trunk and the first block after it. Raise ConfigError for an impossible cut."""
     names, trunk_end = ", ".join(blocks), len(blocks) - (plan.tail if plan.u_shaped else 0)
     if len(blocks) < 2:
         raise ConfigError(
@@ -95,11 +105,12 @@ def trunk_block_range(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, int]:
     return trunk_start, trunk_end
 
 
-# -- messages. life: the trunk instance; (number, attempt): the step and how often it was begun ------------------------------
+# -- messages --------------------------------------------------------------------------------
+# Each names the trunk's process, the step and the attempt at it, so that outdated messages can be ignored.
 
 
 class StepCall(Struct, frozen=True, tag="Step"):
-    """Trunk -> fronts: forward steps number..until with these weights."""
+    """Trunk -> fronts: run the forward pass of the steps from `step_number` to `until_step` with these weights."""
 
     trunk_instance: ShortStr = field(name="life")
     step_number: Round = field(name="number")
@@ -109,7 +120,7 @@ class StepCall(Struct, frozen=True, tag="Step"):
 
 
 class ContinueSteps(Struct, frozen=True, tag="Go"):
-    """Trunk -> fronts: forward steps number..until with the weights of the last Step."""
+    """Trunk -> fronts: like StepCall, but the fronts keep the weights that they have."""
 
     trunk_instance: ShortStr = field(name="life")
     step_number: Round = field(name="number")
@@ -129,7 +140,7 @@ class FrontActivations(Struct, frozen=True, tag="Rows"):
 
 
 class TrunkOutputs(Struct, frozen=True, tag="Features"):
-    """Trunk -> front (u_shaped): the trunk's output for the front's rows. total: rows of all fronts in this step."""
+    """Trunk -> front (u_shaped): the trunk's output for the front's rows. `total_rows` counts those of all fronts."""
 
     trunk_instance: ShortStr = field(name="life")
     step_number: Round = field(name="number")
@@ -150,7 +161,10 @@ class TailGradient(Struct, frozen=True, tag="Heads"):
 
 
 class CutGradient(Struct, frozen=True, tag="Cut"):
-    """Trunk -> front: dl/dz of the front's rows (None: they came too late). next: the step that the front begins by itself; 0: wait for Step."""
+    """Trunk -> front: dl/dz of the front's rows, or None if they came too late.
+
+    `next_step` is the step that the front begins by itself. If it is 0, the front waits for a StepCall.
+    """
 
     trunk_instance: ShortStr = field(name="life")
     step_number: Round = field(name="number")
@@ -171,7 +185,7 @@ class FrontUpdate(Struct, frozen=True, tag="Local"):
 
 
 class FrontStepFailed(Struct, frozen=True, tag="Trouble"):
-    """Front -> trunk: the front cannot do this step. why: the reason, for a person."""
+    """Front -> trunk: the front cannot do this step. `reason` is shown to the user."""
 
     trunk_instance: ShortStr = field(name="life")
     step_number: Round = field(name="number")
@@ -192,7 +206,7 @@ class FrontEvaluationRequest(Struct, frozen=True, tag="Evaluate"):
 
 
 class HeldOutActivations(Struct, frozen=True, tag="HeldRows"):
-    """Front -> trunk: activations at the cut of one batch of held-out rows. batch: its number, from 0."""
+    """Front -> trunk: the activations at the cut for one batch of held-out rows. Batches count from 0."""
 
     trunk_instance: ShortStr = field(name="life")
     attempt: NonNegativeInt
@@ -210,7 +224,7 @@ class HeldOutOutputs(Struct, frozen=True, tag="HeldOutputs"):
 
 
 class FrontEvaluationResult(Struct, frozen=True, tag="Evaluated"):
-    """Front -> trunk. part: as in `core.evaluation_sums`; why: the reason if the evaluation failed."""
+    """Front -> trunk: its metrics, in the form of `core.evaluation_sums`, or the reason why the evaluation failed."""
 
     trunk_instance: ShortStr = field(name="life")
     attempt: NonNegativeInt

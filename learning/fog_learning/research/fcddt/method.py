@@ -1,57 +1,72 @@
-"""Decomposed training, FCDDT: the front of the model on the nodes that own data, the trunk on one node, usually in the cloud.
+"""Decomposed training (FCDDT): the model is cut into a front and a trunk.
 
-The paper's Algorithm 3 cannot be computed as written: the gradient of the local weights needs the local inputs, which never leave
-the node. Two exact ways replace it: `cut_gradient` (the trunk returns dl/dz for each node's rows, the node finishes its own backward)
-and `frozen_front` (the front does not learn, and no gradient comes back). One step, with p fronts, B_i rows each, N = sum B_i:
+The front runs on each node that has data. The trunk runs on one node, usually in the cloud.
 
-    trunk  -> fronts  Step      the front's weights, cast once
-    front  -> trunk   Rows      z = front(x) and labels                                                up    B_i l_m
-    trunk  -> front   Cut       dl/dz of its rows, l the mean over all N rows                          down  B_i l_m
-    front  -> trunk   Local     its gradient of the front's weights                                    up    |w_local|
-    trunk             sums, takes the optimiser step of the front, and casts the next Step             cast  |w_local|
-    trunk             computes dl/dw of its own weights and steps them, while the fronts forward
+The paper's Algorithm 3 cannot be computed as written, because the gradient of the front's weights needs the inputs,
+which never leave their node. Two exact variants replace it. With `cut_gradient`, the trunk returns dl/dz for each
+node's rows, and the node finishes its backward pass. With `frozen_front`, the front does not learn, and no gradient
+comes back.
 
-This equals one step of the unsplit model on the union batch, for SGD, momentum and Adam. The trunk owns all weights and all optimiser
-state: a front holds no state beyond a step, so it may die, return or move at any time, and a trunk that is restored from its checkpoint
-casts the step again. If a front leaves before it has sent its gradient, the step is repeated without its rows.
+This is one step with p fronts. Front i has B_i rows, N is their sum, and a row has l_m values at the cut:
 
-The trunk takes large activations in up to four micro-batches of whole fronts, so that the first Cuts travel while it computes the others.
-Each gets total = N, the examples{slot} that its fronts counted, and its share of the fronts, by which its FLOPs count.
+    trunk -> fronts  StepCall          the front's weights                       broadcast  |w_local|
+    front -> trunk   FrontActivations  z = front(x), and the labels              up         B_i l_m
+    trunk -> front   CutGradient       dl/dz, where l is the mean over N rows    down       B_i l_m
+    front -> trunk   FrontUpdate       its gradient of the front's weights       up         |w_local|
+    trunk            sums these, steps the front's weights, and broadcasts the next StepCall
+    trunk            computes dl/dw of its own weights and steps them, while the fronts run forward
 
-sync_every = s > 1: each node takes s - 1 steps of its own between two syncs (Cut names the next step, dl/dz is scaled to the node's
-own mean, N / B_i), then the weights are averaged by examples. This is not exact: fronts drift apart between syncs, and their optimiser
-state begins anew after each; the trunk's steps stay the same. frozen_front: Step once, then Go; one step ahead is in flight, which is
-exact because z does not depend on the trunk. u_shaped: the last `tail` blocks, the labels and the loss stay on the node (Rows
-without labels, then Features down and Heads up before Cut); the tail's weights travel with the front's. straggler_rate = a: a step
-goes on with the first ceil((1 - a) p) fronts; N counts their rows only. With `participation`, each round calls only the fronts that it
-has drawn, and sends Step and Go to each of them in place of a broadcast.
+This equals one step of the uncut model on the union of the batches, for SGD, momentum and Adam. The trunk owns all
+weights and all optimiser state. A front holds no state beyond a step, so it may die, return or move at any time, and
+a trunk that is restored from its checkpoint broadcasts the step again. If a front leaves before it has sent its
+gradient, the step is repeated without its rows.
 
-The nodes with data are trusted: false rows of one, or values that are not finite, spoil the model or end the job. Each speaks for its own slot only.
+The trunk divides large activations into up to four micro-batches of whole fronts, so that the first gradients travel
+while it computes the others. Each such op gets `total` = N, the `examples{slot}` that its fronts counted, and its
+`share` of the fronts, by which its FLOPs are counted.
 
-A round is `round_steps` steps; at its end the trunk saves (label = round) and evaluates, or has the fronts do so (`evaluation`).
-Inputs and outputs below are refs.
+These settings change the step:
+- With `sync_every` = s > 1, each node takes s - 1 local steps between two syncs, and the weights are then averaged
+  by examples. CutGradient names the next step, and dl/dz is scaled by N / B_i to the node's local mean. This is not
+  exact, because the fronts drift apart between syncs and their optimiser state is reset after each. The trunk's
+  steps stay the same.
+- With `frozen_front`, StepCall is sent once and ContinueSteps after that. The fronts run one step ahead, which is
+  exact because z does not depend on the trunk.
+- With `u_shaped`, the last `tail` blocks, the labels and the loss stay on the node. TrunkOutputs goes down and
+  TailGradient comes up before CutGradient. The tail's weights travel with the front's.
+- With `straggler_rate` = a, a step continues with the first ceil((1 - a) p) fronts, and N counts only their rows.
+- With `participation`, a round calls only the fronts that it has sampled, one by one instead of by broadcast.
 
-| op             | runs on | inputs                                  | numbers in                    | outputs                      | numbers out    |
-|----------------|---------|-----------------------------------------|-------------------------------|------------------------------|----------------|
-| split_init     | trunk   |                                         |                               | local, trunk                 |                |
-| front_forward  | front   | local                                   | slot, step                    | rows (z, labels unless u_shaped), graph unless frozen | examples |
-| trunk_step     | trunk   | trunk, rows{slot} ...                   | step, own, total?, share?     | cut{slot} ... unless frozen, grads | loss     |
-| trunk_forward  | trunk   | trunk, rows{slot} ...                   | step                          | features{slot} ..., graph    |                |
-| front_head     | front   | local, features                         | slot, step, total, own        | heads, tail                  | loss           |
-| trunk_backward | trunk   | graph, heads{slot} ...                  | own, examples{slot} ...       | cut{slot} ..., grads         |                |
-| front_backward | front   | graph, cut, tail?                       | slot, step                    | gradient                     |                |
-| front_step     | front   | local, opt?, graph, cut, tail?          | slot, step                    | local, opt                   |                |
-| split_apply    | trunk   | local, opt?, gradient{slot} ...         |                               | local, opt                   |                |
-| trunk_gradients | trunk  | grads{index} ...                        | share                         | grads (their sum)            |                |
-| trunk_update   | trunk   | trunk, grads{index} ..., opt?           | share                         | trunk, opt                   |                |
-| split_mean     | trunk   | local{slot} ...                         | examples{slot} ...            | local                        |                |
-| split_join     | trunk   | local, trunk                            | copy                          | weights (the whole model)    |                |
-| evaluate       | trunk   | weights                                 | round                         |                              | metrics, loss, examples |
-| front_evaluate | front   | local, features?, outputs?              | slot, batch                   | outputs, and rows until the end | at last metrics, loss, examples |
-| trunk_evaluate | trunk   | trunk, rows                             |                               | features                     |                |
+The nodes with data are trusted: false rows or non-finite values from one of them spoil the model or end the job.
+Each node can send only for its own slot.
 
-Ops read the job (model, cut, wire, optimiser). own = 1: gradients are scaled to each node's own mean. `loss` of front_head is the
-sum over its rows divided by total. metrics: those of the job's loss, e.g. accuracy. graph, grads and tail live in one process between two ops; no checkpoint holds them.
+A round is `round_steps` steps. At its end the trunk saves a checkpoint labelled with the round, and evaluates the
+model or has the fronts do so (see `evaluation`).
+
+In the table, inputs and outputs are refs, `?` marks an optional one, and `local` is the front's weights.
+
+| op | runs on | inputs | params in  | outputs | metrics out |
+|---|---|---|---|---|---|
+| split_init | trunk | | | local, trunk | |
+| front_forward | front | local | slot, step | rows, graph unless frozen | examples |
+| trunk_step | trunk | trunk, rows{slot} ... | step, own, total?, share? | cut{slot} ... unless frozen, grads | loss |
+| trunk_forward | trunk | trunk, rows{slot} ... | step | features{slot} ..., graph | |
+| front_head | front | local, features | slot, step, total, own | heads, tail | loss |
+| trunk_backward | trunk | graph, heads{slot} ... | own, examples{slot} ... | cut{slot} ..., grads | |
+| front_backward | front | graph, cut, tail? | slot, step | gradient | |
+| front_step | front | local, opt?, graph, cut, tail? | slot, step | local, opt | |
+| split_apply | trunk | local, opt?, gradient{slot} ... | | local, opt | |
+| trunk_gradients | trunk | grads{index} ... | share | grads (their sum) | |
+| trunk_update | trunk | trunk, grads{index} ..., opt? | share | trunk, opt | |
+| split_mean | trunk | local{slot} ... | examples{slot} ... | local | |
+| split_join | trunk | local, trunk | copy | weights (the whole model) | |
+| evaluate | trunk | weights | round | | metrics, loss, examples |
+| front_evaluate | front | local, features?, outputs? | slot, batch | outputs, rows? | at last metrics, loss, examples |
+| trunk_evaluate | trunk | trunk, rows | | features | |
+
+The ops read the model, cut, codec and optimiser from the job. With `own` = 1, gradients are scaled to each node's
+local mean. The `loss` of front_head is the sum over its rows divided by `total`. "metrics" are those of the job's
+loss, such as accuracy. graph, grads and tail live in one process between two ops, and no checkpoint holds them.
 """
 
 from __future__ import annotations
@@ -134,7 +149,7 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
 
 
 def cut_points(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, ...]:
-    """(first block of the trunk, first block of the tail or the number of blocks). ConfigError for an impossible cut."""
+    """Return the first block of the trunk and the first block after it. Raise ConfigError for an impossible cut."""
     return trunk_block_range(plan, blocks)
 
 

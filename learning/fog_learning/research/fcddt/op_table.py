@@ -1,4 +1,8 @@
-"""The rows of the ops in `ops.py`."""
+"""Registers the ops of decomposed training (`ops.py`), with an estimate of each one's FLOPs.
+
+`workload.segment(n)` is the cost of a forward pass through the front (0), the trunk (1) or the tail (2).
+`tells="rating"` marks an op that reports an evaluation.
+"""
 
 from __future__ import annotations
 

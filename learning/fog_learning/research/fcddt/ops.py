@@ -1,9 +1,13 @@
-"""Ops of a model that is cut in front, trunk and perhaps tail, for decomposed training (rows: `op_table.py`).
+"""The tensor ops of decomposed training, in which a model is cut into a front, a trunk and optionally a tail.
 
-A step of the split model is a step of the whole one on the union batch: the trunk takes all rows in the order of their slots as
-one batch or a few micro-batches, fronts finish the backward with dl/dz, gradients are summed before the optimiser. Only a codec in `wire` rounds.
+Front and tail run on each node with data, and the trunk on one node. A step of the cut model equals a step of the
+full model on the union of the batches. The trunk takes all rows in slot order, as one batch or a few micro-batches.
+The fronts finish the backward pass from dl/dz, and their gradients are summed before the optimiser step. Only a
+codec in `method.wire` loses precision.
 
-B rows of a front, N of all, Z values at the cut (an example's shape there).
+Each op returns its named outputs and its metrics, and is registered in `op_table.py`. The value `local` is the
+weights on the nodes, and the param `own` scales gradients to each node's local mean. In shapes, B is the batch size
+of one front, N that of all fronts together, and Z the shape of an example at the cut.
 """
 
 from __future__ import annotations
@@ -47,8 +51,11 @@ from fog_learning.validation.job_reader import resolve_method
 
 @dataclass(slots=True)
 class SplitModel:
-    """The job's model, cut. wire: codec of activations and their gradients; frozen: the fronts are not trained; u_shaped:
-    labels and the last blocks (tail) are on the nodes."""
+    """The job's model, cut into its parts.
+
+    `wire` is the codec for activations and their gradients. With `u_shaped`, the labels and the last blocks (`tail`)
+    stay on the nodes.
+    """
 
     wire: CutCodec
     is_front_frozen: bool
@@ -57,18 +64,18 @@ class SplitModel:
     trunk: nn.Module
     tail: nn.Module | None
     front_parameter_names: set[str]
-    """Of the trained parameters on the nodes. What is not trained stays in the modules of every node as it was first."""
+    """The names of the trained parameters on the nodes. Untrained tensors keep their initial values on every node."""
     block_ranges: dict[str, tuple[int, int | None]]
     """Blocks of the front, the trunk and the tail."""
     evaluation_modules: dict[str, nn.Module] = field(default_factory=dict)
-    """Those of them that were needed for an evaluation."""
+    """The parts that have been built for evaluation so far."""
 
 
 _split_models: WeakKeyDictionary[TensorBackend, SplitModel] = WeakKeyDictionary()
 
 
 def split_model_of(backend: TensorBackend) -> SplitModel:
-    """ConfigError if the model cannot be cut there."""
+    """Return the backend's cached cut model. Raise ConfigError if the model cannot be cut where the job says."""
     split = _split_models.get(backend)
     if split is None:
         plan = resolve_method(backend.job)[1]
@@ -104,7 +111,10 @@ def split_model_of(backend: TensorBackend) -> SplitModel:
 
 
 def front_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """rows: z (B, Z) of the slot's batch at `step` (from 1) and, unless u_shaped, its labels (B,). Gives examples = B."""
+    """Run the front on the slot's batch for `step`, which counts from 1.
+
+    The output `rows` holds the activations z (B, Z) and, unless `u_shaped`, the labels (B,).
+    """
     split = split_model_of(backend)
     slot, step = backend.slot_of(task, params), int(params["step"])
     x, y = backend.batches.batch_at(slot, step - 1)
@@ -122,7 +132,7 @@ def front_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], par
 
 
 def try_front(backend: TensorBackend, slot: int) -> None:
-    """Forward and backward of the front, with a gradient of zeros from the trunk."""
+    """Dry-run the front's forward and backward pass, with a gradient of zeros from the trunk."""
     split = split_model_of(backend)
     parts = [part for part in (split.front, split.tail) if part is not None]
     front_weights = Weights(
@@ -144,7 +154,11 @@ def try_front(backend: TensorBackend, slot: int) -> None:
 
 
 def front_head(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """heads: dl/dfeatures (B, Z'); tail: gradients of the last blocks. Gives this front's part of the loss, sum over B / total."""
+    """Run the tail and the loss on the trunk's `features`, forward and backward.
+
+    The output `heads` is dl/dfeatures (B, Z'), and `tail` holds the gradients of the tail's weights. The reported loss
+    is this front's part: the sum over its B rows, divided by `total`.
+    """
     split = split_model_of(backend)
     assert split.tail is not None
     slot, step = backend.slot_of(task, params), int(params["step"])
@@ -172,12 +186,12 @@ def front_head(backend: TensorBackend, task: str, inputs: dict[str, Any], params
 
 
 def front_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """gradient: dl/dw_local of this front's rows, to be summed over the fronts."""
+    """Finish the backward pass, and return this front's `gradient` of its weights, which the trunk sums."""
     return {"gradient": _front_gradient(backend, inputs)}, {}
 
 
 def front_step(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """One optimiser step of the front by itself, in place; opt None: begins anew."""
+    """Take one local optimiser step on the front, in place. Without `opt`, the optimiser starts fresh."""
     front_weights, opt = apply_optimiser_step(
         backend, inputs["local"], _front_gradient(backend, inputs), inputs.get("opt")
     )
@@ -200,7 +214,7 @@ def _front_gradient(backend: TensorBackend, inputs: dict[str, Any]) -> Weights:
 
 
 def split_init(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """The first weights, a function of the seed: local (blocks on the nodes) and trunk."""
+    """Return the initial weights, which depend on the seed, divided into `local` and `trunk`."""
     split, initial_weights = split_model_of(backend), backend.models.initial_weights()
     copy = Weights({name: tensor.clone() for name, tensor in initial_weights.items()})
     front_weights = Weights({name: tensor for name, tensor in copy.items() if name in split.front_parameter_names})
@@ -211,9 +225,11 @@ def split_init(backend: TensorBackend, task: str, inputs: dict[str, Any], params
 
 
 def trunk_step(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Forward and backward on the union of the rows: cut{slot} = dl/dz (B, Z); grads, which trunk_update finishes. Gives l, the mean over N.
+    """Run the trunk forward and backward on the union of the fronts' rows, and report the mean loss over N.
 
-    total: N, if the rows are one micro-batch of the step; then it gives their part of l. examples{slot}: a front's part of N; OpError if it is not true.
+    The outputs are `cut{slot}`, which is dl/dz (B, Z), and `grads`, which `trunk_update` finishes. If the rows are only
+    one micro-batch, `total` is N and the loss is their part of the mean. Raise OpError if a front sent another number
+    of rows than its `examples{slot}` says.
     """
     graph, labels = _forward_union_batch(backend, inputs, params)
     y = torch.cat(labels)
@@ -229,7 +245,7 @@ def trunk_step(backend: TensorBackend, task: str, inputs: dict[str, Any], params
 
 
 def trunk_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """u_shaped: features{slot} (B, Z') of each front's rows; the graph stays here."""
+    """Return the trunk's output `features{slot}` (B, Z') for each front (u_shaped). The graph stays in this process."""
     graph, wire = _forward_union_batch(backend, inputs, params)[0], split_model_of(backend).wire
     parts = torch.split(graph.output, [len(z) for z in graph.inputs_by_slot.values()])
     features: dict[str, Any] = {
@@ -240,7 +256,7 @@ def trunk_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], par
 
 
 def trunk_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """u_shaped: cut{slot} and the trunk's grads, as of trunk_step, from heads{slot} = dl/dfeatures."""
+    """Turn `heads{slot}`, which is dl/dfeatures, into the outputs that `trunk_step` gives (u_shaped)."""
     graph: ForwardGraph = inputs["graph"]
     tail_gradient = torch.cat(
         [
@@ -257,7 +273,7 @@ def trunk_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
 
 
 def split_apply(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """The optimiser step, in place, on the fronts' weights, with their gradients summed by slot. trunk_update of the same step follows."""
+    """Sum the fronts' gradients in slot order and step their weights in place. `trunk_update` ends the same step."""
     gradient_sum = Weights({name: torch.zeros_like(tensor) for name, tensor in inputs["local"].items()})
     for slot in suffix_numbers(inputs, "gradient"):
         _check_same_tensors(inputs[f"gradient{slot}"], gradient_sum, slot)
@@ -270,7 +286,7 @@ def split_apply(backend: TensorBackend, task: str, inputs: dict[str, Any], param
 
 
 def trunk_gradients(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """grads: the rest of the backward passes grads{index}, which it uses up, summed in this order."""
+    """Finish the backward passes `grads{index}`, which frees them, and sum their weight gradients in that order."""
     first, *others = (inputs[name] for name in sorted(inputs) if name.startswith("grads"))
     gradients = first.compute()
     for other in others:
@@ -279,14 +295,14 @@ def trunk_gradients(backend: TensorBackend, task: str, inputs: dict[str, Any], p
 
 
 def trunk_update(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """trunk_gradients, and with them the trunk's optimiser step, in place."""
+    """Finish the trunk's weight gradients and take its optimiser step, in place."""
     gradients = trunk_gradients(backend, task, inputs, params)[0]["grads"].compute()
     trunk, opt = apply_optimiser_step(backend, inputs["trunk"], gradients, inputs.get("opt"))
     return {"trunk": trunk, "opt": opt}, {}
 
 
 def split_mean(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """local = sum(examples x local{slot}) / sum(examples), summed in float64 by slot."""
+    """Average the weights `local{slot}`, weighted by `examples{slot}`. The sum is in float64 and in slot order."""
     slots = suffix_numbers(inputs, "local")
     total_examples = sum(float(params[f"examples{slot}"]) for slot in slots)
     template = inputs[f"local{slots[0]}"]
@@ -299,7 +315,10 @@ def split_mean(backend: TensorBackend, task: str, inputs: dict[str, Any], params
 
 
 def split_join(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights of the whole model, in its order. Without `copy` they share memory with the parts: for an op behind this one, or the result."""
+    """Join the parts into the weights of the full model, in the model's order.
+
+    Without `copy` they share memory with the parts, which suits only the op that runs next or the job's result.
+    """
     parts = {**inputs["local"], **inputs["trunk"]}
     full_weights = {name: parts[name] for name in backend.models.initial_weights()}
     return {
@@ -313,9 +332,11 @@ def split_join(backend: TensorBackend, task: str, inputs: dict[str, Any], params
 
 
 def front_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Add the trunk's `features` of the last batch of held-out rows to `outputs`, in place, and give rows: z (B, Z) of batch number `batch`.
+    """Advance a front's evaluation by one batch of held-out rows.
 
-    After the last batch it gives no rows, but the part of all held-out rows (`core.evaluation_sums`).
+    It adds the trunk's `features` for the previous batch to `outputs`, in place, and returns the activations (B, Z) of
+    batch number `batch` as `rows`. After the last batch it instead reports the metrics of all held-out rows, in the
+    form of `core.evaluation_sums`.
     """
     rows, batch_size, batch = (
         backend.rows.held_out(backend.slot_of(task, params)),
@@ -347,7 +368,7 @@ def front_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
 
 
 def trunk_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """features: the trunk's outputs for a front's held-out `rows`."""
+    """Return as `features` the trunk's outputs for a front's held-out `rows`."""
     return {
         "features": Weights(
             {
@@ -368,13 +389,13 @@ def _evaluate_part(backend: TensorBackend, part: str, weights: Weights, value: T
         return forward_in_eval_mode(module, leaf_parameters(backend, module, weights, grad=False), value)
 
 
-# -- pieces ----------------------------------------------------------------------------------
+# -- utilities -------------------------------------------------------------------------------
 
 
 def _forward_union_batch(
     backend: TensorBackend, inputs: dict[str, Any], params: Arguments
 ) -> tuple[ForwardGraph, list[Tensor]]:
-    """(the trunk's forward pass on all rows (N, Z) in the order of their slots, labels per slot: none if u_shaped)."""
+    """Run the trunk on all rows (N, Z) in slot order. Return its graph and each slot's labels, if labels are sent."""
     split = split_model_of(backend)
     slots = suffix_numbers(inputs, "rows")
     rows = {slot: inputs[f"rows{slot}"] for slot in slots}
@@ -401,7 +422,7 @@ def _forward_union_batch(
 
 
 def _validated_labels(backend: TensorBackend, slot: int, rows: dict[str, Tensor], count: int) -> Tensor:
-    """(B,) of the rows that a slot sent."""
+    """Return the labels (B,) that a slot sent. Raise OpError if they are missing or do not fit."""
     if "labels" not in rows:
         raise OpError(
             f"slot {slot} sent activations without labels, which the trunk needs; if labels are to stay on the nodes, set method.u_shaped: true"
@@ -418,7 +439,7 @@ def _validated_labels(backend: TensorBackend, slot: int, rows: dict[str, Tensor]
 def _pack_cut_gradients(
     backend: TensorBackend, gradients: dict[int, Tensor], total_rows: int, scale_to_local_mean: bool
 ) -> dict[str, Weights]:
-    """cut{slot} from dl/dz (B, Z) by slot; own: scaled by total / B, to the gradient of the slot's own mean."""
+    """Encode each slot's dl/dz (B, Z) as `cut{slot}`. `scale_to_local_mean` multiplies it by `total_rows` / B."""
     wire = split_model_of(backend).wire
     return {
         f"cut{slot}": Weights(

@@ -1,4 +1,8 @@
-"""The trunk of fcddt (protocol and ops: fog_learning.research.fcddt.method)."""
+"""The trunk of decomposed training: the task that runs the later blocks of the model and drives every step.
+
+A front is a task on a node with data, which runs the first blocks. `fog_learning.research.fcddt.method` describes
+the protocol and its ops. "Rows" are the activations that a front sends for one batch.
+"""
 
 from __future__ import annotations
 
@@ -59,36 +63,63 @@ GRADS = tuple(Handle(f"grads{index}") for index in range(MAX_MICRO_BATCHES))
 
 
 class Trunk(Machine):
+    """The root of an fcddt job. It owns all weights, including those of the fronts, and drives the steps.
+
+    Phases:
+    - `starting`: the initial weights are being made.
+    - `idle`: no front can take part. A front that joins ends this phase.
+    - `rows`: the trunk waits for the activations of a quorum of the active fronts.
+    - `computing`: its forward or backward pass runs. Each front then gets the gradient at the cut.
+    - `heads`: with `u_shaped`, it waits for the gradients that the fronts compute from the model's last blocks.
+    - `locals`: it waits for the fronts' gradients, or for their weights if they take local steps.
+    - `applying`: an optimiser step or the average of the fronts' weights runs.
+    - `evaluating`: training pauses after a round while the fronts evaluate the model.
+    - `ending`: the last round is over, and the parts are joined into the full model.
+
+    Invariants:
+    - Messages and ops of a step carry the step key (trunk instance, step number, attempt), so that those of an
+      abandoned attempt are ignored.
+    - A step is repeated only while it has changed no weights.
+    - Inputs are combined in slot order, never in order of arrival.
+    - A checkpoint is saved only at the end of a round, and holds no activations.
+
+    After a crash the trunk resumes from that checkpoint as a new instance. It repeats any unfinished evaluation and
+    sends the step again. The fronts have nothing to restore.
+    """
+
     plan: Plan
     round_log: RoundLog = field(name="ledger")
     phase: Literal["starting", "idle", "rows", "computing", "heads", "locals", "applying", "evaluating", "ending"] = (
         "starting"
     )
     trunk_instance: str = field(default="", name="life")
+    """Identifies this process of the trunk, so that messages for an earlier one can be ignored."""
     step_number: int = field(default=1, name="number")
     """The running step, from 1."""
     attempt: int = 0
+    """A counter that rises whenever the trunk sends out the weights, repeats a step or starts an evaluation."""
     front_weights: Ref | None = field(default=None, name="local")
     trunk_weights: Ref | None = field(default=None, name="trunk")
     opt: Ref | None = None
     fronts: dict[str, int] = field(default_factory=dict)
-    """Live fronts: task -> slot."""
+    """The slot of each live front, by task."""
     active_fronts: dict[int, str] = field(default_factory=dict, name="active")
-    """Fronts that have the weights and take part: slot -> task."""
+    """The task of each front that has the weights and takes part, by slot."""
     activations_by_step: dict[int, dict[int, FrontActivations]] = field(default_factory=dict, name="rows")
-    """step -> slot -> received rows, for the running step and, with a frozen front, the next."""
+    """The received activations by step and slot, for the running step and possibly the next."""
     step_slots: list[int] = field(default_factory=list, name="chosen")
-    """Slots whose rows make up the step, in order."""
+    """The slots whose activations make up the step, in ascending order."""
     examples: dict[int, int] = field(default_factory=dict)
-    """slot -> rows of the step, for the chosen slots."""
+    """The batch size of each slot in `step_slots`."""
     micro_batches: int = 1
-    """Ops that compute the step."""
+    """The number of ops among which the step is divided."""
     finished_backwards: list[Handle] = field(default_factory=list, name="backwards")
-    """The output `grads` of those that have ended."""
+    """The `grads` output of each micro-batch that has finished."""
     graph: Handle | None = None  # the host drops values that no state names
     tail_gradients: dict[int, TailGradient] = field(default_factory=dict, name="heads")
     front_updates: dict[int, FrontUpdate] = field(default_factory=dict, name="locals")
     errors_by_slot: dict[int, str] = field(default_factory=dict, name="troubled")
+    """The error of each front that failed in this step. These fronts are left out until the step is done."""
     step_sums: StepSums = field(default_factory=StepSums, name="sums")
     loss: float = 0.0
     weights: Ref | None = None
@@ -255,7 +286,7 @@ class Trunk(Machine):
         )
 
     def _called_fronts(self) -> dict[int, str]:
-        """Slot -> task of the live fronts that this round calls."""
+        """Return the live fronts that this round calls, as a task for each slot."""
         sampled_slots = None if self.sampler is UNSET else self.sampler.chosen
         return {slot: task for task, slot in self.fronts.items() if sampled_slots is None or slot in sampled_slots}
 
@@ -269,7 +300,7 @@ class Trunk(Machine):
             pass
 
     def _send_to_fronts(self, message: StepCall | ContinueSteps) -> list[Command]:
-        """A broadcast, unless only some fronts are called."""
+        """Broadcast the message, or send it to each active front if the job samples its fronts."""
         if self.sampler is UNSET:
             return [Broadcast("front", message, latest=True)]
         return [Send(task, message, latest=True) for _, task in sorted(self.active_fronts.items())]
@@ -278,13 +309,16 @@ class Trunk(Machine):
         if self.phase == "idle":
             return self._begin_step(now)
         if not self._can_rejoin_step() or peer.slot not in self._called_fronts():
-            return []  # the front takes part from the next Step on
+            return []  # the front takes part from the next StepCall on
         self.active_fronts[peer.slot] = peer.task
         self.activations_by_step.get(self.step_number, {}).pop(peer.slot, None)
         return [Send(peer.task, self._step_call(), latest=True)]
 
     def _can_rejoin_step(self) -> bool:
-        """Whether a front that begins anew can still take part in this step; with own steps, only in the first one after a sync."""
+        """Whether a restarted front can still take part in this step.
+
+        If the fronts take local steps, it can do so only in the first step after a sync.
+        """
         return self.phase == "rows" and not (
             self.plan.takes_local_steps and not self.plan.is_sync(self.step_number - 1)
         )
@@ -365,7 +399,10 @@ class Trunk(Machine):
         self.waiting_since = now
 
     def _last_allowed_step(self) -> int:
-        """Last step that the fronts may forward: with a frozen front one ahead, but never beyond the round, whose checkpoint holds no activations."""
+        """Return the last step for which the fronts may run their forward pass.
+
+        Frozen fronts may run one step ahead, but never beyond the round, whose checkpoint holds no activations.
+        """
         return (
             self.step_number + 1
             if self.plan.is_front_frozen and self.step_number % self.plan.round_steps
@@ -379,7 +416,7 @@ class Trunk(Machine):
         )
 
     def _begin_step(self, now: float) -> list[Command]:
-        """Give all live fronts the weights and this step."""
+        """Send the weights and this step to the fronts, as a new attempt. Fail the job if all of them have failed."""
         self.activations_by_step = {}
         self._clear_step_state(now)
         if (
@@ -457,7 +494,7 @@ class Trunk(Machine):
         return [*runs, self._trunk_update_op(self.opt)] if self.plan.is_front_frozen else runs
 
     def _micro_batch_op(self, activations: dict[int, Ref], index: int) -> RunOp:
-        """The slots decide which rows go together, never the order of arrival."""
+        """Return the op for one micro-batch. Fronts are grouped by slot, never by order of arrival."""
         slots = self.step_slots[index :: self.micro_batches]
         params: OpParams = {"step": self.step_number, "own": int(self.plan.takes_local_steps)}
         if self.micro_batches > 1:
@@ -501,7 +538,7 @@ class Trunk(Machine):
         return [RunOp("trunk_backward", refs, ("stepped", *self._step_key()), params, {"grads": GRADS[0]})]
 
     def _on_micro_batch_done(self, refs: dict[str, Ref], metrics: Metrics, now: float) -> list[Command]:
-        """A micro-batch is done: send its fronts the gradient at the cut."""
+        """Send the fronts of a finished micro-batch their gradient at the cut."""
         self.loss += metrics.get("loss", 0.0)
         self.finished_backwards.append(GRADS[len(self.finished_backwards)])
         if self.plan.is_front_frozen:
@@ -523,7 +560,7 @@ class Trunk(Machine):
         return [*gradient_sends, self._trunk_update_op(self.opt)]
 
     def _next_local_step(self) -> int:
-        """The step that a front goes on with by itself; 0 at a sync."""
+        """Return the step that a front starts by itself after this one, or 0 if it must wait for a sync."""
         return self.step_number + 1 if self.plan.takes_local_steps and not self.plan.is_sync(self.step_number) else 0
 
     def _early_gradient_ops(self) -> list[Command]:
@@ -543,7 +580,10 @@ class Trunk(Machine):
         ]
 
     def _trunk_update_op(self, opt: Ref | None, early_count: int = 0) -> RunOp:
-        """early: micro-batches whose gradients are summed already, in the place of the last of them."""
+        """Return the op that steps the trunk's weights.
+
+        The gradients of the first `early_count` micro-batches are already summed, under the handle of the last of them.
+        """
         assert self.trunk_weights is not None
         refs: dict[str, Ref] = {
             "trunk": self.trunk_weights,
@@ -560,7 +600,7 @@ class Trunk(Machine):
         )
 
     def _apply_gradients_ops(self) -> list[Command]:
-        """Step the fronts' weights first: their cast and the next forward pass overlap the trunk's own update."""
+        """Step the fronts' weights first, so that their broadcast and next forward pass overlap the trunk's update."""
         assert self.front_weights is not None
         refs = {
             "local": self.front_weights,
@@ -605,7 +645,7 @@ class Trunk(Machine):
         return self._finish_step(now)
 
     def _finish_step(self, now: float) -> list[Command]:
-        """Count the finished step and begin the next; at the end of a round save and evaluate."""
+        """Count the finished step and begin the next. At the end of a round, save a checkpoint and evaluate."""
         self.step_sums.add(self.loss, sum(self.examples.values()), len(self.examples))
         self.errors_by_slot = {}
         loss_report = ReportMetric("loss", self.loss)
@@ -653,11 +693,14 @@ class Trunk(Machine):
             self._clear_step_state(now)
             self.phase = "ending"
             return [*self._final_ops(), *close_commands, SaveCheckpoint(round_number)]
-        # fronts keep no state, so the next step is cast before the checkpoint and does not wait for the disk
+        # fronts keep no state, so the next step is broadcast before the checkpoint and does not wait for the disk
         return [*self._begin_next_step(now), *self._evaluation_ops(), *close_commands, SaveCheckpoint(round_number)]
 
     def _start_federated_evaluation(self, now: float) -> list[Command]:
-        """Begin the federated evaluation of this round. No front is active until it ends, so rows of an earlier step count as late."""
+        """Begin the federated evaluation of this round.
+
+        No front is active until it ends, so activations of an earlier step count as late.
+        """
         assert self.front_weights is not None
         self.activations_by_step, self.active_fronts = {}, {}
         self._clear_step_state(now)
@@ -694,6 +737,7 @@ class Trunk(Machine):
         return [*keep_model_ops, *record_commands, *self._begin_step(now)]
 
     def _full_model_op(self, tag: Tag, into: dict[str, Handle]) -> RunOp:
+        """Return the op that joins the weights of front and trunk. Tags and handles call the full model "whole"."""
         assert self.front_weights is not None
         assert self.trunk_weights is not None
         return RunOp(
@@ -705,7 +749,7 @@ class Trunk(Machine):
         )
 
     def _evaluation_ops(self) -> list[Command]:
-        """Evaluate the weights of the newest unevaluated round, before the next step changes them."""
+        """Evaluate the newest unevaluated round before the next step changes its weights. The op's tag is "rated"."""
         if not self.round_log.unrated:
             return []
         round_number = max(self.round_log.unrated)

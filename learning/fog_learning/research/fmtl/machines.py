@@ -1,4 +1,10 @@
-"""The server and the trainer of MOCHA. The server keeps each node's newest sum in place of a mean, and calls each node with its own model."""
+"""The server and the trainer of federated multi-task learning (MOCHA).
+
+They extend those of the star protocol, in which one server calls all trainers in each round. Each trainer keeps a
+dual variable for every example, and sends only their feature-weighted sum. The server keeps each node's newest sum
+instead of averaging them, and calls each node with a personalised model. The relation is the matrix Ω, which
+describes how the nodes' tasks are related. `method.py` lists the ops.
+"""
 
 from __future__ import annotations
 
@@ -33,12 +39,12 @@ from fog_learning.research.fmtl.plan import MultiTaskPlan
 
 
 class SubproblemSolver(Trainer, kw_only=True):
-    """A star's trainer whose state is its duals, and which takes as many steps as it has time for."""
+    """A trainer whose state is its dual variables, and which takes as many steps as fit into `work_s` seconds."""
 
     max_steps: int = field(name="most_steps")
     work_s: float | None = None
     latest_call_weights: Ref | None = field(default=None, name="call")
-    """The newest call, which has the node's model."""
+    """The weights of the newest call, which hold this node's model."""
 
     def personalised_model(self, shared: Ref | None) -> RunOp | None:
         return (
@@ -63,7 +69,7 @@ class SubproblemSolver(Trainer, kw_only=True):
         return super()._start_ops(call, model)
 
     def _on_evaluated(self, metrics: Metrics, now: float) -> list[Command]:
-        """The final model is durable before the server hears its rating."""
+        """Send the evaluation. The final model is checkpointed first, so that it is durable by then."""
         assert self.current_call is not None
         checkpoints = (
             [] if self.current_call.message.train else [SaveCheckpoint(self.current_call.message.round_number)]
@@ -72,15 +78,20 @@ class SubproblemSolver(Trainer, kw_only=True):
 
 
 REPORTED_UPDATE_BITS: Final = 3
-"""An update of Ω is told if its number has at most so many significant bits: 1 to 8, then four of each doubling. So a long history stays small."""
+"""An update of Ω is reported only if its number has at most this many significant bits.
+
+That means updates 1 to 8, and then four in each doubling, which keeps a long history small.
+"""
 TOO_MANY_NODES_ERROR: Final = (
     f"only {MAX_PAIRED_SLOTS} nodes can take part; choose them with nodes.select or nodes.count"
 )
 
 
 class PersonalisedTrainerPool(TrainerPool):
+    """A pool of trainers that calls each one with different weights."""
+
     weights_by_slot: dict[int, Ref] = field(default_factory=dict, name="calls")
-    """slot -> weights of its call in the open round; a slot that has joined since gets those of the round's own call."""
+    """The weights for each slot in the open round. A slot that has joined since gets the round's default weights."""
 
     def call_for(self, slot: int, call: RoundCall) -> RoundCall:
         return replace(call, weights=self.weights_by_slot.get(slot, call.weights))
@@ -90,7 +101,11 @@ class PersonalisedTrainerPool(TrainerPool):
 
 
 class MultiTaskServer(Server, kw_only=True):
-    """`weights` is the call of a node without a sum. The calls of a round are made behind the Save, which has only `dual_sums` and `relation`."""
+    """A server that keeps each node's sum of duals and the relation Ω, and derives the nodes' models from them.
+
+    The inherited `weights` is the default for a node that has no sum yet. A checkpoint holds `dual_sums` and `relation`
+    but not the nodes' models, which the op `own_calls` derives after it, at the start of each round.
+    """
 
     trainers: PersonalisedTrainerPool
     settings: MultiTaskPlan
@@ -98,15 +113,15 @@ class MultiTaskServer(Server, kw_only=True):
     dual_sums: Ref | None = field(default=None, name="sums")
     relation: Ref | None = None
     slot_count: int = field(default=1, name="slots")
-    """Highest slot so far, plus one."""
+    """The highest slot so far, plus one."""
     pair_correlations: bytes = field(default=b"", name="pairs")
-    """Of the round that closes."""
+    """The packed correlations between the nodes, for the round that is closing."""
     has_too_many_slots: bool = field(default=False, name="surplus")
-    """The job has more slots than the server takes."""
+    """Whether the job has more slots than the server accepts."""
 
     @property
     def model(self) -> Ref:
-        """The job's result beside the nodes' own models."""
+        """The relation, which is the job's result beside the nodes' personalised models."""
         assert self.relation is not None
         return self.relation
 
@@ -206,7 +221,7 @@ class MultiTaskServer(Server, kw_only=True):
 
     @property
     def _should_update_relation(self) -> bool:
-        """Whether Ω is updated after the open round. The duals get a whole period to follow the last update."""
+        """Whether Ω is updated after the open round. The last update leaves the duals a full period to adapt."""
         return (
             self.round % self.settings.relate_every == 0
             and self.round + self.settings.relate_every <= self.round_log.rounds

@@ -1,17 +1,23 @@
-"""Federated multi-task learning: MOCHA (Smith et al. 2017, Algorithm 1). Messages, quorum and recovery are those of `fog_learning.protocols.star`.
+"""Federated multi-task learning with MOCHA (Smith et al. 2017, Algorithm 1).
 
-| op              | inputs                          | numbers in                              | outputs                 | numbers out          |
-|-----------------|---------------------------------|-----------------------------------------|-------------------------|----------------------|
-| first_relation  |                                 | slots, coupling, ridge                  | weights, sums, relation |                      |
-| own_calls       | sums, relation                  | coupling, ridge                         | 0, 1 … (calls)          |                      |
-| ascend_duals    | weights (a call), own?          | slot, round, steps                      | weights (a sum), own    | examples, loss, gap  |
-| rate_last_layer | weights (a call)                | slot                                    |                         | metrics, examples    |
-| vet_sum         | add, like (a call)              | n                                       |                         |                      |
-| take_sums       | sums, relation, like, addSLOT … | as first_relation, nSLOT, relate, clip? | sums, relation, result  |                      |
-| called_model    | weights (a call)                |                                         | own                     |                      |
+Each node learns a personalised linear last layer by dual ascent. The server couples these models through a learned
+matrix Ω, the relation. Messages, quorum and recovery are those of `fog_learning.protocols.star`.
 
-An update is a node's whole sum of duals, never a difference, and a call names the sum that the server has. So the models are those of feasible
-duals whatever is lost or repeated (ADR 46).
+In the table, a call is what the server sends one node: its model and its last sum of duals. `own` is what a node
+keeps for itself, and `?` marks an optional value. `rate_last_layer` evaluates, and `vet_sum` validates an update.
+
+| op | inputs | params in  | outputs | metrics out |
+|---|---|---|---|---|
+| first_relation | | slots, coupling, ridge | weights, sums, relation | |
+| own_calls | sums, relation | coupling, ridge | 0, 1 … (calls) | |
+| ascend_duals | weights (a call), own? | slot, round, steps | weights (a sum), own | examples, loss, gap |
+| rate_last_layer | weights (a call) | slot | | metrics, examples |
+| vet_sum | add, like (a call) | n | | |
+| take_sums | sums, relation, like, addSLOT … | as first_relation, nSLOT, relate, clip? | sums, relation, result | |
+| called_model | weights (a call) | | own | |
+
+An update is a node's full sum of duals, never a difference, and a call includes the sum that the server has. The
+models therefore belong to feasible duals, whichever messages are lost or repeated (ADR 46).
 """
 
 from __future__ import annotations
@@ -50,11 +56,11 @@ from fog_learning.research.fmtl.machines import MultiTaskServer, PersonalisedTra
 from fog_learning.research.fmtl.plan import MultiTaskPlan
 
 SERVER_COPIES: Final = 10
-"""Last layers that the server holds for each node: sums, updates, calls, and products in float64."""
+"""The number of last layers that the server holds for each node: sums, updates, calls, and products in float64."""
 
 
 def mixing_flops(parameters: int, slots: float) -> float:
-    """Of one product of an (n, n) matrix with n models, and of solving for that matrix."""
+    """Estimate the FLOPs of solving for a (slots, slots) matrix and multiplying it with the nodes' models."""
     return slots * (UPDATE_FLOPS * parameters + 2.0 * slots * (parameters + slots))
 
 
@@ -113,7 +119,7 @@ def requirements(
 def traffic(
     job: JobFile, plan: MultiTaskPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None
 ) -> TrafficEstimate | None:
-    """The paper sends one layer each way."""
+    """Estimate the traffic of the recorded rounds: one layer up and two down. The paper sends one each way."""
     layer_bytes = float(spec.facts()[-1].parameters * value_bytes(job) * sum(record.updates for record in records))
     return TrafficEstimate(plan.local_steps * len(records), 3 * layer_bytes, 2 * layer_bytes)
 
@@ -131,7 +137,7 @@ def build(job: JobFile, plan: MultiTaskPlan, peer: Peer) -> Machine:
             plan=star_settings, slot=peer.slot, ops=ops, max_steps=plan.local_steps, work_s=plan.work_s
         )
     round_log, aggregation = round_log_of(job), job.averaging
-    if job.evaluation.where == "none":  # The call that rates the result also brings each node its final model.
+    if job.evaluation.where == "none":  # The final evaluation's call also brings each node its final model.
         round_log.evaluation = Evaluation(where="federated", every=job.train.rounds)
     return MultiTaskServer(
         plan=star_settings,

@@ -1,4 +1,4 @@
-"""The keys of the `method` section."""
+"""The settings of federated multi-task learning (MOCHA), which are the keys of the job's `method` section."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ class MultiTaskPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     """Keys of the `method` section."""
 
     coupling: Positive = 0.1
-    """The weight of the term tr(W Ω Wᵀ), which couples the nodes' models, relative to the sum of the losses of all examples. A larger value makes the
-    models smaller and more alike. Tune it in factors of ten."""
+    """The weight of the term tr(W Ω Wᵀ), which couples the nodes' models, relative to the sum of the losses of all
+    examples. A larger value makes the models smaller and more alike. Tune it in factors of ten.
+    """
     ridge: NonNegative = 0.0
     """The weight of the L2 penalty, which shrinks each model independently."""
     local_steps: Count = 16
     """The number of dual ascent steps that each node takes in a round, each on `train.batch_size` examples."""
     work_s: Positive | None = None
-    """How many seconds a node should compute in a round, judged by its speed in the previous round. A slow node then takes fewer steps, but at least
-    one. If it is left out, every node takes `local_steps` steps."""
+    """How many seconds a node should compute in a round, judged by its speed in the previous round. A slow node then
+    takes fewer steps, but at least one. If it is left out, every node takes `local_steps` steps.
+    """
     relate_every: Count = 10
     """The number of rounds between updates of Ω, the matrix that describes how the nodes' tasks are related."""

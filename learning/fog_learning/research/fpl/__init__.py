@@ -1,1 +1,1 @@
-"""Flexible parallel learning: the descriptor in `method.py`. The protocol is `research/vertical`."""
+"""Flexible parallel learning. `method.py` defines the method, and `research/vertical` has its protocol."""

@@ -1,7 +1,8 @@
-"""Flexible parallel learning, FPL: several sources see the same examples, a junction layer learns what each is worth.
+"""Flexible parallel learning (FPL): several sources see the same examples, and a layer learns how to weigh them.
 
-The protocol and its ops are those of `fog_learning.research.vertical`. The junction layer is fully connected, from the features of all sources to the input
-of the next block. Features of a source that takes no part count as 0.
+Each source runs its own copy of the model's first blocks, called its branch. The junction layer is fully connected,
+from the features of all sources to the input of the next block. The features of an absent source count as 0. The
+protocol and its ops are those of `fog_learning.research.vertical`.
 """
 
 from __future__ import annotations
@@ -32,18 +33,23 @@ from fog_learning.research.vertical.settings import (
 
 class JunctionLayer(Struct, frozen=True, forbid_unknown_fields=True):
     before: int | str = -1
-    """The block that follows the junction layer, by name or by number from 0. `-1` is the last block. With `auto`, placement chooses the block from
-    the speeds of nodes and links."""
+    """The block that follows the junction layer, by name or by number from 0. `-1` is the last block. With `auto`,
+    placement chooses the block from the speeds of nodes and links.
+    """
     init: Literal["average", "random", "first"] = "average"
-    """The layer's initial weights. With `average`, it starts by averaging the sources' features, and with `first` by passing on those of the first
-    source. `random` initialises it like any fully connected layer."""
+    """The layer's initial weights. With `average`, it starts by averaging the sources' features, and with `first` by
+    passing on those of the first source. `random` initialises it like any fully connected layer.
+    """
 
 
 class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     junction: JunctionLayer = JunctionLayer()
-    """The junction layer, which joins the sources' features: its position (`before`) and its initial weights (`init`)."""
+    """The junction layer, which joins the sources' features: its position (`before`) and its initial weights (`init`).
+    """
     share_branches_every: Annotated[int, Meta(ge=0)] = 0
-    """Averages the parameters of the sources' branches at intervals of this many steps. With 0, each source keeps its own."""
+    """Averages the parameters of the sources' branches at intervals of this many steps. With 0, each source keeps its
+    own.
+    """
 
     @property
     def first_shared_block(self) -> int | str:

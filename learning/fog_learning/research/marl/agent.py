@@ -1,4 +1,10 @@
-"""An agent: it acts, keeps its own replay, and trains its own network (protocol: fog_learning.research.marl.mixer)."""
+"""An agent of multi-agent Q-learning: it acts, keeps a replay buffer, and trains its own network.
+
+The mixer drives the rounds, and the world runs the environment (protocol: `fog_learning.research.marl.mixer`). Among
+the ops, `recall` loads the replay buffer, `remember` appends a round to it, `own_start` loads named initial weights,
+and `move_start` is the outer step of meta-learning. Ops call the round's trajectory "lived", and the state of its
+updates "practice".
+"""
 
 from __future__ import annotations
 
@@ -61,37 +67,49 @@ _WAITING_FOR_BY_PHASE: Final = {
 
 
 class AgentTask(Machine, kw_only=True):
+    """The state machine of one agent.
+
+    Phases:
+    - `idle`: the agent waits for PrepareRound.
+    - `mustered`: it loads its replay buffer, reports that it is ready, and waits for the updates or the episodes.
+    - `updating`: it takes the round's optimiser steps, alone or in step with the mixer.
+    - `acting`: it answers observations with actions. When the episodes are over, it stores their transitions, saves a
+      checkpoint and is idle again.
+
+    It runs one op at a time, and ignores messages of other attempts. If a new attempt finds changes that are not part
+    of the mixer's last round, the agent rolls back. After a rollback or a crash it sends AgentRestarted, and the mixer
+    calls it again.
+    """
+
     slot: int
     updates_per_round: int = field(name="updates")
-    """Of a round."""
     parallel_episodes: int = field(name="copies")
     """Episodes that are played side by side."""
     updates_via_mixer: bool = field(name="coupled")
     shares_network: bool = field(name="share")
     trial_rounds: int = 0
-    """0 without `meta`."""
+    """The number of rounds in one trial of meta-learning, or 0 without `meta`."""
     initial_weights_name: str = field(default="", name="start_name")
-    """Of its first weights; '': those of the job."""
+    """The name of this agent's initial weights. If it is empty, the job's are used."""
     trial_start_weights: Ref | None = field(default=None, name="start")
     """With `meta`: the weights with which a trial begins."""
     network_state: QNetworkState = field(default_factory=QNetworkState, name="learning")
     last_learned_round: int = field(default=0, name="learned")
-    """The round of the last Save."""
+    """The round of the last checkpoint."""
     cursor: ReplayCursor = INITIAL_CURSOR
     attempt: Attempt = NO_ATTEMPT
     phase: Literal["idle", "mustered", "updating", "acting"] = "idle"
     is_op_running: bool = field(default=False, name="busy")
-    """An op runs."""
     has_unsaved_changes: bool = field(default=False, name="changed")
-    """The network or the replay is not that of the last Save."""
+    """Whether the network or the replay buffer has changed since the last checkpoint."""
     first_transition_id: int = field(default=0, name="first")
-    """The first id in the replay."""
+    """The id of the oldest transition in the replay buffer."""
     index: int = 0
-    """Of the next update or step."""
+    """The index of the next update, or of the next step of the episodes."""
     has_shared_network: bool = field(default=False, name="shared")
-    """The round's mean network has come."""
+    """Whether this round's averaged network has arrived."""
     early_observations: Observations | None = field(default=None, name="early")
-    """Waits for the mean network."""
+    """Observations that arrived before the averaged network, and wait for it."""
     waiting_since: float = field(default=0.0, name="since")
 
     def step(self, event: Event, now: float) -> list[Command]:
@@ -141,7 +159,7 @@ class AgentTask(Machine, kw_only=True):
 
     def _on_prepare_round(self, request: PrepareRound) -> list[Command]:
         if self.network_state.weights is None:
-            return []  # Uncalled follows
+            return []  # AgentRestarted is sent once the weights are ready
         if not is_newer_attempt(request.attempt, self.attempt):
             is_already_prepared = (
                 request.attempt == self.attempt and self.phase == "mustered" and not self.is_op_running

@@ -1,4 +1,8 @@
-"""FLOPs, bytes and memory of a team by formula. Bytes are those of the values, without headers; a step is an update."""
+"""Estimates of the FLOPs, traffic and memory of multi-agent Q-learning, for placement and reports.
+
+The mixer combines the agents' Q-values, and the world runs the environment. One step of the cost model is one
+optimiser update. Bytes count only the values, without headers.
+"""
 
 from __future__ import annotations
 
@@ -23,40 +27,40 @@ from fog_learning.research.marl.op_table import ENVIRONMENT_STEP_FLOPS, UPDATE_P
 from fog_learning.research.marl.plan import TeamPlan
 
 OBSERVATION_VALUE_BYTES: Final = 4
-"""Of a value that the environment gives."""
+"""The size of one value that the environment returns."""
 EPISODE_END_BYTES: Final = 9
-"""Of an episode's length and the kind of its end."""
+"""The size of an episode's length and of the flag that says how it ended."""
 TRANSITION_BYTES: Final = 16
-"""Of a transition in a replay, without its observations."""
+"""The size of a transition in a replay buffer, without its observations."""
 AGENT_MODEL_COPIES: Final = 9
-"""Network, target network and Adam's two moments, at work and in the last Save, and the gradients."""
+"""The network, its target and Adam's two moments, both live and in the last checkpoint, plus the gradients."""
 
 
 def state_values(job: JobFile, plan: TeamPlan) -> int:
-    """Of the global state; all observations if only the world's node knows it."""
+    """Return the size of the global state, or that of all observations if only the world's node knows the former."""
     return spaces.state if (spaces := plan.spaces()) else plan.agents * int(prod(job.model["input_shape"]))
 
 
 def mixer_flops(job: JobFile, plan: TeamPlan) -> int:
-    """Of one row's forward pass through the hypernetworks of QMIX."""
+    """Return the FLOPs of one row's forward pass through the hypernetworks of QMIX."""
     return 2 * state_values(job, plan) * plan.mixer_width * (plan.agents + 3)
 
 
 def update_bytes(job: JobFile, plan: TeamPlan) -> tuple[int, int]:
-    """(up, down) between one agent and the mixer in an update."""
+    """Return the bytes that one agent sends to the mixer in an update, and those that it receives."""
     batch_bytes = job.train.batch_size * value_bytes(job) if plan.updates_via_mixer else 0
     return 2 * batch_bytes if plan.mix == "qmix" else batch_bytes, batch_bytes
 
 
 def _step_bytes(spec: ModelSpec) -> tuple[int, int]:
-    """(observation, action) of one agent in one copy."""
+    """Return the bytes of one agent's observation and of its action, in one step of one episode."""
     return OBSERVATION_VALUE_BYTES * prod(spec.input_shape), 1 if spec.classes <= 256 else 2
 
 
 def requirements(
     job: JobFile, plan: TeamPlan, spec: ModelSpec, slots: int, test_examples: int
 ) -> tuple[Requirements, ...]:
-    """The only way to run the job, if all episodes are as long as they may be."""
+    """Return the requirements of the only option for running the job, assuming that no episode ends early."""
     batch, steps, is_qmix, weight_bytes = (
         job.train.batch_size,
         plan.environment.steps,
@@ -118,10 +122,12 @@ def requirements(
 def traffic(
     job: JobFile, plan: TeamPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None
 ) -> TrafficEstimate | None:
-    """None before the first update, and if the length of the episodes is not known here.
+    """Estimate the traffic of the recorded rounds. Return None before the first update, or if episode lengths are
+    unknown.
 
-    For comparison, in place of the updates' values: each agent sends its gradient and gets weights back; or it sends its transitions to one learner,
-    either those of each batch, or each one once, and gets weights back once a round.
+    For comparison, it also estimates three other ways to learn. Each agent could send its gradient and get weights
+    back. Or it could send its transitions to one learner, either for every batch or only once each, and get weights
+    back once a round.
     """
     spaces, updates = plan.spaces(), sum(record.updates for record in records)
     if spaces is None or spaces.ends_early or not updates:

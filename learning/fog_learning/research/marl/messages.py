@@ -1,6 +1,8 @@
-"""Messages between mixer, agents and world (protocol: fog_learning.research.marl.mixer).
+"""The messages of multi-agent Q-learning (protocol: `fog_learning.research.marl.mixer`).
 
-Each names its attempt, and counts once within it; one of another attempt is ignored.
+The mixer drives the rounds, the agents learn and act, and the world runs the environment. A message names its
+attempt at a round and counts once within it. Messages of another attempt are ignored. Tags and `name=` arguments are
+the names on the wire.
 """
 
 from __future__ import annotations
@@ -27,32 +29,32 @@ UPDATE_OUTPUTS: Final = {
 
 
 def agent_slots(roster: tuple[Peer, ...]) -> dict[str, int]:
-    """Task -> slot, of the agents."""
+    """Return the slot of each agent's task."""
     return {peer.task: peer.slot for peer in roster if peer.role == AGENT}
 
 
 class QNetworkState(Struct):
-    """The values in the Save of a task that learns: its network, the target network and the optimiser's state."""
+    """What a learning task keeps in its checkpoint: its network, the target network and the optimiser's state."""
 
     weights: Ref | None = None
     target: Ref | None = None
     opt: Ref | None = None
 
     def op_inputs(self) -> dict[str, Ref]:
-        """Of the op that begins a round's updates."""
+        """Return the inputs of the op that begins a round's updates."""
         refs = {"weights": self.weights, "target": self.target, "opt": self.opt}
         return {name: ref for name, ref in refs.items() if ref is not None} | {"replay": REPLAY}
 
     def mark_updated(self) -> None:
-        """An op has given the outputs LEARNED."""
+        """Point to the handles in UPDATE_OUTPUTS, once an op has filled them."""
         self.weights, self.target, self.opt = UPDATE_OUTPUTS["weights"], UPDATE_OUTPUTS["target"], UPDATE_OUTPUTS["opt"]
 
 
 Attempt = tuple[NonNegativeInt, NonNegativeInt]
-"""(a number for the instance of the mixer, its calls so far): one try to play a round."""
+"""One try at a round: a number that identifies the mixer's process, and a count of its tries."""
 NO_ATTEMPT: Final = (0, 0)
 ReplayCursor = tuple[Round, NonNegativeInt, NonNegativeInt, NonNegativeInt]
-"""The end of the replay: (the last round in it, the id after its last transition, the attempt in which that round was played)."""
+"""The end of a replay buffer: its last round, the id after its last transition, and that round's Attempt."""
 INITIAL_CURSOR: Final = (0, 0, *NO_ATTEMPT)
 MAX_BODY_BYTES: Final = 64 << 20
 BodyBytes = Annotated[bytes, Meta(max_length=MAX_BODY_BYTES)]
@@ -60,19 +62,25 @@ BodyBytes = Annotated[bytes, Meta(max_length=MAX_BODY_BYTES)]
 
 
 def is_newer_attempt(attempt: Attempt, current: Attempt) -> bool:
-    """Whether an attempt is newer. A host delivers nothing of an instance after the first message of its successor."""
+    """Whether `attempt` is newer than `current`.
+
+    Any other instance is newer, because a host delivers nothing from an instance once its successor has sent a message.
+    """
     return attempt[0] != current[0] or attempt[1] > current[1]
 
 
 class PrepareRound(Struct, frozen=True, tag="Muster"):
-    """Mixer -> agents: stand at the end of the cursor's round, and answer Mustered."""
+    """Mixer -> agents: go to the end of the cursor's round, and answer with AgentReady."""
 
     attempt: Attempt
     cursor: ReplayCursor
 
 
 class AgentReady(Struct, frozen=True, tag="Mustered"):
-    """Agent -> mixer. first: its replay holds the ids from there to the cursor. learned: the last round of which its network has learned."""
+    """Agent -> mixer: its replay buffer holds the ids from `first_transition_id` to the cursor.
+
+    `last_learned_round` is the last round that trained its network.
+    """
 
     attempt: Attempt
     first_transition_id: NonNegativeInt = field(name="first")
@@ -80,11 +88,14 @@ class AgentReady(Struct, frozen=True, tag="Mustered"):
 
 
 class AgentRestarted(Struct, frozen=True, tag="Uncalled"):
-    """Agent -> mixer: it has gone back to a Save, which does not know the Muster."""
+    """Agent -> mixer: it has started or gone back to a checkpoint, and needs PrepareRound again."""
 
 
 class StartUpdates(Struct, frozen=True, tag="Draw"):
-    """Mixer -> agents: the round's batches are drawn from the ids from `first_transition_id` to the cursor. done: updates so far (`meta`: in this trial)."""
+    """Mixer -> agents: draw the round's batches from the ids between `first_transition_id` and the cursor.
+
+    `completed_updates` counts the updates so far, or with `meta` those of the current trial.
+    """
 
     attempt: Attempt
     first_transition_id: NonNegativeInt = field(name="first")
@@ -92,7 +103,7 @@ class StartUpdates(Struct, frozen=True, tag="Draw"):
 
 
 class QValues(FrequentMessage, InlineTensorMessage, frozen=True, tag="QValues"):
-    """Agent -> mixer, for the round's update of this index. vdn: its part of the team's error; qmix: q and max q'."""
+    """Agent -> mixer, for update `index`: its term of the team's TD error with vdn, or q and max q' with qmix."""
 
     attempt: Attempt
     index: Round
@@ -108,7 +119,10 @@ class QGradients(FrequentMessage, InlineTensorMessage, frozen=True, tag="QSlopes
 
 
 class UpdatesDone(Struct, frozen=True, tag="Practised"):
-    """Agent -> mixer: the round's updates are done. loss: their mean, if the agent learns alone. weights: if the agents share them."""
+    """Agent -> mixer: the round's updates are done.
+
+    `loss` is their mean if the agent learns alone. `weights` is set if the agents share one network.
+    """
 
     attempt: Attempt
     loss: Finite = 0.0
@@ -146,8 +160,12 @@ class Actions(FrequentMessage, InlineTensorMessage, frozen=True, tag="Moves"):
 
 
 class EpisodesOver(InlineTensorMessage, frozen=True, tag="EpisodesOver"):
-    """World -> agents and mixer. transitions: of the exploring episodes. report: the receiver's rewards and what it has not seen yet
-    (fog_learning.research.marl.ops.replay); empty for a mixer without a replay. gain, served: return and served fraction, for the mixer."""
+    """World -> agents and mixer: the round's episodes have ended.
+
+    `transitions` counts those of the exploring episodes. `report` holds the receiver's rewards and the observations
+    that it has not seen yet (see `ops.replay`), and is empty for a mixer without a replay buffer. Only the mixer gets
+    `mean_return` and `served_ratio`, the fraction of the environment's requests that were served.
+    """
 
     attempt: Attempt
     transitions: Round
@@ -157,13 +175,13 @@ class EpisodesOver(InlineTensorMessage, frozen=True, tag="EpisodesOver"):
 
 
 class RoundCheckpointed(Struct, frozen=True, tag="RoundKept"):
-    """Agent -> mixer: its replay has the round's transitions, and its Save of the round is durable."""
+    """Agent -> mixer: its replay buffer has the round's transitions, and its checkpoint of the round is durable."""
 
     attempt: Attempt
 
 
 class TaskFailed(Struct, frozen=True, tag="CannotGoOn"):
-    """Agent or world -> mixer: an op has failed. why: the reason, for a person."""
+    """Agent or world -> mixer: an op has failed. `reason` is shown to the user."""
 
     attempt: Attempt
     reason: Text = field(name="why")

@@ -1,6 +1,8 @@
-"""Multi-agent deep Q-learning: independent learners, value decomposition (VDN) and QMIX, each agent on a node of its own.
+"""Multi-agent deep Q-learning with independent learners, value decomposition (VDN) or QMIX.
 
-The protocol is in `mixer`, the ops are in fog_learning.research.marl.ops.
+Each agent runs on its own node. The mixer drives the rounds and combines the agents' Q-values, and the world runs
+the environment. With `meta`, the rounds are grouped into trials, each of which learns one layout of the environment.
+`mixer.py` describes the protocol, and the ops are in `ops/`.
 """
 
 from __future__ import annotations
@@ -140,7 +142,7 @@ def variant(job: JobFile) -> Method:
 
 @cache
 def _cached_variant(qmix: bool, share: bool) -> Method:
-    """The mixer of qmix needs torch, and agents that share their network give one model."""
+    """Return the method adapted to two settings: QMIX's mixer needs torch, and a shared network yields one model."""
     method = replace(
         METHOD,
         roles=tuple(replace(role, light=False) if qmix and role.name == MIXER else role for role in METHOD.roles),

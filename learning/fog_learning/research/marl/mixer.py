@@ -1,19 +1,22 @@
-"""The mixer, which conducts the rounds and joins the agents' values. One attempt at a round, with n agents and batches of B transitions:
+"""The mixer of multi-agent Q-learning, which drives the rounds and combines the agents' Q-values.
 
-    mixer -> agents   Muster        stand at the end of the last round
-    agents -> mixer   Mustered      the ids that the replay holds
-    mixer -> agents   Draw          the ids that all hold, if they fill a batch; the batches are a function of these and the seed
-      agents -> mixer   QValues       vdn: B values; qmix: 2 B            for each update; other mixes have no messages here
-      mixer -> agents   QSlopes       B values
-    agents -> mixer   Practised     with `share` their weights, and SharedNetwork comes back
-    mixer -> world    Play
-      world -> agents   Sight         observations                        for each step of all copies
-      agents -> world   Moves         actions
-    world -> all      EpisodesOver  rewards; for the mixer the return, and for qmix the states
-    agents -> mixer   RoundCheckpointed     behind the agent's Save of the round
+Each agent trains its own network from its replay buffer, and the world runs the environment. This is one attempt at
+a round, with batches of B transitions. Indented messages repeat.
 
-The mixer then closes the round and saves. If a task begins anew before that, the mixer goes back to its own Save and makes a new attempt, to which
-the agents go back too. So an update or a transition counts once, and the result is that of an undisturbed run unless a replay was lost (ADR 49).
+    mixer -> agents    PrepareRound       go to the end of the last round
+    agents -> mixer    AgentReady         the ids of the transitions in the replay buffer
+    mixer -> agents    StartUpdates       the ids that all hold, if these fill a batch
+      agents -> mixer    QValues          for each update: B values with vdn, 2 B with qmix, otherwise no message
+      mixer -> agents    QGradients       B values
+    agents -> mixer    UpdatesDone        with `share`, their weights; SharedNetwork comes back
+    mixer -> world     PlayEpisodes
+      world -> agents    Observations     for each step of the parallel episodes
+      agents -> world    Actions
+    world -> all       EpisodesOver       the rewards; the mixer gets the return, and with qmix the states
+    agents -> mixer    RoundCheckpointed  sent once the agent's checkpoint of the round is durable
+
+The batches depend only on the ids and the seed, so all tasks draw the same ones. With the setting `meta`, the rounds
+are grouped into trials, each of which learns one layout of the environment from common start weights.
 """
 
 from __future__ import annotations
@@ -84,39 +87,59 @@ _Answer = AgentReady | QValues | UpdatesDone | RoundCheckpointed
 
 
 class MixerTask(Machine, kw_only=True):
+    """The root of a marl job. It leads the team through each round, and holds the mixing network of QMIX.
+
+    Phases:
+    - `saved`: the last round is checkpointed, and a timer starts the next attempt.
+    - `mustering`: the mixer waits for AgentReady from every agent.
+    - `updating`: with vdn and qmix, it answers the agents' Q-values with gradients, once for each update.
+    - `practising`: it waits for UpdatesDone from every agent, and then averages their networks if they share one.
+    - `playing`: it waits for the episodes and for every agent's checkpoint, and then closes and checkpoints the round.
+
+    `updating` and `practising` are skipped while the replay buffers hold less than a batch.
+
+    Invariants:
+    - Every phase needs all agents, so the job waits for an absent one.
+    - Messages and ops name their attempt, and those of another attempt are ignored.
+    - A round closes only after every agent has checkpointed it.
+
+    If a task restarts during a round, the mixer rolls back to its checkpoint and makes a new attempt, for which the
+    agents roll back too. Each update and transition thus counts once, and the result is that of an undisturbed run
+    unless a replay buffer was lost (ADR 49).
+    """
+
     plan: TeamPlan
     batch_size: int
     mixer_flops: int = 0
-    """Of one row's way through the mixing network of qmix."""
+    """The FLOPs of one row's forward pass through the mixing network of QMIX."""
     round_log: RoundLog = field(name="ledger")
     network_state: QNetworkState = field(default_factory=QNetworkState, name="learning")
-    """Of the mixing network of qmix."""
+    """The state of the mixing network of QMIX."""
     weights: Ref | None = None
     """The network that the agents share."""
     trial_start_weights: Ref | None = field(default=None, name="start")
     """With `meta`: the shared network with which a trial begins."""
     earlier_trial_totals: tuple[int, int] = field(default=(0, 0), name="earlier")
-    """With `meta`: (transitions, updates) of the finished trials."""
+    """With `meta`, the numbers of transitions and of updates in the finished trials."""
     cursor: ReplayCursor = INITIAL_CURSOR
     completed_updates: int = field(default=0, name="done")
     """Updates of the closed rounds."""
     recovery_note: str = field(default="", name="remark")
     agents: dict[str, int] = field(default_factory=dict)
-    """Task -> slot."""
+    """The slot of each agent's task."""
     absent_tasks: set[str] = field(default_factory=set, name="away")
     """Tasks that were live and are not now."""
     attempt: Attempt = NO_ATTEMPT
     phase: Literal["saved", "mustering", "updating", "practising", "playing"] = "saved"
     is_op_running: bool = field(default=False, name="busy")
-    """An op runs."""
     answers: dict[int, _Answer] = field(default_factory=dict)
-    """By slot, in this phase or update."""
+    """The agents' answers in this phase or update, by slot."""
     first_transition_id: int = field(default=0, name="first")
-    """The first id that all replays hold."""
+    """The id of the oldest transition that all replay buffers hold."""
     update_index: int = field(default=0, name="index")
-    """Finished updates of the open round."""
+    """The number of finished updates in the open round."""
     loss_sum: float = field(default=0.0, name="loss")
-    """Sum over these."""
+    """The sum of the losses of those updates."""
     episode_results: EpisodesOver | None = field(default=None, name="played")
     waiting_since: float = field(default=0.0, name="since")
 
@@ -212,7 +235,7 @@ class MixerTask(Machine, kw_only=True):
     # -- an attempt --------------------------------------------------------------------
 
     def _set_roster(self, roster: tuple[Peer, ...], attempt_number: int) -> None:
-        """era: of the last attempt before a Rewind."""
+        """Record who is live. After a rollback, `attempt_number` is that of the last attempt before it."""
         self.agents |= agent_slots(roster)
         self.absent_tasks = {*self.agents, WORLD} - {peer.task for peer in roster}
         mixer_instance = next(
@@ -231,7 +254,11 @@ class MixerTask(Machine, kw_only=True):
         return [Send(peer.task, PrepareRound(self.attempt, self.cursor))]
 
     def _checkpoint_round(self, now: float) -> list[Command]:
-        """The next Muster does not stand behind the Save, or a new instance would repeat that of the old one."""
+        """Save a checkpoint, and finish the job or set a timer for the next round.
+
+        The timer keeps the next PrepareRound out of the checkpoint. Otherwise a new instance would resend the old
+        one's.
+        """
         self.phase, self.answers, self.episode_results = "saved", {}, None
         return [SaveCheckpoint(self.cursor[0]), *(self._finish() if self.round_log.is_last_round else [SetTimer(now)])]
 

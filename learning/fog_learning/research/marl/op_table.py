@@ -1,4 +1,8 @@
-"""The rows of the ops in fog_learning.research.marl.ops."""
+"""Registers the ops of multi-agent Q-learning (`ops/`), with an estimate of each one's FLOPs.
+
+An op with `engine="plain"` runs without torch, and one with `log=True` gets the task's log on disk. The param
+`copies` is the number of parallel episodes.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +13,15 @@ from fog_learning.core.op_table import ops_named
 
 _OPS_PACKAGE: Final = "fog_learning.research.marl.ops"
 ESTIMATE_PASSES: Final = 2.0
+"""The cost of computing a batch's Q-values, in forward passes: the network and its target network."""
 UPDATE_PASSES: Final = 4.0
-"""Forward passes of a batch that an estimate and a whole update are worth: the network, its target network, and two for the way back."""
+"""The cost of a full update, in forward passes: those two, and two more for the backward pass."""
 ENVIRONMENT_STEP_FLOPS: Final = 1000.0
-"""Assumed for one agent's step in one copy of an environment."""
+"""The assumed cost of one agent's step in one episode."""
 
 
 def _flops_from_params(workload: Workload, params: Arguments) -> float:
-    """FLOPs that only the plan knows."""
+    """Return the FLOPs that the task has passed as `cost`, because they depend on the method's settings."""
     return float(params.get("cost", 0.0))
 
 

@@ -1,4 +1,7 @@
-"""The `method` section of a team that learns to act. Imports no numpy."""
+"""The settings of multi-agent Q-learning, which are the keys of the job's `method` section.
+
+This module does not import numpy.
+"""
 
 from __future__ import annotations
 
@@ -28,39 +31,50 @@ class EpsilonSchedule(Struct, frozen=True, forbid_unknown_fields=True):
     """The fraction of the rounds after which the probability reaches `last`."""
 
     def epsilon(self, round_number: int, rounds: int) -> float:
-        """In the round with this number, from 1."""
+        """Return the probability of a random action in this round. Rounds count from 1."""
         return self.first + (self.last - self.first) * min(1.0, (round_number - 1) / (self.over * rounds))
 
 
 class MetaLearning(Struct, frozen=True, forbid_unknown_fields=True):
-    """Reptile (Nichol et al. 2018). A trial learns one layout from the start weights, as a job of its own would; then the start moves."""
+    """Reptile (Nichol et al. 2018). A trial learns one layout, and the initial weights then move towards its result."""
 
     rounds: Annotated[int, Meta(ge=2)]
-    """The number of rounds in a trial, of which the first only collects experience. `train.rounds` must be a multiple of it."""
+    """The number of rounds in a trial, of which the first only collects experience. `train.rounds` must be a multiple
+    of it.
+    """
     step: Annotated[float, Meta(gt=0, le=1)] = 0.1
     """The fraction of the distance to a trial's final weights by which the initial weights move."""
 
 
 class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     environment: EnvironmentSettings
-    """The environment in which the agents act. Its `name` is `uav`, `blocks`, `gymnasium`, `pettingzoo` or `own`, and its other keys depend on that
-    name."""
+    """The environment in which the agents act. Its `name` is `uav`, `blocks`, `gymnasium`, `pettingzoo` or `own`, and
+    its other keys depend on that name.
+    """
     agents: Annotated[int, Meta(ge=1, le=MAX_AGENTS)]
-    """The number of agents in the environment. Each runs on its own node, except that with `mix: single` one node acts for all."""
+    """The number of agents in the environment. Each runs on its own node, except that with `mix: single` one node acts
+    for all.
+    """
     mix: Literal["single", "independent", "team", "vdn", "qmix"] = "vdn"
-    """How the agents learn. With `single`, one network chooses the joint action. With `independent`, each agent learns from its own reward, and with
-    `team` each learns separately from the team's reward. With `vdn`, the team's value is the sum of the agents' values. With `qmix`, it is a learned
-    monotonic function of their values that depends on the global state."""
+    """How the agents learn. With `single`, one network chooses the joint action. With `independent`, each agent learns
+    from its own reward, and with `team` each learns separately from the team's reward. With `vdn`, the team's value is
+    the sum of the agents' values. With `qmix`, it is a learned monotonic function of their values that depends on the
+    global state.
+    """
     reward: Literal["own", "split"] = "own"
-    """For `mix: independent`, an agent's reward. `own` is what it would earn alone, and `split` is its share of the team's reward."""
+    """For `mix: independent`, an agent's reward. `own` is what it would earn alone, and `split` is its share of the
+    team's reward.
+    """
     episodes: Annotated[int, Meta(ge=1, le=MAX_EPISODES)] = 8
     """The number of episodes in each round in which the agents explore. They are played in parallel."""
     rated_episodes: Annotated[int, Meta(ge=1, le=MAX_EPISODES)] = 16
-    """The number of evaluation episodes in each round, which give the reported return. They have no exploration, use the same seeds in every round,
-    and are not used for learning."""
+    """The number of evaluation episodes in each round, which give the reported return. They have no exploration, use
+    the same seeds in every round, and are not used for learning.
+    """
     updates: Annotated[int, Meta(ge=1, le=10_000)] = 50
-    """The number of optimiser steps in a round, taken before its episodes. There are none while the replay buffer holds less than a batch, as in the
-    first round."""
+    """The number of optimiser steps in a round, taken before its episodes. There are none while the replay buffer holds
+    less than a batch, as in the first round.
+    """
     discount: Ratio = 0.95
     """The discount factor for future rewards."""
     target_every: Annotated[int, Meta(ge=1)] = 100
@@ -70,21 +84,28 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     explore: EpsilonSchedule = EpsilonSchedule()
     """The probability of a random action (epsilon), which falls linearly from `first` to `last`."""
     share: bool = False
-    """If `true`, the agents' networks are averaged after each round's optimiser steps, and the job's result is that one network."""
+    """If `true`, the agents' networks are averaged after each round's optimiser steps, and the job's result is that one
+    network.
+    """
     mixer_width: Annotated[int, Meta(ge=1, le=4096)] = 32
     """For `qmix`, the number of hidden units in the mixing network."""
     layouts: Annotated[int, Meta(ge=1, le=1_000_000)] = 1
-    """For the `uav` environment, the number of layouts to cycle through, starting at `environment.layout`. Each is used for one round, or with `meta`
-    for one trial."""
+    """For the `uav` environment, the number of layouts to cycle through, starting at `environment.layout`. Each is used
+    for one round, or with `meta` for one trial.
+    """
     meta: MetaLearning | None = None
-    """Turns on meta-learning with Reptile (Nichol et al. 2018), so that the job's result is a set of initial weights for learning other layouts. Each
-    trial learns one layout from the initial weights, which then move towards the trial's result."""
+    """Turns on meta-learning with Reptile (Nichol et al. 2018), so that the job's result is a set of initial weights
+    for learning other layouts. Each trial learns one layout from the initial weights, which then move towards the
+    trial's result.
+    """
     starts: Annotated[tuple[Id, ...], Meta(max_length=MAX_AGENTS)] = ()
-    """The name of each agent's initial weights, in slot order, instead of one `model.weights` for all. Every node needs all of these files."""
+    """The name of each agent's initial weights, in slot order, instead of one `model.weights` for all. Every node needs
+    all of these files.
+    """
 
     @property
     def is_joint(self) -> bool:
-        """One network acts for all agents."""
+        """Whether one network acts for all agents."""
         return self.mix == "single"
 
     @property
@@ -93,26 +114,26 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def updates_via_mixer(self) -> bool:
-        """Each update passes the mixer."""
+        """Whether each update goes through the mixer, the task that combines the agents' values."""
         return self.mix in ("vdn", "qmix")
 
     @property
     def parallel_episodes(self) -> int:
-        """Episodes that are played side by side, the exploring ones first."""
+        """The number of episodes that are played in parallel. The exploring ones come first."""
         return self.episodes + self.rated_episodes
 
     @property
     def trial_rounds(self) -> int:
-        """0 without `meta`."""
+        """The number of rounds in one trial of meta-learning, or 0 without `meta`."""
         return self.meta.rounds if self.meta else 0
 
     def epsilon(self, round_number: int, rounds: int) -> float:
-        """Of a random action in the round with this number, from 1, of the job's `rounds`. Each trial explores anew."""
+        """Return the probability of a random action in this round, counted from 1. Each trial restarts the schedule."""
         rounds = self.trial_rounds or rounds
         return self.explore.epsilon((round_number - 1) % rounds + 1, rounds)
 
     def environment_for_round(self, round_number: int) -> EnvironmentSettings:
-        """With the layout of the round with this number, from 1."""
+        """Return the environment's settings with the layout of this round. Rounds count from 1."""
         if not isinstance(self.environment, UavSettings):
             return self.environment
         return replace(
@@ -121,7 +142,10 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         )
 
     def spaces(self) -> Spaces | None:
-        """As a slot's network sees them; None if only a node that opens the environment can know. ConfigError if the agents do not fit."""
+        """Return the sizes as a slot's network sees them, or None if only a node that opens the environment can know.
+
+        Raise ConfigError if the environment cannot have this number of agents.
+        """
         spaces = self.environment.spaces(self.agents)
         return joint_spaces(spaces) if spaces is not None and self.is_joint else spaces
 

@@ -1,6 +1,7 @@
-"""The world: it steps the environment with the agents' actions (protocol: fog_learning.research.marl.mixer).
+"""The world of multi-agent Q-learning: the task that steps the environment with the agents' actions.
 
-It has no Save, because its episodes are a function of the job's seed, the round and the actions.
+It saves no checkpoints, because its episodes depend only on the job's seed, the round and the actions.
+`fog_learning.research.marl.mixer` describes the protocol.
 """
 
 from __future__ import annotations
@@ -40,17 +41,23 @@ WORLD_STATE: Final = Handle("~playing")
 
 
 class WorldTask(Machine, kw_only=True):
+    """Plays a round's episodes when the mixer asks for them.
+
+    It sends each agent its observations, waits for the actions of all, and steps the environment, until every episode
+    has ended. It then reports to the agents and the mixer. A newer attempt at a round replaces the one in progress.
+    """
+
     slot_count: int = field(name="slots")
     step_flops: float
-    """Of one step of all copies."""
+    """The FLOPs of one step in all parallel episodes."""
     agents: dict[str, int] = field(default_factory=dict)
-    """Task -> slot."""
+    """The slot of each agent's task."""
     attempt: Attempt = NO_ATTEMPT
     round: int = 0
     step_index: int = field(default=-1, name="index")
-    """Of the step whose observations have left last."""
+    """The index of the step whose observations were sent last."""
     actions_by_slot: dict[int, bytes] | None = field(default=None, name="moves")
-    """By slot; None unless the world waits for actions."""
+    """The actions received for this step, or None unless the world is waiting for actions."""
     is_op_running: bool = field(default=False, name="busy")
     waiting_since: float = field(default=0.0, name="since")
 

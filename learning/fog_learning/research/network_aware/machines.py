@@ -1,4 +1,9 @@
-"""The server and the trainer of a star whose rows move between the trainers."""
+"""The server and the trainer of network-aware learning, in which training examples (rows) move between trainers.
+
+They extend those of the star protocol, in which one server calls all trainers in each round. A trainer borrows rows
+when it trains on those of another node. Its generation rises each time that the server declares it lost.
+`fog_learning.protocols.offload.movement.row_queue` describes how the rows move.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +28,14 @@ from fog_learning.protocols.star.trainer import Trainer
 from fog_learning.protocols.star.trainer_channel import ReceivedCall
 
 MAX_SUMMED_METRICS: Final = 12
-"""Numbers that trainers may add to those of a round, beside the flows of their rows."""
+"""The number of metrics that trainers may add to a round's record, not counting the flows of their rows."""
 
 
 class OffloadingServer(Server, kw_only=True):
-    """Tells the trainers which of them it gave up, and which rows those had processed. A trainer without rows answers without weights."""
+    """A server that tells the trainers which of them it has declared lost, and which rows those had processed.
+
+    A trainer that had no rows answers without weights.
+    """
 
     lost_trainers: LostTrainers = field(name="eras")
 
@@ -36,7 +44,7 @@ class OffloadingServer(Server, kw_only=True):
             self.lost_trainers.mark_lost(slot, self.round)
 
     def _is_still_working(self, peer: Peer) -> bool:
-        """Only a new call tells the trainer that it was given up."""
+        """Return False, because a trainer learns that it was declared lost only from a new call."""
         return False
 
     def _open_round(self, now: float) -> list[Command]:
@@ -68,11 +76,15 @@ class OffloadingServer(Server, kw_only=True):
 
 
 class OffloadingTrainer(Trainer, kw_only=True):
-    """Trains on the rows of its queue. Round n has two checkpoints: 2n - 1 before rows leave, and 2n before the update does."""
+    """A trainer that trains on the rows in its queue.
+
+    Round n has two checkpoints: 2n - 1 before any rows leave the node, and 2n before the update does.
+    """
 
     queue: RowQueue = field(name="stock")
     row_usage_by_round: dict[int, tuple[int, RowPortions]] | UnsetType = field(default=UNSET, name="carried")
-    """With compression: round -> `generation` and `borrowed_rows` of its update, while that may be sent again."""
+    """With compression, the `generation` and `borrowed_rows` of each round's update, for as long as it may be resent.
+    """
 
     def step(self, event: Event, now: float) -> list[Command]:
         return [*self.queue.step(event, 2 * self.newest_round - 1), *super().step(event, now)]
@@ -102,7 +114,8 @@ class OffloadingTrainer(Trainer, kw_only=True):
         return False
 
     # -- with compression --------------------------------------------------------------
-    # The rows of an update that did not count may be trained on again, here or at their owner. So such an update must not return to the residual.
+    # The rows of an update that did not count may be trained on again, here or at their owner. Such an update
+    # must therefore not be added back to the compression's error-feedback residual.
 
     def _begin_call(self, call: ReceivedCall) -> list[Command]:
         round_number, lost = call.message.round_number, call.message.lost_trainers.get(self.slot)
@@ -139,7 +152,7 @@ class OffloadingTrainer(Trainer, kw_only=True):
 
 
 def sum_trainer_metrics(updates: Iterable[ReceivedUpdate]) -> Metrics:
-    """Sums of what the trainers measured beside the loss."""
+    """Sum the trainers' metrics other than the loss, and add the largest flows of rows between them."""
     all_updates = list(updates)
     names = sorted(
         {name for received in all_updates for name in received.metrics if not name.startswith(FLOW_PREFIX)} - {"loss"}

@@ -1,6 +1,7 @@
-"""Network-aware learning: federated averaging over rows that arrive during the job and are processed where it costs least.
+"""Network-aware learning: federated averaging in which examples are processed on the node where that costs least.
 
-The protocol of the rounds is that of `fog_learning.protocols.star`, that of the rows `fog_learning.protocols.offload.movement.row_queue`.
+The examples (rows) arrive during the job, and a planner task may decide where they go. The rounds follow
+`fog_learning.protocols.star`, and the rows move as `fog_learning.protocols.offload.movement.row_queue` describes.
 """
 
 from __future__ import annotations
@@ -39,8 +40,9 @@ class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """`local_steps` is the number of intervals in a round."""
 
     movement: PlanningMethod | Movement = "optimal"
-    """How the job decides whether an example is processed where it arrives, moved to another node, or discarded. Give `none`, `theorem3` or
-    `optimal`, or a section with `way` and its parameters."""
+    """How the job decides whether an example is processed where it arrives, moved to another node, or discarded. Give
+    `none`, `theorem3` or `optimal`, or a section with `way` and its parameters.
+    """
 
     @property
     def row_movement(self) -> Movement:

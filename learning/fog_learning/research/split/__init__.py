@@ -1,1 +1,1 @@
-"""Split learning on vertically divided data: the descriptor in `method.py`. The protocol is `research/vertical`."""
+"""Split learning on vertically divided data. `method.py` defines the method, and `research/vertical` its protocol."""

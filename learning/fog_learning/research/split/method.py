@@ -1,6 +1,8 @@
-"""Split learning on vertically divided data: several sources see the same examples, the first shared block takes all their features side by side.
+"""Split learning on vertically divided data, in which several sources see different views of the same examples.
 
-The protocol and its ops are those of `fog_learning.research.vertical`. The number of sources is fixed: the first shared block is as wide as they are many.
+Each source runs the model's first blocks, and the first shared block takes their concatenated features. Its width
+depends on the number of sources, which is therefore fixed. The protocol and its ops are those of
+`fog_learning.research.vertical`, where the task that joins the features is called the junction.
 """
 
 from __future__ import annotations
@@ -27,8 +29,9 @@ from fog_learning.research.vertical.settings import (
 
 class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     before: int | str = -1
-    """The first block of the shared part, which receives the sources' concatenated features. Give its name or its number from 0. `-1` is the last
-    block. With `auto`, placement chooses the block from the speeds of nodes and links."""
+    """The first block of the shared part, which receives the sources' concatenated features. Give its name or its
+    number from 0. `-1` is the last block. With `auto`, placement chooses the block from the speeds of nodes and links.
+    """
 
     @property
     def first_shared_block(self) -> int | str:

@@ -1,1 +1,1 @@
-"""Vertical federated learning: one model over several sources that see the same examples. Read `junction.py` first."""
+"""Vertical federated learning: one model over sources that see the same examples. Read `junction.py` first."""

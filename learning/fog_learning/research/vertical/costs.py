@@ -1,6 +1,7 @@
-"""Demands, traffic and parameters of one model over several sources. A cycle is a step; each possible place of the junction is one way to run the job.
+"""Estimates of the resource requirements, traffic and size of a vertical model, for placement and reports.
 
-p sources, B examples in a step, Z_i values of an example's features from source i.
+Each source runs a branch (the first blocks), the junction joins their features, and segments run the shared blocks.
+One cycle of the cost model is one step. Each possible position of the junction is one option for running the job.
 """
 
 from __future__ import annotations
@@ -36,14 +37,14 @@ from fog_learning.research.vertical.settings import JointSettings, cut_points
 
 
 class JointSizes(Struct, frozen=True):
-    """Of one job whose cut is known. Parameters are numbers, not bytes."""
+    """The sizes of a model whose cut is known. All are counts of values, not bytes."""
 
     features: tuple[int, ...]
     """Values of an example's features, by slot."""
     branches: tuple[int, ...]
     """Parameters of each source's blocks."""
     junction: int
-    """Parameters of the junction layer; 0 without one."""
+    """The number of parameters in the junction layer, or 0 if there is none."""
     segments: tuple[int, ...]
     """Parameters of each segment, the junction layer left out."""
 
@@ -53,7 +54,10 @@ class JointSizes(Struct, frozen=True):
 
 
 def joint_sizes(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) -> JointSizes:
-    """spec: the job's model. The blocks of a custom module count as they were measured, on one source of the job's shape."""
+    """Return the sizes of the job's model `spec` over `slots` sources.
+
+    The blocks of a custom module count as they were measured, on one source with the job's input shape.
+    """
     bounds, joint = (*cut_points(plan, spec.block_names), len(spec.block_names)), _joint_spec(job, plan, spec, slots)
     features, shared = tuple(map(prod, joint.feature_shapes)), joint.shared
     block_parameters = [block.parameters for block in shared.facts()]
@@ -69,7 +73,7 @@ def joint_sizes(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) 
 
 
 def junction_extra_flops(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) -> tuple[float, float]:
-    """As Segments.extra_flops."""
+    """Return the FLOPs that a branch and the first segment need beyond the plain model (`Segments.extra_flops`)."""
     joint, facts = _joint_spec(job, plan, spec, slots), spec.facts()
     joined_block, single_source_block = joint.shared.facts()[0], facts[joint.first_shared_block]
     extra_branch_flops = fmean(branch.flops for branch in joint.branches) - sum(
@@ -92,7 +96,10 @@ def _joint_spec(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) 
 def requirements(
     job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int, test_examples: int
 ) -> tuple[Requirements, ...]:
-    """One way to run the job per possible place of the junction, or the one that the job names. ConfigError without a possible place."""
+    """Return the requirements of the junction's position that the job names or, with `auto`, of every possible one.
+
+    Raise ConfigError if the sources cannot be joined anywhere.
+    """
     names = spec.block_names
     if plan.first_shared_block != AUTO:
         return (_requirements_for_cut(job, plan, spec, slots, test_examples),)
@@ -210,7 +217,11 @@ def _requirements_for_cut(
 def traffic(
     job: JobFile, plan: JointSettings, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None
 ) -> TrafficEstimate | None:
-    """Features up and their gradients down, and the parameters after shared steps and evaluated rounds. The paper counts features and gradients."""
+    """Estimate the traffic of the recorded rounds.
+
+    It counts features, their gradients, and the parameters sent for averages and evaluations. The paper counts only
+    features and gradients.
+    """
     slots, steps, bytes_per_value = (
         len(job.data.views) or max((record.updates for record in records), default=1),
         plan.round_steps,

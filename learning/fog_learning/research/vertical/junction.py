@@ -1,33 +1,39 @@
-"""One model over several sources that see the same examples: the junction, which joins their features and conducts all tasks.
+"""The junction of vertical federated learning, which joins the sources' features and drives all tasks.
 
-The first blocks stand once per source, on its node (`source`). The junction joins their features and computes the first segment behind them;
-later segments may stand on nodes of their own (`segment`). Each task holds its parameters and the optimiser state that goes with them. A step,
-with p sources and B examples, which are the same for all sources:
+Several sources see different views of the same examples. Each `source` runs its own copy of the model's first
+blocks, called its branch. The junction joins their features and computes the first shared segment. Later segments
+may run on other nodes (`segment`). Each task holds its parameters and their optimiser state.
 
-    source   -> junction   Forward    features of the B rows in the source's view     up    p B Z
-    junction -> segment    Forward    features, with the labels                       up    B Z'   (once per further segment)
-    segment  -> below      Backward   dl/dz of what came, after its own step          down  B Z'
-    junction -> source     Backward   dl/dz of the source's features                  down  p B Z
+This is one step with p sources, B examples, and Z features of an example:
 
-Within a round the junction sends Backward first, and computes the gradient of its own weights and their step while the sources work.
-All do one optimiser step: together one step of the whole network, for SGD, momentum and Adam. Every `share_every` steps the sources' branches
-are averaged (Parameters up, MeanBranch down): the mean of parameters, equation (1) of the FPL paper, with optimiser states left as they are.
-After evaluated rounds and the last step the junction collects all parameters.
+    source   -> junction   Forward    the features of the B rows in the source's view   up    p B Z
+    junction -> segment    Forward    features and labels, once per further segment     up    B Z'
+    segment  -> below      Backward   dl/dz of its input, after its optimiser step      down  B Z'
+    junction -> source     Backward   dl/dz of the source's features                    down  p B Z
 
-Tasks go on together from one label. All save after every `checkpoint_every` steps, and a message behind a checkpoint leaves only once that is durable:
-when a step is complete, all have the checkpoint before it (`safe_label`). If a task has lost steps, or a source is not heard for `wait_s`, the junction goes
-back to the newest safe label and calls the others there:
+Within a round the junction sends Backward first, and updates its own weights while the sources work. Every task
+takes one optimiser step, and together these equal one step of the full network, for SGD, momentum and Adam.
 
-    junction -> all        Return     stand at this label
-    all      -> junction   LabelReport       the label at which the task stands, or an older one, to which the junction then goes
-    junction -> sources    Begin      go on with this step
+Every `average_branches_every` steps the branches are averaged (Parameters up, MeanBranch down), as in equation (1)
+of the FPL paper. Optimiser states are left as they are. After evaluated rounds and after the last step, the junction
+collects all parameters.
 
-A source that did not answer is absent from there on: its features count as 0, its branch stays as it was at the label, and its slot is missing
-in the rounds' records. If it returns, it takes part again after the next checkpoint. A round leaves for the history once its label is safe, so the
-history is that of the steps which made the model.
+All tasks save a checkpoint every `checkpoint_every` steps. Its label is the number of rounds before it. A message
+that follows a checkpoint leaves only once the checkpoint is durable, so a completed step proves that all tasks have
+the checkpoint before it (`safe_label`). If a task has lost steps, or a source is silent for `wait_s`, the junction
+rolls back to the newest safe label and holds a roll call:
 
-Columns of the junction layer that belong to a source whose branch begins anew are set to 0, so that its return changes no output. Those of a source
-that was away for `forget_after` steps are removed, which changes none either; if it returns, its branch begins anew.
+    junction -> all        RollbackRequest   roll back to this label
+    all      -> junction   LabelReport       the task's label; if it is older, the junction rolls back further
+    junction -> sources    BeginStep         continue with this step
+
+A source that did not answer is absent from then on. Its features count as 0, its branch stays as it was at the
+label, and its slot is missing from the rounds' records. If it returns, it takes part again after the next
+checkpoint.
+
+When a source's branch starts from scratch, its columns of the junction layer are set to 0, so that its return
+changes no output. The columns of a source that was absent for `forget_after` steps are removed, which changes no
+output either. If that source returns, its branch starts from scratch.
 """
 
 from __future__ import annotations
@@ -84,44 +90,69 @@ GRADS = Handle("grads")
 
 
 class JunctionTask(MultiTimerMachine, kw_only=True):
+    """The root of a vertical job. It holds the first shared segment and keeps all tasks at the same step.
+
+    Phases:
+    - `starting`: the initial weights are being made.
+    - `calling`: the roll call, which ends once every active source and every segment has reported its label.
+    - `features`: the junction waits for the features of all active sources.
+    - `computing`: one of its ops runs.
+    - `above`: it waits for the gradient from the next segment.
+    - `parameters`: after a step, it waits for any parameters that an average, an evaluation or the result needs.
+    - `ending`: the last step is done, and the full model is being assembled.
+
+    The phases `calling`, `features` and `parameters` give up on silent sources after `wait_s`, provided that another
+    source has answered. A segment is always waited for.
+
+    Invariants:
+    - Messages and ops of a step carry (junction instance, generation, step number). Outdated ones are ignored.
+    - Every task that takes part has a durable checkpoint at `safe_label`.
+    - Until the job ends, a round is reported only once its label is safe, so that the history shows the steps that made
+      the model.
+
+    After a crash or a rollback the junction resumes from its checkpoint, repeats a pending evaluation if it can, and
+    holds a roll call. In op tags, "rated" means evaluated and "whole" is the full model.
+    """
+
     schedule: StepSchedule = field(name="pace")
     segments: tuple[str, ...]
-    """Tasks of the segments behind this one, from below."""
+    """The tasks of the later segments, in the model's order."""
     wait_s: float
     """Seconds for which a step waits for a source."""
     phase: Literal["starting", "calling", "features", "above", "computing", "parameters", "ending"] = "starting"
     junction_instance: str = field(default="", name="life")
+    """Identifies this process of the junction."""
     generation: int = field(default=0, name="era")
+    """The number of the newest roll call."""
     completed_steps: int = field(default=0, name="done")
-    """Finished steps."""
     safe_label: int = field(default=0, name="safe")
-    """Newest label that all tasks have."""
+    """The newest checkpoint label that all tasks are known to have."""
     sources: dict[int, str] = field(default_factory=dict)
-    """Slot -> task, for all sources so far."""
+    """The task of each slot, for all sources seen so far."""
     last_learned_steps: dict[int, int] = field(default_factory=dict, name="learned")
-    """Slot -> the last step of which its branch has learned."""
+    """The last step that trained each slot's branch."""
     absent_slots: tuple[int, ...] = field(default=(), name="absent")
     """Slots of sources that take no part."""
     rejoining_slots: dict[int, int] = field(default_factory=dict, name="back")
-    """Slot of an absent source that waits for the next checkpoint -> the last step of which its branch has learned."""
+    """The absent sources that rejoin at the next checkpoint, by slot, with the last step that trained each."""
     label_reports: dict[str, LabelReport] = field(default_factory=dict, name="here")
-    """By task, while the junction calls."""
+    """The answers to the current roll call, by task."""
     examples_by_slot: dict[int, Ref] = field(default_factory=dict, name="told")
-    """Slot -> ids and labels of its examples, until `labelled_examples` is known."""
+    """The ids and labels of each slot's examples, kept until `labelled_examples` is known."""
     labelled_examples: Ref | None = field(default=None, name="rows")
     """Ids and labels of the job's examples."""
     has_local_labels: bool = field(default=False, name="labels")
-    """The labels are those of this node's data."""
+    """Whether the labels come from this node's data instead of from the sources."""
     waiting_since: float = field(default=0.0, name="since")
 
     round_log: RoundLog = field(name="ledger")
     can_resize: bool = field(name="resizes")
-    """The junction layer can take more or fewer sources."""
+    """Whether there is a junction layer, which can take more or fewer sources."""
     forget_after: int
-    """Steps after which an absent source loses its columns of the junction layer; 0: never."""
+    """The number of steps after which an absent source loses its columns of the junction layer. 0 means never."""
     example_ids: Ref | None = field(default=None, name="ids")
     held_out_examples: Ref | None = field(default=None, name="held")
-    """Ids and labels of the examples by which the model is evaluated, if the sources have them; None: this node's test part."""
+    """The ids and labels of the held-out examples on the sources, or None if this node's test set is used."""
     held_out_ids: Ref | None = field(default=None, name="held_ids")
     slots_with_same_examples: tuple[int, ...] = field(default=(), name="same")
     """Slots whose examples are those of the job."""
@@ -129,13 +160,13 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     opt: Ref | None = None
     graph: Handle | None = None
     features: dict[int, Forward] = field(default_factory=dict)
-    """By slot, of the running step."""
+    """The features of the running step, by slot."""
     batch_examples: int = field(default=0, name="batch")
-    """Examples of the step that is with the segments."""
+    """The batch size of the step that the later segments are computing."""
     last_averaged_step: int = field(default=0, name="averaged")
     """The last step after which the sources have the mean of their branches."""
     parameters: dict[str, Parameters] = field(default_factory=dict)
-    """The newest that came, by their names in the ops: branch{slot}, segment{number}."""
+    """The newest parameters received, under their names in the ops: branch{slot} and segment{number}."""
     pending_records: list[RoundRecord] = field(default_factory=list, name="closing")
     """Rounds whose label is not safe yet."""
     step_sums: StepSums = field(default_factory=StepSums, name="sums")
@@ -269,7 +300,10 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         return None
 
     def _waiting_for_tasks(self, subject: str, missing_tasks: tuple[str, ...], needed_count: int = 0) -> Waiting:
-        """A wait for tasks. If only sources lack, and another one is there, it ends after wait_s. need: 0 tells no numbers."""
+        """Describe a wait for tasks. With a `needed_count` of 0, no counts are shown.
+
+        The wait has a deadline only if all missing tasks are sources and another source is there.
+        """
         has_other_sources = len(self._active_slots()) > len(missing_tasks) or self.rejoining_slots
         deadline_at = (
             self.waiting_since + self.wait_s
@@ -301,7 +335,10 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         return min(1 + self.completed_steps // self.schedule.round_steps, self.schedule.rounds)
 
     def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
-        """Join the parameters of this segment with those that came last from the others, if they came, and close the last round of this state."""
+        """Finish early with a model made of this segment and the newest parameters received from the other tasks.
+
+        The pending rounds are closed first. The job fails if the other tasks' parameters have not come yet.
+        """
         segment_count = sum(name.startswith("segment") for name in self.parameters)
         if self.weights is None or segment_count < len(self.segments) or len(self.parameters) == segment_count:
             return self.round_log.fail(f"{reason}; there was no model yet")
@@ -325,7 +362,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         )
 
     def _begin_roll_call(self, now: float) -> list[Command]:
-        """Call all tasks to the label of this one."""
+        """Start a new generation, and ask all tasks to roll back to the junction's label."""
         self.phase, self.waiting_since, self.generation = "calling", now, self.generation + 1
         self.label_reports = {}
         return [
@@ -334,7 +371,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         ]
 
     def _rollback_request(self, task: str, slot: int = -1) -> Send:
-        """The label is one at which the task had learned the same as now."""
+        """Return the request for one task. An absent source is asked for the label at which it stopped learning."""
         return Send(
             task,
             RollbackRequest(
@@ -347,7 +384,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         )
 
     def _on_task_joined(self, peer: Peer, now: float) -> list[Command]:
-        """A task is live again, or for the first time."""
+        """Handle a task that is live again or for the first time. If it was taking part, all tasks roll back."""
         if peer.role == "source":
             if self.phase not in ("starting", "calling") and peer.slot not in self.sources:
                 self.absent_slots = tuple(sorted((*self.absent_slots, peer.slot)))
@@ -360,7 +397,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         return self._roll_back()
 
     def _roll_back(self, lost_slots: tuple[int, ...] = ()) -> list[Command]:
-        """Continue from the newest label that all have. lost: slots that are absent from there on."""
+        """Roll back to the newest safe label. The sources in `lost_slots` are absent from there on."""
         return [RollBack(self.safe_label, " ".join(map(str, (self.generation, *lost_slots))))]
 
     def _on_label_report(self, sender: str, report: LabelReport, now: float) -> list[Command]:
@@ -400,7 +437,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         ]:
             self.safe_label = min(usable_labels)
             return self._roll_back()
-        # the others have lost all checkpoints: sources begin anew, with no say at first; a segment begins anew at this step
+        # The other lagging tasks have lost all checkpoints. A source starts from scratch, at first without any
+        # effect on the output. A segment starts from scratch at this step.
         restarted_slots = {
             report.member_index: report.last_learned_step
             for report in lagging_reports
@@ -424,7 +462,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         return self._resume_training(now)
 
     def _on_source_timeout(self, now: float) -> list[Command]:
-        """Go on without sources that were not heard for wait_s, if others were."""
+        """Continue without the sources that were silent for `wait_s`, provided that others have answered."""
         if self.phase not in ("calling", "features", "parameters") or now < self.waiting_since + self.wait_s:
             return []
         self.waiting_since = now
@@ -451,11 +489,15 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         )
 
     def _on_restored(self, label: int, reason: str, now: float) -> list[Command]:
-        """Go on from a checkpoint. why: of the Rewind of this task: its era, and slots that were not heard."""
+        """Continue from a checkpoint.
+
+        After a rollback, `reason` holds the generation and the silent slots (see `_roll_back`). After a crash it is
+        empty.
+        """
         generation, _, lost_slots = reason.partition(" ")
         self.generation = max(self.generation, int(generation or 0))
         if reason:
-            self.safe_label = label  # as it was known before the Rewind
+            self.safe_label = label  # it was known to be safe before the rollback
         self.absent_slots = tuple(sorted({*self.absent_slots, *map(int, lost_slots.split())}))
         self.graph, self.rejoining_slots, self.features = None, {}, {}
         return [
@@ -534,7 +576,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         if self.schedule.is_checkpoint_step(self.completed_steps):
             self.safe_label = self.schedule.label_after_step(
                 self.completed_steps
-            )  # all sent something behind the checkpoint of that step
+            )  # every task has sent a message after its checkpoint of that step
         self.completed_steps += 1
         self.last_learned_steps |= dict.fromkeys(features, self.completed_steps)
         self.phase, self.waiting_since = "parameters", now
@@ -547,7 +589,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         ]
 
     def _deferred_update_op(self) -> RunOp:
-        """The rest of a deferred step; later ops run behind it."""
+        """Return the op that finishes a deferred optimiser step. Later ops are queued behind it."""
         assert self.weights is not None
         refs = {"weights": self.weights, "grads": GRADS, **({"opt": self.opt} if self.opt is not None else {})}
         return RunOp(
@@ -580,7 +622,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     # -- parameters of the others ----------------------------------------------------------
 
     def _missing_parameters(self) -> list[str]:
-        """Names of parameters that are to come after this step."""
+        """Return the names of the parameters that are still expected after this step."""
         names = (
             [f"branch{slot}" for slot in self._active_slots()]
             if self.schedule.is_collection_step(self.completed_steps)
@@ -610,7 +652,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         return [name for name in names if name not in received]
 
     def _is_average_pending(self) -> bool:
-        """The mean of the branches after this step is still to come."""
+        """Whether the branches are still to be averaged after this step."""
         return self.schedule.is_averaging_step(self.completed_steps) and self.last_averaged_step < self.completed_steps
 
     def _continue_if_collected(self, now: float) -> list[Command]:
@@ -641,7 +683,10 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         return RunOp("joint_whole", {"segment0": self.weights, **weights_by_name}, tag, {}, into)
 
     def _pending_evaluation_ops(self) -> list[Command]:
-        """Evaluate the round that had no evaluation yet at the checkpoint of this state; it has none if the sources would have to evaluate it again."""
+        """Evaluate the round whose evaluation was pending at the checkpoint.
+
+        If the sources would have to send their held-out features again, the round is closed without an evaluation.
+        """
         round_number = self.round_log.round
         if not self.round_log.awaits_evaluation(round_number):
             return []
@@ -655,7 +700,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         )
 
     def _evaluation_ops(self, round_number: int) -> list[Command]:
-        """Evaluate the model as it is now, with the sources that took part in this round, whoever has gone or come since."""
+        """Evaluate the model with the sources that took part in this round, whoever has left or joined since."""
         record = self.round_log.record(round_number)
         assert self.weights is not None and record is not None
         absent_branches = {f"branch{slot}" for slot in self.sources if not Slots.in_bits(slot, record.slots)}
@@ -712,7 +757,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         return [self._full_model_op(("whole",), {})]
 
     def _checkpoint_and_continue(self, now: float) -> list[Command]:
-        """checkpoint, and begin the next step with all sources, those included that came back."""
+        """Save a checkpoint and begin the next step with all sources, including those that have returned."""
         column_changes = {
             f"add{slot}": 1
             for slot, last_learned_step in sorted(self.rejoining_slots.items())

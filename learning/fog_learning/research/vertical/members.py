@@ -1,4 +1,9 @@
-"""The tasks beside the junction: sources below it, and segments above it. They stand at a label when the junction says so, and go on step by step."""
+"""The sources and segments of vertical federated learning.
+
+A source runs its own copy of the model's first blocks (its branch) on its view of the examples. The junction joins
+the sources' features, and a segment runs later blocks. A label identifies a checkpoint by the number of rounds
+before it. `fog_learning.research.vertical.junction` describes the protocol.
+"""
 
 from __future__ import annotations
 
@@ -39,30 +44,36 @@ from fog_learning.research.vertical.step_schedule import StepSchedule
 WEIGHTS, OPT, GRAPH = (Handle(name) for name in ("weights", "opt", "graph"))
 """Values that ops update in place, so that a step allocates no lasting memory."""
 JUNCTION: Final = "junction"
-"""Role of the task that joins the features and conducts the others."""
+"""The role of the task that joins the features and drives the other tasks."""
 
 
 class MemberTask(Machine):
+    """What sources and segments have in common: counting steps, and rolling back when the junction asks.
+
+    A member saves its initial weights as checkpoint 0. On a RollbackRequest it goes back to the requested label, or to
+    the newest older one, and reports where it is. It then works step by step, and accepts only messages of that
+    junction instance and generation. After a crash it waits for the next request.
+    """
+
     schedule: StepSchedule = field(name="pace")
     member_index: int = field(name="place")
     """A source's slot, or a segment's number."""
     junction_task: str = field(default="", name="junction")
     junction_instance: str = field(default="", name="life")
     generation: int = field(default=0, name="era")
-    """With life: of the last Return."""
+    """The number of the junction's last roll call. It and `junction_instance` come from the last RollbackRequest."""
     has_advanced: bool = field(default=False, name="begun")
-    """The task has done something since it stands at its label."""
+    """Whether the task has begun a step since it was started or restored."""
     completed_steps: int = field(default=0, name="done")
-    """Finished steps."""
     last_learned_step: int = field(default=0, name="learned")
-    """The last step of which this task has learned; others may have gone on without it."""
+    """The last step that trained this task. The others may have continued without it."""
     weights: Ref | None = None
     opt: Ref | None = None
     graph: Handle | None = None
     labelled_examples: Ref | None = field(default=None, name="rows")
     """Ids and labels of a source's examples."""
     pending_rollback: RollbackRequest | None = field(default=None, name="asked")
-    """Waits for the first weights."""
+    """A request that came before the initial weights were ready."""
     waiting_for: str = field(default="the junction", name="waits")
     waiting_since: float = field(default=0.0, name="since")
 
@@ -90,7 +101,7 @@ class MemberTask(Machine):
         self.waiting_for, self.waiting_since = waiting_for, now
 
     def _step_key(self) -> tuple[str, int, int]:
-        """Of the running step."""
+        """Return what identifies the running step in messages and op tags."""
         return self.junction_instance, self.generation, self.completed_steps + 1
 
     def _is_for_step(self, message: Forward | BeginStep, step_number: int) -> bool:
@@ -105,7 +116,7 @@ class MemberTask(Machine):
         self._set_waiting("the junction", now)
 
     def _on_initial_weights(self, weights: Ref, now: float) -> list[Command]:
-        """The first weights are there. All can go back to this checkpoint, and a task that has lost all others says where it stands."""
+        """Save the initial weights as checkpoint 0, so that there is always one, and report to the junction."""
         self.weights = weights
         pending_rollback, self.pending_rollback = self.pending_rollback, None
         answer = (
@@ -118,7 +129,11 @@ class MemberTask(Machine):
         return [SaveCheckpoint(0), *answer]
 
     def _on_restored(self, roster: tuple[Peer, ...], reason: str, now: float) -> list[Command]:
-        """The state is that of a checkpoint. why: of the Rewind of this task; '' after a crash or a move."""
+        """Continue from a checkpoint.
+
+        After a rollback, `reason` holds the generation, instance and task of the junction that asked for it. It is
+        empty after a crash or a move.
+        """
         self.graph, self.has_advanced = None, False
         self._set_waiting("the junction", now)
         if not reason:
@@ -129,7 +144,7 @@ class MemberTask(Machine):
         return [self._label_report()]
 
     def _on_rollback_request(self, sender: str, message: RollbackRequest, now: float) -> list[Command]:
-        """Stand at the label of the call, and say so."""
+        """Roll back to the requested label if necessary, and report the label."""
         if self.has_advanced and (message.junction_instance, message.generation) == (
             self.junction_instance,
             self.generation,
@@ -159,7 +174,7 @@ class MemberTask(Machine):
         )
 
     def _parameters_message(self, held_out_features: Ref | None = None) -> Send:
-        """The parameters after the step that has just finished. held: see Parameters."""
+        """Return the message with the parameters after the step that has just finished."""
         assert self.weights is not None
         return Send(
             self.junction_task,
@@ -179,12 +194,14 @@ class MemberTask(Machine):
 
 
 class SegmentTask(MemberTask):
+    """Runs a range of the model's blocks after the junction, and trains their parameters."""
+
     previous_task: str = field(default="", name="below")
-    """Task of the segment below; '' = the junction."""
+    """The task of the previous segment. It is empty if that is the junction."""
     next_task: str = field(default="", name="above")
-    """Task of the segment above; '' for the last one, which knows the loss."""
+    """The task of the next segment. It is empty in the last segment, which computes the loss."""
     is_in_step: bool = field(default=False, name="busy")
-    """A step has begun here and is not finished."""
+    """Whether a step has begun here and is not finished."""
     loss: float = 0.0
 
     def step(self, event: Event, now: float) -> list[Command]:
@@ -271,20 +288,23 @@ class SegmentTask(MemberTask):
 
 
 class ViewSource(MemberTask):
-    """The source of a model over several sources: the first blocks on a node's own view (protocol: fog_learning.research.vertical.junction)."""
+    """Runs the model's first blocks on one node's view of the examples, and trains their parameters.
+
+    It goes from step to step by itself, but waits for BeginStep after each checkpoint.
+    """
 
     sends_labels: bool = field(default=True, name="labels")
-    """This source tells the labels of its examples."""
+    """Whether this source sends the class labels or targets of its examples to the junction."""
     example_ids: Ref | None = field(default=None, name="ids")
-    """Of the job's examples; None: this source has the same."""
+    """The ids of the job's examples, or None if this source has exactly those."""
     held_out_ids: Ref | None = field(default=None, name="held")
-    """Ids of the examples by which the model is evaluated; None: the junction has them itself."""
+    """The ids of the examples on which the model is evaluated, or None if the junction has a test set."""
     last_allowed_step: int = field(default=0, name="allowed")
-    """The step of the last Begin."""
+    """The step of the last BeginStep."""
     awaits_begin: bool = field(default=False, name="paused")
-    """The next step waits for Begin."""
+    """Whether the next step waits for BeginStep."""
     awaits_mean: bool = field(default=False, name="averaging")
-    """The mean of the branches is to come."""
+    """Whether the source is waiting for the mean of the branches."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -377,7 +397,10 @@ class ViewSource(MemberTask):
         )
 
     def _send_parameters(self, now: float, already_averaged: bool = False) -> list[Command]:
-        """Tell the junction what it needs after this step, and go on. averaged: it has the parameters, which are the mean of all branches."""
+        """Send the junction what it needs after this step, and continue.
+
+        With `already_averaged`, the junction has the parameters already, because they are the mean of all branches.
+        """
         if self.held_out_ids is not None and self.schedule.is_evaluation_step(self.completed_steps):
             assert self.weights is not None
             return [
@@ -398,7 +421,11 @@ class ViewSource(MemberTask):
         ]
 
     def _begin_next_step(self, now: float) -> list[Command]:
-        """Go on with the next step. After a checkpoint the junction begins it, which then has no features that a checkpoint cannot hold."""
+        """Continue with the next step.
+
+        After a checkpoint the source waits for BeginStep. The junction thus has no features in its state when it saves
+        its checkpoint, which could not hold them.
+        """
         if not self.schedule.is_checkpoint_step(self.completed_steps):
             return [self._forward_op(now)]
         self.awaits_begin = self.completed_steps >= self.last_allowed_step

@@ -1,6 +1,9 @@
-"""Messages between the tasks of one model over several sources (protocol: fog_learning.research.vertical.junction).
+"""The messages of vertical federated learning (protocol: `fog_learning.research.vertical.junction`).
 
-life, era: the instance of the junction, and how often it began anew; number: the step, from 1; place: a source's slot, or a segment's number.
+Sources compute features, the junction joins them, and segments run later blocks. Each message names the junction's
+process (`junction_instance`) and the number of its last roll call (`generation`), so that outdated ones can be
+ignored. Steps count from 1. `member_index` is a source's slot or a segment's number. Tags and `name=` arguments are
+the names on the wire.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from fog_common.wire.types import AnyFloat, CheckpointLabel, NonNegativeInt, Rou
 
 
 class RollbackRequest(Struct, frozen=True, tag="Return"):
-    """Junction -> source or segment: stand at the checkpoint of this label, or at the newest older one, and answer LabelReport."""
+    """Junction -> source or segment: roll back to this checkpoint or the newest older one, and send a LabelReport."""
 
     junction_instance: ShortStr = field(name="life")
     generation: NonNegativeInt = field(name="era")
@@ -20,8 +23,11 @@ class RollbackRequest(Struct, frozen=True, tag="Return"):
 
 
 class LabelReport(Struct, frozen=True, tag="Here"):
-    """Source or segment -> junction: the task stands at this label. learned: the last step of which it has learned. rows: ids and labels of a
-    source's examples."""
+    """Source or segment -> junction: the task is at the checkpoint with this label.
+
+    `last_learned_step` is the last step that trained it. `labelled_examples` holds the ids and class labels of a
+    source's examples.
+    """
 
     junction_instance: ShortStr = field(name="life")
     generation: NonNegativeInt = field(name="era")
@@ -32,8 +38,11 @@ class LabelReport(Struct, frozen=True, tag="Here"):
 
 
 class BeginStep(Struct, frozen=True, tag="Begin"):
-    """Junction -> source: go on with this step. ids: those of the job's examples, for a source that has others. held: those by which the model is
-    rated, if the sources have them."""
+    """Junction -> source: continue with this step.
+
+    `example_ids` lists the job's examples for a source that has different ones. `held_out_ids` lists the examples on
+    which the model is evaluated, if the sources have them.
+    """
 
     junction_instance: ShortStr = field(name="life")
     generation: NonNegativeInt = field(name="era")
@@ -63,8 +72,7 @@ class Backward(Struct, frozen=True, tag="Backward"):
 
 
 class Parameters(Struct, frozen=True, tag="Parameters"):
-    """Source or segment -> junction: its parameters after this step, for a mean, an evaluation or the result. held: features of a source's held-out
-    examples."""
+    """Source or segment -> junction: its parameters after this step, for an average, an evaluation or the result."""
 
     junction_instance: ShortStr = field(name="life")
     generation: NonNegativeInt = field(name="era")
@@ -84,7 +92,7 @@ class MeanBranch(Struct, frozen=True, tag="MeanBranch"):
 
 
 class MemberStepFailed(Struct, frozen=True, tag="Trouble"):
-    """Source or segment -> junction: it cannot do this step. why: the reason, for a person."""
+    """Source or segment -> junction: it cannot do this step. `reason` is shown to the user."""
 
     junction_instance: ShortStr = field(name="life")
     generation: NonNegativeInt = field(name="era")

@@ -1,4 +1,9 @@
-"""The rows of the ops in `ops/`."""
+"""Registers the ops of vertical federated learning (`ops/`), with an estimate of each one's FLOPs.
+
+`workload.segment(0)` is the cost of a forward pass through a source's branch, and higher numbers are the shared
+segments. `branch_held` computes the features of held-out examples, `joint_rate` evaluates the model, and
+`joint_whole` assembles it.
+"""
 
 from __future__ import annotations
 

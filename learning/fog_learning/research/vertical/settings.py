@@ -1,4 +1,8 @@
-"""Settings and descriptor parts that all methods with one model over several sources share."""
+"""The settings, checks and roles that the vertical methods (`fpl` and `split`) share.
+
+Each source runs the model's first blocks (its branch) on its view of the same examples. The junction joins their
+features, and segments run the remaining, shared blocks.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ SPLIT_MODEL_REFUSALS = {
     "asynchrony": "needs the forward and backward pass of all parts on the same weights, so that a stale part has no valid gradient",
     "compression": "sends activations and gradients, which are no changes of a common model (method.wire compresses the activations)",
 }
-"""Why a method that cuts the model lacks a feature."""
+"""The reason why a method that cuts the model does not support each of these features."""
 REFUSALS = {
     **SPLIT_MODEL_REFUSALS,
     "robust_rule": "gets different features from each source, which are no estimates of one value that a rule could compare",
@@ -58,59 +62,66 @@ class SourceRules(Struct, frozen=True, forbid_unknown_fields=True):
     wait_s: Positive = 30.0
     """How many seconds a step waits for a source. After that, the source's features count as 0 until it returns."""
     forget_after: Count | None = None
-    """Removes a source's part of the junction layer once the source has been absent for this many steps. If it is left out, the part is never
-    removed."""
+    """Removes a source's part of the junction layer once the source has been absent for this many steps. If it is left
+    out, the part is never removed.
+    """
     worth_every: Count = 10
-    """The number of evaluated rounds between measurements of each source's contribution, for which the model is evaluated without each source in
-    turn. The last round is always measured."""
+    """The number of evaluated rounds between measurements of each source's contribution, for which the model is
+    evaluated without each source in turn. The last round is always measured.
+    """
 
 
 class JointSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Keys of the `method` section."""
 
     stages: list[BlockName] = []
-    """Splits the shared part of the model further. Each listed block starts a new segment, which runs on a separate node."""
+    """Splits the shared part of the model further. Each listed block starts a new segment, which runs on a separate
+    node.
+    """
     round_steps: Count = 20
     """The number of steps in a round. The model is evaluated at the end of a round."""
     save_every: Count | None = None
-    """The number of steps between checkpoints, which must be a multiple of `round_steps`. After a crash, up to twice this many steps are repeated. If
-    it is left out, a checkpoint is written after every round."""
+    """The number of steps between checkpoints, which must be a multiple of `round_steps`. After a crash, up to twice
+    this many steps are repeated. If it is left out, a checkpoint is written after every round.
+    """
     sources: SourceRules = SourceRules()
     """What happens when a source does not answer, and how often the sources' contributions are measured."""
     labels: str = ""
-    """Where the labels come from. Give the name of a source (a key of `data.views`, or `source-SLOT`), or `junction` for the data set on the
-    junction's node. If it is left out, every source sends its labels, and they must agree."""
+    """Where the labels come from. Give the name of a source (a key of `data.views`, or `source-SLOT`), or `junction`
+    for the data set on the junction's node. If it is left out, every source sends its labels, and they must agree.
+    """
     wire: CutCodec = "float32"
-    """The codec for features and their gradients. `float32` sends them exactly, in the job's `train.dtype`. `float16`, `int8` and codecs such as
-    `{quantize: 4}` or `{topk: 0.1}` send fewer bytes, but lose precision."""
+    """The codec for features and their gradients. `float32` sends them exactly, in the job's `train.dtype`. `float16`,
+    `int8` and codecs such as `{quantize: 4}` or `{topk: 0.1}` send fewer bytes, but lose precision.
+    """
 
     @property
     def first_shared_block(self) -> int | str:
-        """First shared block as the job says it: a name, a number from 0, -1 for the last one, or auto."""
+        """The first shared block as the job gives it: a name, a number from 0, -1 for the last block, or `auto`."""
         raise TypeError(f"{type(self).__name__} does not define start")
 
     @property
     def first_shared_block_key(self) -> str:
-        """The key that says it."""
+        """The job key that sets the first shared block."""
         raise TypeError(f"{type(self).__name__} does not define start_key")
 
     def with_first_shared_block(self, block: int) -> Self:
-        """The same settings with this first shared block."""
+        """Return the same settings with this first shared block."""
         raise TypeError(f"{type(self).__name__} does not define starting()")
 
     def cut_setting(self) -> dict[str, Any]:
-        """The key of the `method` section that holds the first shared block, with its value."""
+        """Return the key of the `method` section that holds the first shared block, with its value."""
         key = self.first_shared_block_key.partition(".")[0]
         return {key: to_builtins(getattr(self, key))}
 
     @property
     def junction_init(self) -> str:
-        """First weights of the junction layer; '' without one."""
+        """How the junction layer is initialised. It is empty if there is no such layer."""
         return ""
 
     @property
     def average_branches_every(self) -> int:
-        """Steps between two means of the branches; 0: none."""
+        """The number of steps between averages of the branches, or 0 if they are never averaged."""
         return 0
 
 
@@ -131,7 +142,7 @@ def roles() -> tuple[Role, ...]:
 
 
 def segment_count(job: JobFile, plan: JointSettings) -> int:
-    """Number of tasks behind the junction."""
+    """Return the number of segment tasks after the junction."""
     return len(plan.stages)
 
 
@@ -170,7 +181,7 @@ def build(job: JobFile, plan: JointSettings, peer: Peer) -> Machine:
 
 
 def source_name(job: JobFile, slot: int) -> str:
-    """Name of a source for a person."""
+    """Return the name of a source as the user sees it."""
     return list(job.data.views)[slot] if slot < len(job.data.views) else f"source-{slot}"
 
 
@@ -225,9 +236,10 @@ def ineffective_keys(job: JobFile, plan: JointSettings) -> Iterator[IneffectiveK
 
 
 def joint_spec(job: JobFile, plan: JointSettings, spec: ModelSpec) -> JointSpec | None:
-    """The model over all sources, which have the built-in model `spec`; None if placement chooses the cut, or only the nodes know the sources.
+    """Describe the model over all sources, given the built-in model `spec`.
 
-    ConfigError if their features cannot be joined.
+    Return None if placement chooses the cut, or if only the nodes know the sources. Raise ConfigError if the sources'
+    features cannot be joined.
     """
     shapes = [source_input_shape(job, spec, slot) for slot in range(job.stated_slots)]
     if plan.first_shared_block == AUTO or not shapes or None in shapes:
@@ -248,7 +260,7 @@ def parameter_shapes(job: JobFile, plan: JointSettings, spec: ModelSpec) -> dict
 
 
 def cut_points(plan: JointSettings, blocks: tuple[str, ...]) -> tuple[int, ...]:
-    """First block of each segment behind the branches. ConfigError for an impossible cut."""
+    """Return the first block of each segment after the branches. Raise ConfigError for an impossible cut."""
     key, configured_block, names = plan.first_shared_block_key, plan.first_shared_block, ", ".join(blocks)
     if isinstance(configured_block, str) and configured_block not in blocks:
         raise ConfigError(f"method.{key}: the model has no block {configured_block!r}; it has {names}")

@@ -1,4 +1,4 @@
-"""What follows which step, the same for all tasks of a job. Pure."""
+"""The schedule that all tasks of a vertical job share: after which steps they checkpoint, average and evaluate."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ class StepSchedule(Struct, frozen=True):
     checkpoint_every: int = field(name="save_every")
     """Steps between two checkpoints, a multiple of round_steps."""
     average_branches_every: int = field(name="share_every")
-    """Steps between two means of the branches; 0: none."""
+    """The number of steps between averages of the sources' branches, or 0 if they are never averaged."""
     evaluation: Evaluation
     contributions_every: int = field(default=10, name="worth_every")
-    """Evaluated rounds between two measurements of what each source is worth; the last round always has one."""
+    """The number of evaluated rounds between measurements of each source's contribution."""
 
     @property
     def holdout(self) -> float:
-        """Fraction of the examples by which the model is evaluated on the sources; 0: it is evaluated on the junction's own test part."""
+        """The fraction of the sources' examples that is held out, or 0 if the junction's test set is used."""
         return self.evaluation.holdout if self.evaluation.where == "federated" else 0.0
 
     @property
@@ -48,7 +48,7 @@ class StepSchedule(Struct, frozen=True):
         )
 
     def measures_contributions(self, round_number: int) -> bool:
-        """Whether the evaluation of this round says what each source is worth."""
+        """Whether this round's evaluation measures each source's contribution. The last round's always does."""
         return round_number == self.rounds or round_number // self.evaluation.every % self.contributions_every == 0
 
     def is_collection_step(self, step: int) -> bool:
@@ -56,9 +56,9 @@ class StepSchedule(Struct, frozen=True):
         return self.is_evaluation_step(step) or step == self.total_steps
 
     def label_after_step(self, step: int) -> int:
-        """Label of the checkpoint after this step."""
+        """Return the label of the checkpoint after this step."""
         return step // self.round_steps
 
     def step_of_label(self, label: int) -> int:
-        """The last step before the checkpoint with this label."""
+        """Return the last step before the checkpoint with this label."""
         return max(0, label) * self.round_steps

@@ -1,9 +1,12 @@
-"""The consensus: what a server makes of the nodes' outputs, and what a node reads from it. Plain ops, without torch.
+"""The consensus of federated distillation: how the server combines the nodes' outputs, and how a node reads it.
 
-An update is OUTPUTS (rows, classes): a distribution for each public row of the turn, or for each label, with zeros for a label that the node lacks.
-In a regression it holds the scaled predictions for each public row.
-A consensus has TURN, the number of rounds that have gone into it, and from turn 1 on OUTPUTS. Per label these are the sum of the updates, so
-that one cast serves all nodes, and SLOTS says whose updates are in it.
+An update holds OUTPUTS (rows, classes). It has one distribution for each public example of the round, or one for
+each label, with zeros for a label that the node lacks. In a regression it has the scaled predictions for each public
+example.
+
+A consensus holds CONSENSUS_ROUND, the number of rounds that have gone into it, and from round 1 on OUTPUTS. With
+outputs per label, these are the sum of the updates, so that one broadcast serves all nodes, and SLOTS says whose
+updates are in the sum. The ops pass a consensus under the name `weights`. They do not need torch.
 """
 
 from __future__ import annotations
@@ -26,21 +29,21 @@ from fog_learning.strategies.robust import combine
 OUTPUTS: Final = "outputs"
 CONSENSUS_ROUND: Final = "turn"
 SLOTS: Final = "slots"
-"""uint8: Slots.bits."""
+"""The key of a uint8 bitmap of slots, as `Slots.bits` makes it."""
 SUM_TOLERANCE: Final = 1e-4
-"""Largest distance of a distribution's sum from 1."""
+"""How far the sum of a distribution may be from 1."""
 
 
 def first_consensus(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights: the consensus of turn 0, which teaches nothing."""
+    """Return the consensus of round 0, which has no outputs to learn from."""
     return {"weights": Arrays({CONSENSUS_ROUND: np.zeros((), np.int64)})}, {}
 
 
 def add_outputs(backend: OutputBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """sum += add, in place; sum None: a new one. Each node counts once, however many rows it has.
+    """Add the update `add` of `slot` to `sum` in place, or start a new sum. All nodes have the same weight.
 
-    slot: of the sender. rows: of an update; 0: one for each label. regression: present if the outputs are any numbers.
-    OpError if `add` is not such an update: the sum is unchanged then.
+    The param `rows` is the number of rows in an update, or 0 for one row per label. If `regression` is present, the
+    outputs may be any finite numbers. A malformed update raises OpError and leaves the sum unchanged.
     """
     slot, outputs, total = int(params["slot"]), _read_update_outputs(backend, inputs["add"], params), inputs.get("sum")
     total = (
@@ -73,9 +76,11 @@ def _read_update_outputs(backend: OutputBackend, update: Mapping[str, Array], pa
 
 
 def next_consensus(backend: OutputBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights: the consensus after `before`, made of `sum`; or with a `rule` of add0, add1 …, with the numbers of the op `combine`.
+    """Make the consensus that follows `before`. Raise OpError if there is no update.
 
-    rows, regression: as of `add_outputs`. temperature: of a softmax over the mean (DS-FL); 0 for the plain mean (FedMD). OpError without an update.
+    It is made from `sum` or, with a robust `rule`, from the updates add0, add1 and so on, with the params of the op
+    `combine`. `rows` and `regression` mean the same as in `add_outputs`. `temperature` is that of a softmax over the
+    mean (DS-FL), or 0 for the plain mean (FedMD).
     """
     total, temperature, metrics = inputs.get("sum"), float(params["temperature"]), dict[str, float]()
     if "rule" in params:
@@ -101,7 +106,10 @@ def next_consensus(backend: OutputBackend, task: str, inputs: dict[str, Any], pa
 def _combine_robustly(
     backend: OutputBackend, task: str, inputs: dict[str, Any], params: Arguments
 ) -> tuple[Arrays, dict[str, float]]:
-    """(the rule's result as a sum of one update, the numbers of `combine`). A median of distributions is none, so its rows are normalised."""
+    """Apply the robust rule. Return its result in the form of a sum of one update, and its metrics.
+
+    A median of distributions is not itself a distribution, so the rows are normalised.
+    """
     valid_updates = {}
     for name in inputs.keys() - {"before"}:
         with suppress(OpError):
@@ -122,7 +130,10 @@ def _combine_robustly(
 def validate_outputs(
     outputs: Array | None, shape: tuple[int, int], dtype: np.dtype[Any], regression: bool = False
 ) -> Array:
-    """Another node's outputs. OpError unless they have this form, and are finite; probabilities must not be negative."""
+    """Return another node's outputs after checking them.
+
+    Raise OpError unless they have this shape and dtype and are finite. Probabilities must also be non-negative.
+    """
     if outputs is None or outputs.shape != shape or outputs.dtype != dtype:
         actual_text = "missing" if outputs is None else f"{outputs.dtype} {outputs.shape}"
         raise OpError(f"its outputs are {actual_text[:80]}, those of the job {dtype} {shape}")
@@ -132,7 +143,7 @@ def validate_outputs(
 
 
 def consensus_round_of(consensus: Mapping[str, Array]) -> int:
-    """OpError for a value that is not a consensus."""
+    """Return the round of a consensus. Raise OpError if the value is not a consensus."""
     consensus_round = consensus.get(CONSENSUS_ROUND)
     if consensus_round is None or consensus_round.shape or consensus_round.dtype != np.int64 or consensus_round < 0:
         raise OpError("the server sent something other than a consensus")
@@ -140,9 +151,10 @@ def consensus_round_of(consensus: Mapping[str, Array]) -> int:
 
 
 def mean_of_other_nodes(consensus: Mapping[str, Array], slot: int, local_update: Array | None) -> Array:
-    """float64 (labels, classes): for each label the mean output of the other nodes that have it; zeros if there is none.
+    """Return, for each label, the mean output of the other nodes that have it, or zeros if none has.
 
-    consensus: per label, checked. told: the slot's update for it; None if the node has none, or has lost it.
+    `consensus` is a validated consensus per label. `local_update` is what this slot contributed to it, or None if the
+    node has no such update or has lost it. The result is float64 (labels, classes).
     """
     is_counted = SLOTS in consensus and Slots.in_bits(slot, consensus[SLOTS].tobytes())
     sum_of_others = np.maximum(

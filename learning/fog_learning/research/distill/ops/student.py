@@ -1,6 +1,8 @@
-"""Ops of a node that learns from a consensus (fog_learning.research.distill.ops.consensus) and from its own rows.
+"""The ops of a node in federated distillation, which learns from the consensus and from its local data.
 
-A node's state is its model's tensors. Per label it has two more: TOLD, its newest update, and LAST_UPDATE_ROUND, the turn that this was made for.
+The consensus combines the outputs of all nodes (see `consensus.py`), and the ops get it as `weights`. A node's
+state, `own`, is its model's tensors. With outputs per label it has two more: LAST_UPDATE is the node's newest
+update, and LAST_UPDATE_ROUND the round of the consensus for which that was made.
 """
 
 from __future__ import annotations
@@ -37,9 +39,11 @@ LAST_UPDATE_ROUND: Final = "#told_for"
 
 
 def digest(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """own: the node's model once it has learned from the consensus `weights`. Input `previous_state`: its state; absent: the first weights.
+    """Train the node's model on the consensus, and return the result as `own`.
 
-    rows: public rows of a turn, on which it takes `digest_steps` steps; 0: the consensus is per label, and the model stays as it is.
+    The input `own` is the node's state. Without it the model starts from the initial weights. The op takes
+    `digest_steps` steps on the round's `rows` public examples. If `rows` is 0, the consensus is per label and the model
+    stays as it is.
     """
     slot, rows, consensus = backend.slot_of(task, params), int(params["rows"]), as_arrays(inputs["weights"])
     module, consensus_round = backend.models.training_module(), consensus_round_of(consensus)
@@ -70,11 +74,13 @@ def digest(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Ar
 
 
 def revisit(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """`steps` steps from `model` on the slot's rows, with batches as of `train`. weights: the update for the turn after the consensus `weights`;
-    own: the new state. Gives the slot's number of rows, and the mean loss of the batches.
+    """Take `steps` steps from `model` on the slot's data, in the same batches as the op `train`.
 
-    rows: as of `digest`. With 0 the loss adds `gamma` times the cross entropy against the others' mean output for a row's label; the input `previous_state`,
-    the state before, has the node's own part of the consensus.
+    The output `weights` is the update for the next consensus, and `own` is the new state. The op reports the slot's
+    number of rows and the mean loss of the batches.
+
+    `rows` means the same as in `digest`. If it is 0, the loss adds `gamma` times the cross entropy against the other
+    nodes' mean output for a row's label. The input `own` then supplies this node's part of the consensus.
     """
     slot, rows, steps = backend.slot_of(task, params), int(params["rows"]), int(params["steps"])
     consensus, classes, batch_size = (
@@ -125,7 +131,7 @@ def revisit(backend: TensorBackend, task: str, inputs: dict[str, Any], params: A
 
 
 def try_revisit(backend: TensorBackend, slot: int) -> None:
-    """One step, whose state must fit into a Save."""
+    """Dry-run one step, and check that the state can be encoded for a checkpoint."""
     inputs = {"model": backend.models.initial_weights(), "weights": Weights({CONSENSUS_ROUND: torch.tensor(0)})}
     backend.encode(
         revisit(
@@ -135,7 +141,7 @@ def try_revisit(backend: TensorBackend, slot: int) -> None:
 
 
 def public_row_indices(backend: TensorBackend, consensus_round: int, rows: int) -> Tensor:
-    """int64: the public rows of a turn, the same on every node."""
+    """Return the int64 indices of a round's public examples, which are the same on every node."""
     return torch.from_numpy(
         stream("public rows", backend.job.seed, consensus_round).permutation(len(backend.rows.public()))[:rows]
     )
@@ -156,7 +162,10 @@ def _check_consensus(backend: TensorBackend, consensus: dict[str, Any], rows: in
 def _predict_in_batches(
     module: nn.Module, rows: Examples, row_indices: Tensor, batch_size: int, regression: bool = False
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    """(distributions or predictions (B, outputs), labels (B,)) of the chosen rows in batches of `batch_size`, in evaluation mode; in host memory."""
+    """Yield the outputs (B, outputs) and labels (B,) of the chosen rows, batch by batch and on the CPU.
+
+    The model runs in evaluation mode. Its outputs are distributions, or predictions in a regression.
+    """
     module.eval()
     for batch_indices in row_indices.split(batch_size):
         x, y = rows.take(batch_indices)
@@ -166,7 +175,7 @@ def _predict_in_batches(
 
 
 def _label_means(module: nn.Module, rows: Examples, classes: int, batch_size: int) -> Tensor:
-    """float64 (labels, classes); zeros for a label without rows."""
+    """Return the mean output for each label as float64 (labels, classes), with zeros for a label without rows."""
     all_indices = torch.arange(len(rows))
     sums = sum(
         one_hot(y, classes).double().t() @ outputs

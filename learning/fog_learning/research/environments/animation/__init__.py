@@ -1,1 +1,4 @@
-"""An episode of `uav` as an animation: `flight` records it, `scene` lays it out, `svg` and `gif` draw it. Read `flight.py` first."""
+"""Animations of an episode in the `uav` environment.
+
+`flight` records the episode, `scene` lays it out, and `svg` and `gif` draw it. Read `flight.py` first.
+"""

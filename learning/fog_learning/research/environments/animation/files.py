@@ -1,4 +1,4 @@
-"""The file of an animation, in the format that its name tells."""
+"""Writes the animation of a UAV episode (a flight) to a file, in the format that the file's suffix names."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fog_learning.research.environments.animation.svg import render_flight_svg
 
 
 def check_format(suffix: str) -> None:
-    """ConfigError unless an animation can be written here to a file with this suffix."""
+    """Raise ConfigError unless this installation can write an animation to a file with this suffix."""
     if suffix not in (".svg", ".gif"):
         raise ConfigError(f"an animation is a .svg or a .gif file, not {suffix or 'one without a suffix'}")
     if suffix == ".gif" and find_spec("PIL") is None:
@@ -19,7 +19,7 @@ def check_format(suffix: str) -> None:
 
 
 def write_flight(flight: FlightRecord, title: str, file: Path) -> Path:
-    """Returns the file. ConfigError as of `check_format`, OSError as of a write."""
+    """Write the animation and return its path. Raise ConfigError for an unusable format, or OSError on failure."""
     check_format(file.suffix)
     if file.suffix == ".svg":
         file.write_text(render_flight_svg(flight, title), encoding="utf-8")

@@ -1,4 +1,4 @@
-"""The record of an episode of `uav`, in plain values. Lengths are in cells."""
+"""Records an episode of the `uav` environment (a flight) as plain values for an animation. Lengths are in cells."""
 
 from __future__ import annotations
 
@@ -14,30 +14,33 @@ Point = tuple[float, float]
 
 
 class FlightStep(Struct, frozen=True):
-    """The field after a step."""
+    """The state of the environment after a step."""
 
     uavs: tuple[Point, ...]
     airborne: tuple[bool, ...] = field(name="aloft")
-    """Of each UAV: it had a charge in this step."""
+    """Whether each UAV had charge left in this step."""
     busy_clusters: tuple[bool, ...] = field(name="busy")
-    """Of each cluster."""
+    """Whether each cluster of users was making requests."""
     requesting_users: tuple[int, ...] = field(default=(), name="asked")
+    """The indices of the users that made a request."""
     served_users: tuple[int, ...] = field(default=(), name="served")
-    """Numbers of users."""
+    """The indices of the users whose request was served."""
 
 
 class FlightRecord(Struct, frozen=True):
+    """A full episode: the positions of the clusters' centres and of the users, and what happened in each step."""
+
     settings: UavSettings
     centres: tuple[Point, ...]
     users: tuple[Point, ...]
     steps: tuple[FlightStep, ...]
-    """The first is the field before any step."""
+    """The first entry is the state before any step."""
 
 
 def record_flight(
     settings: UavSettings, agents: int, policy: ActingPolicy, seed: int, joint: bool = False
 ) -> FlightRecord:
-    """The episode of this seed. joint: the policy is that of one agent that acts for all."""
+    """Play and record the episode with this seed. With `joint`, the policy is that of one agent that acts for all."""
     field = UavField(settings, agents)
     field.reset([seed])
     steps, charges = (

@@ -1,4 +1,4 @@
-"""A flight as a GIF, drawn with pillow."""
+"""Draws a recorded UAV episode (a flight) as an animated GIF, with pillow."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _SUPERSAMPLING: Final = 2
 
 
 def render_flight_gif(flight: FlightRecord, title: str) -> bytes:
-    """The bytes of the file."""
+    """Return the contents of the GIF file."""
     shapes, steps = build_scene(flight, title), len(flight.steps) - 1
     frames_per_step = max(1, min(4, TARGET_FRAME_COUNT // steps))
     first_frame, *later_frames = (
@@ -45,7 +45,7 @@ def render_flight_gif(flight: FlightRecord, title: str) -> bytes:
 
 
 def _draw_frame(shapes: Sequence[SceneShape], time_in_steps: float) -> Any:
-    """moment: in steps."""
+    """Draw the scene at a time that may lie between two steps."""
     image = Image.new("RGB", (WIDTH * _SUPERSAMPLING, HEIGHT * _SUPERSAMPLING), BACKGROUND_COLOUR)
     draw, step = ImageDraw.Draw(image, "RGBA"), int(time_in_steps + 0.5)
     for shape in shapes:
@@ -78,6 +78,7 @@ def _draw_frame(shapes: Sequence[SceneShape], time_in_steps: float) -> Any:
 
 
 def _value_at(track: Sequence[str], step: int) -> str:
+    """Return the value for a step from a track, which has one value for each step or a single constant one."""
     return track[min(step, len(track) - 1)]
 
 

@@ -1,6 +1,7 @@
-"""The shapes of a flight's picture, for any format. Lengths are in pixels, y points down.
+"""Lays out a recorded UAV episode (a flight) as shapes that any format can draw.
 
-A track has one value for each step of the flight, or a single one that stays. Places glide from step to step; colours and texts change halfway.
+Lengths are in pixels, and y points down. A track is a sequence with one value for each step of the flight, or a
+single constant value. Positions move smoothly from step to step, while colours and texts change halfway.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ WIDTH: Final = 480
 HEIGHT: Final = 556
 STEP_S: Final = 0.4
 PAUSE_STEPS: Final = 5
-"""The last picture stays so long before the animation begins again."""
+"""The number of steps for which the last picture stays before the animation starts again."""
 BACKGROUND_COLOUR: Final = "#ffffff"
 TEXT_COLOUR: Final = "#24292f"
 TRANSPARENT: Final = "transparent"
@@ -36,7 +37,7 @@ _UAV_COLOURS: Final = ("#0072b2", "#8e44ad", "#b8690a", "#c2458f", "#3d4b5c", "#
 class Disc(Struct, frozen=True):
     radius: float
     colours: tuple[str, ...]
-    """A track."""
+    """A track of the fill colour."""
     opacity: float = 1.0
     offset: Point = (0, 0)
 
@@ -45,7 +46,7 @@ class Sprite(Struct, frozen=True):
     """Discs that move together."""
 
     positions: tuple[Point, ...]
-    """A track."""
+    """A track of the position."""
     discs: tuple[Disc, ...]
 
 
@@ -54,14 +55,14 @@ class Stroke(Struct, frozen=True):
     colour: str
     width: float
     grows: bool = False
-    """The points are a track, and the line ends at that of the moment."""
+    """Whether the points are a track, so that the line ends at the point of the current step."""
 
 
 class Caption(Struct, frozen=True):
     position: Point
     """The left end of its baseline."""
     texts: tuple[str, ...]
-    """A track."""
+    """A track of the text."""
     size: int = 13
 
 
@@ -69,7 +70,7 @@ SceneShape = Sprite | Stroke | Caption
 
 
 def build_scene(flight: FlightRecord, title: str) -> list[SceneShape]:
-    """The shapes, from back to front."""
+    """Return the shapes, from back to front."""
     settings, steps = flight.settings, flight.steps
     last_cell = settings.side - 1
     margin = max(last_cell / 16, min(settings.radius, last_cell / 4))

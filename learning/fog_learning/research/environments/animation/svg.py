@@ -1,4 +1,7 @@
-"""A flight as an animated SVG (SMIL, no script). A viewer that does not animate shows the last step."""
+"""Draws a recorded UAV episode (a flight) as an animated SVG.
+
+It uses SMIL and no script. A viewer that does not animate shows the last step.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ from fog_learning.research.environments.animation.scene import (
 
 
 def render_flight_svg(flight: FlightRecord, title: str) -> str:
-    """The text of the file."""
+    """Return the text of the SVG file."""
     opening_tag = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" width="{WIDTH}" height="{HEIGHT}" font-family="sans-serif">'
     background = f'<title>{escape(title)}</title><rect width="{WIDTH}" height="{HEIGHT}" fill="{BACKGROUND_COLOUR}"/>'
     return "\n".join([opening_tag, background, *map(_shape_element, build_scene(flight, title)), "</svg>\n"])
@@ -67,7 +70,10 @@ def _disc_element(disc: Disc) -> str:
 
 
 def _animation_element(attribute: str, track: Sequence[str], interpolate: bool = False) -> str:
-    """'' for a track that does not change."""
+    """Return the element that animates an attribute through `track`, which holds its value at each step.
+
+    The result is empty if the value never changes.
+    """
     if len(set(track)) == 1:
         return ""
     steps = len(track) - 1 + PAUSE_STEPS

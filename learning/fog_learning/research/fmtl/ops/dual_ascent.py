@@ -1,9 +1,14 @@
-"""Dual coordinate ascent on one node's subproblem of MOCHA (Smith et al. 2017, equation 4). Imports no torch.
+"""Dual coordinate ascent on one node's subproblem of MOCHA (Smith et al. 2017, equation 4).
 
-A linear model w (outputs, features) has one dual vector a_i (outputs,) for each row x_i, and v = Σ a_i x_iᵀ is all that leaves the node. The node
-maximises  -Σ loss_i*(-a_i) - <w, v - v0> - reach/2 |v - v0|²,  where w and v0 are those of the server. It may begin at any duals.
+A linear model w (outputs, features) has one dual vector a_i (outputs,) for each row x_i. Only the sum v = Σ a_i x_iᵀ
+leaves the node. Starting from any duals, the node maximises
 
-A step is that of Shalev-Shwartz and Zhang 2016 (Prox-SDCA, option III) for each row of a batch, shortened by one factor for the whole batch.
+    -Σ loss_i*(-a_i) - <w, v - v0> - reach/2 |v - v0|²
+
+where loss* is the convex conjugate. The server's call supplies w, v0 and `reach`, the weight of the proximal term.
+
+Each row of a batch takes the step of Shalev-Shwartz and Zhang 2016 (Prox-SDCA, option III), shortened by one common
+factor for the batch. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -19,20 +24,23 @@ EPSILON: Final = 1e-300
 
 
 class RowFit(NamedTuple):
-    """A model's outputs for some rows, beside their duals."""
+    """How well a model's outputs for some rows agree with their targets and their duals."""
 
     loss: Array
-    """(rows,)"""
+    """(rows,): the loss of each row."""
     direction: Array
-    """(rows, outputs): from the duals to minus the gradient of the loss."""
+    """(rows, outputs): the step from the duals to the negative gradient of the loss."""
     duality_gap: Array
-    """(rows,): loss(z) + loss*(-a) + <a, z>, which is 0 only at the end of the way."""
+    """(rows,): loss(z) + loss*(-a) + <a, z>, which is 0 only once the duals equal that negative gradient."""
     convexity: float
-    """Of the conjugate loss: 1 / the largest curvature of the loss."""
+    """The strong convexity of the conjugate loss, which is 1 / the largest curvature of the loss."""
 
 
 def row_fit(loss: str, outputs: Array, targets: Array, duals: Array) -> RowFit:
-    """loss: the job's key. All arrays (rows, outputs); the targets of classes are one-hot, and targets - duals are probabilities then."""
+    """Compute the fit under the job's `loss`. All arrays have the shape (rows, outputs).
+
+    In a classification the targets are one-hot, and `targets - duals` are probabilities.
+    """
     if loss == "mse":
         half_outputs, errors = outputs.shape[1] / 2, targets - outputs
         direction = errors / half_outputs - duals
@@ -51,7 +59,7 @@ def row_fit(loss: str, outputs: Array, targets: Array, duals: Array) -> RowFit:
 
 
 def batch_rows(order: Array, steps: int, batch_size: int) -> tuple[Array, list[slice]]:
-    """(the rows that these steps take, each step's part of them). Steps that have passed through all rows of `order` begin again."""
+    """Return the rows that these steps use, and each step's slice of them. After all of `order`, batches repeat."""
     rows = order[: steps * batch_size]
     batches = [slice(first, first + batch_size) for first in range(0, len(rows), batch_size)]
     return rows, [batches[step % len(batches)] for step in range(steps)]
@@ -60,10 +68,19 @@ def batch_rows(order: Array, steps: int, batch_size: int) -> tuple[Array, list[s
 def ascend(
     loss: str, call: Arrays, dual_state: Arrays, rows: Array, x: Array, targets: Array, batches: Sequence[slice]
 ) -> dict[str, float]:
-    """One step for each batch; `dual_state` changes in place. Returns the means of loss and gap over the rows, for the call's model.
+    """Take one step of dual ascent for each batch.
 
-    call: model, sum (outputs, features), reach (). own: duals (all rows, outputs), sum, both float64. rows: distinct numbers; x (rows, features),
-    targets (rows, outputs): theirs, float64.
+    Args:
+        loss: The job's loss.
+        call: The server's `model` and `sum`, both (outputs, features), and the scalar `reach`.
+        dual_state: The node's `duals` (all rows, outputs) and their `sum`, in float64. It is changed in place.
+        rows: The distinct indices of the rows to work on.
+        x: Their features (rows, features), in float64.
+        targets: Their targets (rows, outputs), in float64.
+        batches: Each step's slice of these rows.
+
+    Returns:
+        The mean loss and duality gap of the call's model on these rows.
     """
     proximal_weight, duals, dual_sum = float(call["reach"]), dual_state["duals"][rows], dual_state["sum"]
     initial_fit = row_fit(loss, x @ call["model"].T, targets, duals)

@@ -1,7 +1,15 @@
-"""Ops of a server that relates the nodes' linear models (MOCHA, Smith et al. 2017, section 3 and appendix B). Imports no torch.
+"""The server's ops in MOCHA, which relate the nodes' linear models (Smith et al. 2017, section 3 and appendix B).
 
-The penalty of the models W, one row a node, is  coupling tr(Ω (W Wᵀ + SMOOTHING I)) + ridge |W|²  with tr Ω⁻¹ = 1. The server keeps each node's
-newest sum of duals as a row of V, and the models follow from these:  W = M V,  M = (2 coupling Ω + 2 ridge I)⁻¹.
+The models W have one row for each node, and the matrix Ω (the relation) couples them through the penalty
+
+    coupling tr(Ω (W Wᵀ + SMOOTHING I)) + ridge |W|²,  with tr Ω⁻¹ = 1.
+
+The server keeps each node's newest sum of duals as a row of V, and the models follow from these:
+
+    W = M V,  where M = (2 coupling Ω + 2 ridge I)⁻¹.
+
+A call is what the server sends one node: its model, its sum, and the weight of its proximal term (`reach`). This
+module does not import torch.
 """
 
 from __future__ import annotations
@@ -21,11 +29,14 @@ from fog_learning.strategies.update_checks import require_matching_tensors
 SMOOTHING: Final = 1e-3
 """Keeps Ω finite when the models span fewer dimensions than there are nodes."""
 MAX_FEATURE_VALUE: Final = 1e4
-"""Most that one row may add to an entry of a sum, in the mean of a node's rows."""
+"""The most that a node's rows may add to an entry of its sum, on average for each row."""
 
 
 def first_relation(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """sums, relation: of `slots` unrelated nodes without duals. weights: the call of a node that is not among them yet."""
+    """Return the `sums` and `relation` of `slots` unrelated nodes whose duals are zero.
+
+    The output `weights` is the call for a node that is not among them yet.
+    """
     *_, weight, _ = backend.initial_arrays().values()
     zeros, slots = np.zeros((len(weight), weight.shape[1] + 1), weight.dtype), int(params["slots"])
     blank_call = _call_arrays(zeros, zeros, 0.5 / (float(params["coupling"]) + float(params["ridge"])))
@@ -34,16 +45,20 @@ def first_relation(backend: ArrayBackend, task: str, inputs: dict[str, Any], par
 
 
 def vet_sum(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """OpError unless `update` has a sum as in the call `template`, which `n` rows can have made."""
+    """Raise OpError unless the update `add` has a sum shaped as in the call `like`, and plausible for `n` rows."""
     _require_valid_sum(inputs["add"], inputs["like"], float(params["n"]))
     return {}, {}
 
 
 def take_sums(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """sums: with addSLOT of nSLOT rows in place of the old sums, for the slots in `argument`; those that `vet_sum` refuses are left out.
+    """Replace the nodes' old sums with their new ones, and update the relation if `relate` is 1.
 
-    relation: with relate = 1 that of the new models. result: its correlations (fog_common.wire.control.pair_matrix). slots: rows of both, which may be more
-    than before. clip: longer sums are shortened to this; 0: to the median of all lengths; absent: none. OpError without a sum that fits.
+    The input `argument` lists the slots that answered. Each has a sum `add{slot}` over `n{slot}` rows, which is left
+    out if `vet_sum` would refuse it. `slots` is the number of nodes, and may have grown. If `clip` is present, longer
+    sums are shortened to that norm, or to the median norm if it is 0.
+
+    The outputs are `sums`, `relation` and, as `result`, the relation's correlations, packed by
+    `fog_common.wire.control.pair_matrix`. Raise OpError if no sum is valid.
     """
     template, slots = inputs["like"], int(params["slots"])
     valid_slots = [
@@ -75,9 +90,10 @@ def take_sums(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
 
 
 def own_calls(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """SLOT: the call of each slot, with its model, its sum and its reach Σ_s |M_ts|.
+    """Return each slot's personalised call, named by the slot's number.
 
-    diag(reach) - M has no negative eigenvalue, so that the nodes' gains add up, whichever of them answer.
+    The reach of slot t is Σ_s |M_ts|. Then diag(reach) - M has no negative eigenvalue, so that the nodes' gains add up
+    whichever of them answer.
     """
     sums, mixing = inputs["sums"]["sums"], _mixing_matrix(inputs["relation"]["covariance"], params)
     models, proximal_weights = (
@@ -90,12 +106,12 @@ def own_calls(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
 
 
 def called_model(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """own: the whole model of the call `weights`."""
+    """Return as `own` the node's full model, whose last layer is that of the call `weights`."""
     return {"own": with_last_layer(backend.initial_arrays(), inputs["weights"]["model"])}, {}
 
 
 def with_last_layer(initial_weights: Arrays, model: Array) -> Arrays:
-    """The first weights with another last layer. model (outputs, features + 1): its weights, and its bias."""
+    """Return the initial weights with `model` (outputs, features + 1) as the last layer's weights and bias."""
     *_, weight, bias = initial_weights
     return Arrays({**initial_weights, weight: model[:, :-1].copy(), bias: model[:, -1].copy()}, frozen=True)
 
@@ -109,7 +125,7 @@ def _relation_arrays(covariance: Array) -> Arrays:
 
 
 def _mixing_matrix(covariance: Array, params: Arguments) -> Array:
-    """M, without inverting the covariance."""
+    """Return M, without inverting the covariance Ω⁻¹."""
     scaled = float(params["coupling"]) * np.eye(len(covariance)) + float(params["ridge"]) * covariance
     return np.linalg.solve(2.0 * scaled, covariance)
 

@@ -1,4 +1,8 @@
-"""Ops of a node that learns the last layer of its model by dual ascent. The blocks before it keep their first weights."""
+"""The ops of a node in MOCHA, which learns the last layer of its model by dual ascent.
+
+The blocks before that layer keep their initial weights. The input `weights` is the server's call, which holds the
+node's model and its last sum of duals. `dual_ascent.py` has the mathematics.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +28,10 @@ from fog_learning.training.local_loop import evaluate_rows
 
 
 def ascend_duals(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """`steps` steps on the subproblem of the call `weights`. own: the duals and their sum; absent, or made of other rows: zeros.
+    """Take `steps` steps on the subproblem of the call, and return the new sum of duals as `weights`.
 
-    Gives the sum as `weights`, and loss and gap of the call's model on the rows of these steps.
+    `own` is the node's state: its duals and their sum. They start at zero if it is missing or was made from other rows.
+    The op reports the loss and duality gap of the call's model on the rows of these steps.
     """
     slot, steps, job = backend.slot_of(task, params), int(params["steps"]), backend.job
     examples, call = backend.rows.train(slot), as_arrays(inputs["weights"])
@@ -57,24 +62,25 @@ def ascend_duals(backend: TensorBackend, task: str, inputs: dict[str, Any], para
 
 
 def try_ascend(backend: TensorBackend, slot: int) -> None:
+    """Dry-run the blocks before the last layer on one row."""
     _last_layer_inputs(backend, backend.rows.train(slot), np.arange(1))
 
 
 def rate_last_layer(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """As evaluate_local, of the model in the call `weights`."""
+    """Evaluate the call's model on the slot's held-out rows, as the op `evaluate_local` does."""
     model = with_last_layer(as_arrays(backend.models.initial_weights()), inputs["weights"]["model"].numpy())
     return {}, evaluate_rows(backend, backend.rows.held_out(backend.slot_of(task, params)), as_weights(model))
 
 
 def _rows_checksum(examples: Examples) -> int:
-    """Tells the slot's rows from those that it had before, e.g. in a smaller roster."""
+    """Return a checksum that shows when the slot's rows have changed, for example because the job has more slots."""
     return crc32(
         examples.scaled_batch(slice(0, 1))[0].numpy(force=True).tobytes(), crc32(examples.y.numpy(force=True).tobytes())
     )
 
 
 def _last_layer_inputs(backend: TensorBackend, examples: Examples, rows: Array) -> tuple[Array, Array]:
-    """(inputs of the last layer and a 1 for its bias, in float64; targets)."""
+    """Return the last layer's float64 inputs for these rows, with a column of ones for the bias, and their targets."""
     x, y = examples.scaled_batch(torch.from_numpy(rows))
     if last_block := len(backend.models.spec.blocks) - 1:
         feature_extractor = backend.models.module(0, last_block).eval()

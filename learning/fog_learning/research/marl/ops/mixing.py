@@ -1,8 +1,9 @@
-"""The mixing network of QMIX (Rashid et al. 2018, section 4): the team's value, monotone in each agent's.
+"""The mixing network of QMIX (Rashid et al. 2018, section 4), which makes the team's value from the agents' values q.
 
     Q = elu(q |W1(s)| + b1(s)) · |w2(s)| + V(s)
 
-s is the global state. W1, b1 and w2 are linear in it, and V has one hidden layer. B rows, n agents, S values of a state, H hidden units.
+Q is monotonic in each agent's value. s is the global state. W1, b1 and w2 are linear in it, and V has one hidden
+layer. In shapes, B is the batch size, n the number of agents and S the size of a state.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from fog_learning.training.backends.tensors import TensorBackend
 
 
 def initial_mixer_weights(seed: int, agents: int, state_size: int, width: int, dtype: torch.dtype) -> Weights:
-    """The first weights of the hypernetworks, uniform within ±1/√inputs as those of torch's linear layers."""
+    """Return the hypernetworks' initial weights, uniform within ±1/√inputs like those of torch's linear layers."""
     layers = {
         "w1": (agents * width, state_size),
         "b1": (width, state_size),
@@ -42,7 +43,7 @@ def initial_mixer_weights(seed: int, agents: int, state_size: int, width: int, d
 
 
 def team_value(weights: Mapping[str, Tensor], values: Tensor, state: Tensor) -> Tensor:
-    """(B,) of the agents' values (B, n) and the state (B, S)."""
+    """Return the team's value (B,) for the agents' values (B, n) and the state (B, S)."""
 
     def layer(name: str, x: Tensor = state) -> Tensor:
         return linear(x, weights[f"{name}.weight"], weights[f"{name}.bias"])
@@ -52,9 +53,11 @@ def team_value(weights: Mapping[str, Tensor], values: Tensor, state: Tensor) -> 
 
 
 def mix(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """One update of the mixer, in place. `index` 0 begins the `session` of a round (Practice), without `weights` from the first ones.
+    """Take one optimiser step on the mixing network in place, and report the batch's mean squared error.
 
-    argument: each slot's q and max q', (2, B). result: each slot's dloss/dq, (B,). loss: the mean squared error of the batch.
+    The input `argument` has each slot's q and max q', (2, B), and `result` has each slot's dloss/dq, (B,). `index` 0
+    begins the round's UpdateSession, which later updates get as `practice`. Without `weights`, it starts from the
+    initial weights.
     """
     session: UpdateSession = inputs["practice"] if params["index"] else _begin_session(backend, inputs, params)
     train = session.train

@@ -1,4 +1,4 @@
-"""Arrays in the body of a message: their bytes alone, little-endian, since both sides know shape and type."""
+"""Arrays in the body of a message. Only their little-endian bytes are sent, since both sides know shape and dtype."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from fog_learning.core.arrays import Array
 
 
 def unpack_array(content: bytes, dtype: DTypeLike, shape: tuple[int, ...], description: str) -> Array:
-    """A read-only array in `content`. OpError unless it has that size and is finite. what: its name and sender, for a person."""
+    """Return a read-only array over `content`. Raise OpError unless it has the expected size and is finite.
+
+    `description` names the array and its sender in the error.
+    """
     if len(content) != (size := prod(shape) * np.dtype(dtype).itemsize):
         raise OpError(f"{description} are {len(content)} bytes, expected {size} for {np.dtype(dtype)} {shape}")
     array = np.frombuffer(content, dtype).reshape(shape)
@@ -24,5 +27,5 @@ def unpack_array(content: bytes, dtype: DTypeLike, shape: tuple[int, ...], descr
 
 
 def action_dtype(action_count: int) -> np.dtype[np.unsignedinteger]:
-    """The smallest type that holds each of so many actions."""
+    """Return the smallest dtype that can hold any of `action_count` actions."""
     return np.min_scalar_type(action_count - 1)

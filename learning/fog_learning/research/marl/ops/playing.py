@@ -1,4 +1,8 @@
-"""The ops of the world: one episode in each copy of the environment, step by step. Imports no torch."""
+"""The ops of the world, the task that runs the environment. They play a round's episodes in parallel, step by step.
+
+Exploring episodes fill the replay buffers, and evaluation episodes ("rated") give the reported return. The ops pass
+their WorldState on as `playing`. This module does not import torch.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ class WorldState:
 
 
 def episode_seeds(plan: TeamPlan, seed: int, round_number: int) -> list[int]:
-    """Of the round with this number: the exploring episodes, then the rated ones."""
+    """Return the seeds of a round: first those of the exploring episodes, then those of the evaluation episodes."""
     exploration_rng, evaluation_rng = stream("episodes", seed, round_number), stream("rated episodes", seed)
     return [
         *exploration_rng.randint(2**31, size=plan.episodes).tolist(),
@@ -42,7 +46,10 @@ def episode_seeds(plan: TeamPlan, seed: int, round_number: int) -> list[int]:
 
 
 def open_world(backend: JobBackend, round_number: int = 1) -> WorldState:
-    """For the round with this number. ConfigError or Refused if the job's environment cannot be opened here, or does not fit the job's model."""
+    """Open the job's environment for this round.
+
+    Raise ConfigError or Refused if it cannot be opened on this node, or does not fit the job's model.
+    """
     plan, model = team_plan(backend.job), backend.job.model
     settings = plan.environment_for_round(round_number)
     environment = open_environment(settings, plan.agents, plan.is_joint, backend.allow_models)
@@ -57,13 +64,13 @@ def open_world(backend: JobBackend, round_number: int = 1) -> WorldState:
 
 
 def try_world(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Errors as `open_world`. No episode begins, because a real environment might move."""
+    """Dry-run `open_world`. No episode is begun, because an environment may control something real."""
     open_world(backend)
     return {}, {}
 
 
 def begin_episodes(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Begin the episodes of `round` in `world_state`, in place. result: each slot's observations, float32 (copies, …)."""
+    """Begin the episodes of `round`. The `result` is each slot's observations, as float32 (episodes, …)."""
     world_state, round_number = inputs["playing"], int(params["round"])
     if world_state is None or (
         world_state.plan.layouts > 1 and world_state.settings != world_state.plan.environment_for_round(round_number)
@@ -77,10 +84,11 @@ def begin_episodes(backend: JobBackend, task: str, inputs: dict[str, Any], param
 
 
 def step_episodes(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """One step of `world_state`, in place. argument: each slot's actions. result: as of `begin_episodes`.
+    """Take one step in place with each slot's actions in `argument`. The `result` is each slot's next observations.
 
-    After the last step, result: a report for each slot and one for the mixer (fog_learning.research.marl.ops.replay); transitions: of the exploring
-    episodes; return, served: of the rated ones. OpError for actions that the environment does not have, and for its own errors.
+    After the last step, `result` instead has a report for each slot and one for the mixer (see `replay.py`). The
+    metrics then give the `transitions` of the exploring episodes, and the `return` and `served` ratio of the evaluation
+    episodes. Raise OpError for an action that the environment does not have, or if the environment fails.
     """
     world_state: WorldState = inputs["playing"]
     action_count, shape = world_state.environment.spaces.actions, (world_state.plan.parallel_episodes,)

@@ -1,4 +1,4 @@
-"""The updates of one round on one task: its batches, its network with the target network, and the optimiser."""
+"""The state that one task of multi-agent Q-learning keeps while it takes a round's optimiser steps (updates)."""
 
 from __future__ import annotations
 
@@ -18,10 +18,19 @@ from fog_learning.training.backends.tensors import TensorBackend
 
 
 class UpdateSession:
-    """inputs: weights, replay; target and opt, which are missing before the first update. It changes these three in place, or its copies of them.
+    """One round's updates: their batches, the network, its target network and the optimiser.
 
-    numbers: round; first: the first id that all tasks hold; done: updates so far, as in Draw. untrained: names of tensors without a gradient.
-    OpError if the replay lacks these ids.
+    Ops pass the session on under the name `practice`.
+
+    Args:
+        inputs: `weights`, `replay` and, after the first update, `target` and `opt`. The session changes the weights,
+            the target and the optimiser state in place, or its copies of them.
+        params: The `round`, the `first` transition id that all tasks hold, and the number of updates `done` so far (see
+            StartUpdates).
+        untrained: The names of the tensors that get no gradient.
+
+    Raises:
+        OpError: The replay buffer does not hold these transitions.
     """
 
     def __init__(
@@ -39,14 +48,14 @@ class UpdateSession:
         )
         self._earlier_updates = int(params["done"])
         self.update_index = 0
-        """Finished updates of this round."""
+        """The number of finished updates in this round."""
         self.weights: Weights = inputs["weights"].own()
         self.target: Weights = (inputs.get("target") or Weights(self.weights, frozen=True)).own()
         self.opt = optimizers.prepare_optimizer_state(inputs.get("opt"))
         self.trained_parameters = {
             name: tensor.detach().requires_grad_() for name, tensor in self.weights.items() if name not in untrained
         }
-        """In the memory of `weights`."""
+        """The tensors that get gradients. They share their memory with `weights`."""
 
     @property
     def is_finished(self) -> bool:
@@ -57,7 +66,10 @@ class UpdateSession:
         return {"weights": self.weights, "target": self.target, "opt": self.opt, "practice": self}
 
     def next_batch(self) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
-        """(seen (B, …), following (B, …), actions (B, 1) int64, rewards (B,), discounts (B,): 0 after a terminal step) of the next update."""
+        """Return the observations, next observations, actions, rewards and discounts for the next update.
+
+        Actions are int64 (B, 1), and rewards and discounts are (B,). The discount is 0 after a terminal step.
+        """
         rows = self._replay.get_transitions(self._batch_ids[self.update_index])
         observations, next_observations, rewards, not_terminal = (
             column.astype(self.train.dtype, copy=False) for column in (*rows[:2], rows.rewards, rows.not_terminal)
@@ -72,7 +84,7 @@ class UpdateSession:
         )
 
     def step(self, gradients: Iterable[Tensor | None]) -> None:
-        """gradients: in the order of `trained_parameters`."""
+        """Apply `gradients`, given in the order of `trained_parameters`, and refresh the target network when due."""
         self.update_index += 1
         optimizers.optimizer_step(
             self.trained_parameters.items(),

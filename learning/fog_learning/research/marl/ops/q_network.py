@@ -1,6 +1,8 @@
-"""The ops of an agent: deep Q-learning with a target network (Mnih et al. 2015). The job's model gives one value for each action.
+"""The ops of an agent: deep Q-learning with a target network (Mnih et al. 2015).
 
-B rows of a batch. Networks compute on the CPU, a user's own module in evaluation mode.
+The job's model gives one value for each action. Networks compute on the CPU, and a custom module runs in evaluation
+mode. With VDN and QMIX, the mixer task combines the agents' values and returns dloss/dq. In shapes, B is the batch
+size, q is the value of the chosen action, and q' are the target network's values for the next observation.
 """
 
 from __future__ import annotations
@@ -29,7 +31,10 @@ from fog_learning.training.backends.tensors import TensorBackend
 
 
 class QNetwork:
-    """The job's model in the memory of `weights`. trained: those of them that get gradients, as leaves of a graph."""
+    """The job's model, computing directly on the tensors in `weights`.
+
+    `trained_parameters` are those among them that get gradients, as leaves of a graph.
+    """
 
     def __init__(
         self, backend: TensorBackend, weights: Mapping[str, Tensor], trained_parameters: Mapping[str, Tensor] = {}
@@ -41,10 +46,10 @@ class QNetwork:
         self._dense = module_tensors.dense and DenseNetwork([weights[name] for name in self._names])
         self._last_q_values = torch.empty(0)
         self._last_inputs: list[Tensor] = []
-        """Both of the last forward pass."""
+        """The layers' inputs in the last forward pass, whose output is `_last_q_values`."""
 
     def q_values(self, observations: Tensor) -> Tensor:
-        """(B, actions), without a graph."""
+        """Return the values (B, actions), detached from any graph."""
         if self._dense is None:
             self._last_q_values = segments.forward(self._backend, self._module, self._tensors, observations).output
             return self._last_q_values.detach()
@@ -52,7 +57,10 @@ class QNetwork:
         return self._last_q_values
 
     def gradients(self, actions: Tensor, q_gradients: Tensor) -> list[Tensor | None]:
-        """Of the last `values`, in the order of `trained_parameters`. slopes: dloss/dq of these actions, (B, 1) each."""
+        """Backpropagate through the last `q_values` call. Return the gradients in the order of `trained_parameters`.
+
+        `q_gradients` is dloss/dq for the chosen `actions`. Both have the shape (B, 1).
+        """
         output_gradient = torch.zeros_like(self._last_q_values).scatter_add_(1, actions, q_gradients)
         if self._dense is None:
             return [
@@ -69,7 +77,7 @@ class QNetwork:
 
 
 class AgentUpdateSession(UpdateSession):
-    """numbers: as of Practice, and slot."""
+    """An agent's updates in one round. It takes the params of UpdateSession, and the agent's `slot`."""
 
     def __init__(self, backend: TensorBackend, inputs: dict[str, Any], params: Arguments) -> None:
         super().__init__(backend, inputs, params, backend.models.untrained)
@@ -79,10 +87,14 @@ class AgentUpdateSession(UpdateSession):
         )
         self._adds_reward = not self.plan.updates_via_mixer or int(params["slot"]) == 0
         self._actions = torch.empty(0)
-        """(B, 1), of the present batch."""
+        """The actions (B, 1) of the current batch."""
 
     def estimate(self) -> Array:
-        """The forward passes of the next update. qmix: q and max q', (2, B); otherwise this agent's part of the error, (B,)."""
+        """Run the forward passes of the next update.
+
+        With QMIX, return q and max q' as (2, B). Otherwise return this agent's term (B,) of the temporal-difference
+        error.
+        """
         observations, next_observations, self._actions, rewards, discounts = self.next_batch()
         max_next_q, chosen_q = (
             self._target.q_values(next_observations).amax(1),
@@ -95,12 +107,15 @@ class AgentUpdateSession(UpdateSession):
         return np.asarray(values.numpy())
 
     def learn(self, q_gradients: Array) -> None:
-        """The backward pass and the optimiser's step. slopes: dloss/dq (B,)."""
+        """Run the backward pass from dloss/dq (B,), and take the optimiser step."""
         self.step(self._network.gradients(self._actions, torch.from_numpy(q_gradients[:, None])))
 
 
 def own_start(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights: those that the node has under `name`, frozen. OpError if the file is missing or does not fit the model."""
+    """Load the initial `weights` that the node stores under `name`, as read-only.
+
+    Raise OpError if the file is missing or does not fit the model.
+    """
     try:
         return {"weights": backend.models.load_named_weights(str(params["name"]))}, {}
     except ConfigError as error:
@@ -108,13 +123,16 @@ def own_start(backend: TensorBackend, task: str, inputs: dict[str, Any], params:
 
 
 def estimate(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Begin a round's updates (QPractice). result: the values of the first one."""
+    """Begin a round's AgentUpdateSession, the output `practice`. The `result` is the estimate for the first update."""
     session = AgentUpdateSession(backend, inputs, params)
     return {**session.outputs, "result": session.estimate().tobytes()}, {}
 
 
 def learn(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Finish an update of `session`, in place, with the mixer's dloss/dq in `argument`. result: the values of the next one; b"" after the last."""
+    """Finish an update of the session `practice` in place, with the mixer's dloss/dq in `argument`.
+
+    The `result` is the estimate for the next update, and is empty after the last one.
+    """
     session: AgentUpdateSession = inputs["practice"]
     session.learn(
         unpack_array(inputs["argument"], session.train.dtype, (session.train.batch_size,), "the mixer's gradients")
@@ -123,7 +141,7 @@ def learn(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
 
 
 def learn_alone(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """All updates of a round (QPractice), by this agent's own error. loss: their mean."""
+    """Take all of a round's updates on this agent's error alone, and report their mean loss."""
     session, total_loss = AgentUpdateSession(backend, inputs, params), 0.0
     while not session.is_finished:
         with np.errstate(all="ignore"):
@@ -137,6 +155,8 @@ def learn_alone(backend: TensorBackend, task: str, inputs: dict[str, Any], param
 
 @dataclass(slots=True, kw_only=True)
 class ActingState(Trajectory):
+    """An agent's trajectory in this round, with what it needs to choose actions."""
+
     plan: TeamPlan
     network: QNetwork
     epsilon: float
@@ -144,8 +164,12 @@ class ActingState(Trajectory):
 
 
 def act(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """result: the best actions by `weights` for the observations in `argument`, in exploring episodes now and then a random one. Both are added to
-    `trajectory`, in place, which `step` 0 of a `round` begins with its `weights`. The random numbers are a function of the job's seed, `slot` and the round."""
+    """Choose epsilon-greedy actions for the observations in `argument`, and return them as `result`.
+
+    Only the exploring episodes take random actions. Their observations and actions are appended to the trajectory
+    `lived`, in place. `step` 0 of a round starts a new trajectory with the given `weights`. The random draws depend
+    only on the job's seed, the slot and the round.
+    """
     job, spec, trajectory = backend.job, backend.models.spec, inputs["lived"]
     if not params["step"]:
         plan, round_number = team_plan(job), int(params["round"])

@@ -1,12 +1,13 @@
-"""The replay of a task: the newest transitions in memory, and behind them its log on the disk, one entry a round (ADR 49).
+"""A task's replay buffer: the newest transitions in memory, backed by a log on disk with one entry a round (ADR 49).
 
-Transitions have the same ids in all tasks. The ids of a round go step by step, and within a step copy by copy. T steps, E exploring episodes:
+A transition has the same id in all tasks. The ids of a round run step by step, and within a step episode by episode.
+A cursor marks the end of the buffer. With T steps and E exploring episodes, a log entry holds:
 
-    seen      (T + 1, E, …)  an agent's observations, or the mixer's states
-    actions   (T, E)         of an agent
+    seen      (T + 1, E, …)  an agent's observations, or the global states for the mixer of QMIX
+    actions   (T, E)         an agent's actions
     rewards   (T, E)
-    lengths   (E,)           steps of each episode
-    terminal  (E,)           nothing can be earned after an episode's last step
+    lengths   (E,)           the number of steps in each episode
+    terminal  (E,)           whether each episode terminated, as opposed to being truncated
     cursors   (2, 4)         the cursor before and after the round
 """
 
@@ -28,13 +29,13 @@ from fog_learning.data.random_streams import stream
 from fog_learning.research.marl.plan import team_plan
 
 _Cursor = tuple[int, ...]
-"""(round, id after its last transition, two numbers that name the attempt in which the round was played)"""
+"""A round, the id after its last transition, and two numbers that name the attempt in which it was played."""
 _ROUND: Final = 0
 _END: Final = 1
 
 
 class Transitions(NamedTuple):
-    """N rows."""
+    """A batch of transitions, one in each row."""
 
     observations: Array
     next_observations: Array
@@ -45,7 +46,7 @@ class Transitions(NamedTuple):
 
 
 def transitions_of(entry: Arrays) -> Transitions:
-    """Those of one entry of the log, in the order of their ids."""
+    """Return the transitions of one log entry, in the order of their ids."""
     observations, steps = entry["seen"], np.arange(1, len(entry["rewards"]) + 1)[:, None]
     in_episode, not_terminal = steps <= entry["lengths"], ~((steps == entry["lengths"]) & entry["terminal"])
     actions = entry["actions"][in_episode] if "actions" in entry else np.zeros(in_episode.sum())
@@ -59,12 +60,12 @@ def transitions_of(entry: Arrays) -> Transitions:
 
 
 def sample_batch_ids(seed: int, round_number: int, first_id: int, end_id: int, updates: int, batch_size: int) -> Array:
-    """(updates, batch_size): the ids of the batches of the round with this number, uniform from `first_id` to `end_id` - 1, with replacement."""
+    """Draw a round's batches of ids (updates, batch_size), uniformly with replacement from [first_id, end_id)."""
     return stream("batches of a replay", seed, round_number).randint(first_id, end_id, (updates, batch_size), np.int64)
 
 
 class ReplayBuffer:
-    """A ring with the transitions from id `first_id` up to the cursor."""
+    """A ring buffer with the transitions from id `first_id` up to the cursor."""
 
     def __init__(self, capacity: int, cursor: _Cursor) -> None:
         self.capacity, self.cursor, self.first_id = capacity, cursor, cursor[_END]
@@ -78,7 +79,7 @@ class ReplayBuffer:
 
     @property
     def observation_size(self) -> int:
-        """Values that a row has seen; there must be a row."""
+        """The number of values in one observation. The buffer must not be empty."""
         return int(self._columns[0][0].size)
 
     @property
@@ -86,7 +87,7 @@ class ReplayBuffer:
         return self._round_cursors[0][_ROUND] if self._round_cursors else self.cursor[_ROUND] + 1
 
     def add(self, entry: Arrays) -> None:
-        """OpError unless the entry has as many transitions as its cursors say."""
+        """Append a log entry. Raise OpError unless it has as many transitions as its cursors say."""
         transitions, cursor = transitions_of(entry), _cursors_of(entry)[1]
         if self.end_id + len(transitions.observations) != cursor[_END]:
             raise OpError(
@@ -109,7 +110,10 @@ class ReplayBuffer:
 
     @classmethod
     def from_log(cls, log: TaskLog, capacity: int, cursor: _Cursor) -> ReplayBuffer:
-        """The entries that lead to the cursor without a gap. Those of a round that was played again have another cursor, and so do not count."""
+        """Rebuild the buffer from the log entries that lead up to `cursor` without a gap.
+
+        An entry from another attempt at a round has a different cursor, and so is not used.
+        """
         entries, expected_cursor = [], cursor
         while (
             cursor[_END] - expected_cursor[_END] < capacity
@@ -140,17 +144,24 @@ class Trajectory:
 
 
 def recall(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """replay: the one that ends at the cursor `argument`, from the log unless `replay` is it. first: its first id."""
+    """Return the `replay` buffer that ends at the cursor in `argument`, and report its `first` id.
+
+    It is rebuilt from the log unless the input `replay` already ends there.
+    """
     replay, log, cursor = inputs["replay"], inputs["log"], tuple(inputs["argument"])
     if replay is None or replay.cursor != cursor:
         replay = ReplayBuffer.from_log(log, team_plan(backend.job).replay, cursor)
-    log.trim(replay.oldest_round - 1)  # one more, for a root that goes on from the copy of its Save before
+    # Keep one more round, in case the root resumes from a replica of its previous checkpoint.
+    log.trim(replay.oldest_round - 1)
     return {"replay": replay}, {"first": float(replay.first_id)}
 
 
 def remember(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Append a round to `replay`, in place, and to the log. argument: (the cursor after it, the world's report); lived: of an agent, whose report
-    has only the last observations. OpError for a malformed report."""
+    """Append a round to `replay`, in place, and to the log. Raise OpError for a malformed report.
+
+    `argument` is the cursor after the round and the world's report. An agent also passes its trajectory as `lived`,
+    because its report has only the last observations.
+    """
     replay, (cursor, report) = inputs["replay"], inputs["argument"]
     entry = _build_log_entry(Arrays.decode(report), team_plan(backend.job).episodes, inputs.get("lived"))
     entry["cursors"] = np.array([replay.cursor, tuple(cursor)], np.int64)

@@ -1,4 +1,8 @@
-"""The outer step of Reptile (Nichol et al. 2018, algorithm 1). It is of first order: no gradient passes through a trial's updates. Imports no torch."""
+"""The outer step of the meta-learning algorithm Reptile (Nichol et al. 2018, algorithm 1).
+
+A trial learns one task from the start weights, which then move towards its result. The method is of first order, so
+no gradient passes through a trial's updates. This module does not import torch.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,10 @@ from fog_learning.research.marl.plan import team_plan
 
 
 def move_start(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """start: `start` + step · (`weights` − `start`), frozen, so that the next trial updates a copy. Counters and masks stay as they are."""
+    """Return `start` + step · (`weights` − `start`) as the new `start`. Counters and masks stay as they are.
+
+    The result is read-only, so that the next trial updates a copy.
+    """
     meta, weights = team_plan(backend.job).meta, inputs["weights"]
     assert meta is not None
 

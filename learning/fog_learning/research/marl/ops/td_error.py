@@ -1,6 +1,7 @@
-"""The team's temporal-difference error in value decomposition (Sunehag et al. 2018, section 3). Imports no torch.
+"""The team's temporal-difference error in value decomposition (Sunehag et al. 2018, section 3).
 
-With Q = Σ q_i the error of a transition is δ = r + γ Σ max q'_i - Σ q_i: the sum of one part for each agent, the first of which includes r.
+With Q = Σ q_i, the error of a transition is δ = r + γ Σ max q'_i - Σ q_i. That is a sum of one term for each agent,
+of which the first includes r. B is the batch size. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -19,13 +20,16 @@ from fog_learning.research.marl.ops.payloads import unpack_array
 
 
 def squared_td_error(error_terms: Sequence[Array]) -> tuple[float, Array]:
-    """(loss, dloss/dq (B,)) for the mean squared error whose parts, (B,) each, are added in this order."""
+    """Add the terms (B,) in their order, and return the mean squared error and dloss/dq (B,)."""
     error = reduce(np.add, error_terms)
     return float(np.square(error).mean()), (error * -2) * (error.dtype.type(1) / len(error))
 
 
 def add_errors(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """argument: each slot's part of the error, (B,). result: dloss/dq for each slot, the same for all. loss: of the batch."""
+    """Add up the slots' error terms (B,) in `argument`, and report the batch's loss.
+
+    The `result` has dloss/dq for each slot, which is the same for all.
+    """
     train = backend.job.train
     error_terms = [
         unpack_array(content, train.dtype, (train.batch_size,), f"the values of agent-{slot}")

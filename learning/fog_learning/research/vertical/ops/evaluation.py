@@ -1,4 +1,7 @@
-"""The op that evaluates a model over several sources, and tells what each source is worth (rows: `op_table.py`)."""
+"""The op that evaluates a vertical model and measures each source's contribution to it.
+
+Each source runs a branch (the first blocks) on its view of the examples, and segments run the shared blocks.
+"""
 
 from __future__ import annotations
 
@@ -31,8 +34,12 @@ from fog_learning.training.local_loop import compute_metrics
 
 
 def joint_rate(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Scores and mean loss over `examples` rows, with the sources whose branch{slot} came: on the test part in their views, or on the examples of
-    `rows`, whose features held{slot} came. worth = 1: what each source is worth, too (fog_learning.core.source_contributions)."""
+    """Evaluate the model with the sources whose `branch{slot}` is among the inputs.
+
+    It uses the test set in their views or, if `rows` is given, those labelled examples and their features `held{slot}`.
+    It reports the metrics, the mean loss and the number of examples. With `worth` = 1 it also reports each source's
+    contribution (see `fog_learning.core.source_contributions`).
+    """
     slots = suffix_numbers(inputs, "branch")
     segments = [
         (segment_of(backend, segment_number, training=False), inputs[f"segment{segment_number}"])
@@ -77,14 +84,14 @@ class _EvaluationBatches:
     """Examples by which a model is evaluated, in batches."""
 
     features: list[dict[int, Tensor]]
-    """slot -> z of the part."""
+    """The features of each batch, by slot."""
     targets: list[Tensor]
     score: Callable[[Tensor], Metrics]
-    """Of the outputs for all of them."""
+    """Computes the metrics from the model's outputs for all batches."""
 
 
 def _batches_from_test_set(backend: TensorBackend, inputs: dict[str, Any], slots: list[int]) -> _EvaluationBatches:
-    """The test part as the sources see it."""
+    """Compute each source's features for its view of the test set."""
     branches, rows = (
         {slot: branch_of(backend, slot, training=False) for slot in slots},
         {slot: backend.rows.held_out(slot) for slot in slots},
@@ -106,7 +113,7 @@ def _batches_from_test_set(backend: TensorBackend, inputs: dict[str, Any], slots
 
 
 def _batches_from_sources(backend: TensorBackend, inputs: dict[str, Any], slots: list[int]) -> _EvaluationBatches:
-    """Examples whose features the sources sent. OpError unless there are as many as labels."""
+    """Batch the features that the sources sent. Raise OpError unless they match the labels in number."""
     labels = inputs["rows"]["labels"].to(backend.device, backend.dtype if backend.job.regression else torch.int64)
     held_out_features = {
         slot: unpack_activations("z", inputs[f"held{slot}"], backend, vertical_model_of(backend).wire) for slot in slots
@@ -134,7 +141,7 @@ def _batches_from_sources(backend: TensorBackend, inputs: dict[str, Any], slots:
 def _evaluate_batches(
     backend: TensorBackend, batches: _EvaluationBatches, segments: list[tuple[nn.Module, Weights]]
 ) -> Metrics:
-    """A part in the sense of `core.evaluation_sums`."""
+    """Run the segments on the features, and return the metrics in the form of `core.evaluation_sums`."""
     loss, outputs = 0.0, []
     for features, targets in zip(batches.features, batches.targets, strict=True):
         output: Any = features
@@ -147,7 +154,7 @@ def _evaluate_batches(
 
 
 def _metric_improvement(backend: TensorBackend, metrics: Metrics, baseline: Metrics) -> float:
-    """By how much the most important metric of one evaluation is better."""
+    """Return by how much the primary metric is better in `metrics` than in `baseline`."""
     primary_metric = METRICS_BY_LOSS[backend.job.loss][0]
     return (evaluation_metrics(metrics)[primary_metric.name] - evaluation_metrics(baseline)[primary_metric.name]) * (
         1 if primary_metric.better == "more" else -1

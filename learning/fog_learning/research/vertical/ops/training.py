@@ -1,10 +1,12 @@
-"""Ops of one model over several sources that see the same examples (rows: `op_table.py`).
+"""The tensor ops of vertical federated learning, in which several sources see the same examples.
 
-The first blocks stand once per source (`branch_spec`), their features are joined, and the other blocks stand once, in one or several segments.
-A step is one step of this network as a whole on the batch of the step: each node does its part of the forward and of the backward pass, and
-one optimiser step on its own parameters. Only a codec in `wire` rounds.
+Each source has its own copy of the first blocks, called its branch. Their features are joined, and the remaining
+blocks are shared, in one or more segments. Each node does its part of the forward and backward pass and takes one
+optimiser step on its parameters, which together is one step of the full network. Only a codec in `method.wire` loses
+precision.
 
-B rows of a batch, Z values of a row at a cut.
+Each op returns its named outputs and its metrics, and is registered in `op_table.py`. In shapes, B is the batch
+size, R the number of examples, and Z the shape of an example at a cut.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ from fog_learning.validation.job_reader import resolve_method
 COLUMNS_PREFIX: Final = "junction.columns."
 """Prefix of the junction layer's columns of a slot."""
 TARGET_SCALE: Final = "target_scale"
-"""Beside the scaled targets of a regression that is evaluated on the sources: their shift and divisor, stacked."""
+"""The key of the stacked shift and divisor of a regression's targets, if it is evaluated on the sources."""
 
 
 @dataclass(slots=True)
@@ -66,19 +68,19 @@ class VerticalModel:
     bounds: tuple[int, ...]
     """First block of each segment behind the branches, and the number of blocks."""
     init: str
-    """First weights of the junction layer: average, random or first; '': the features are only concatenated."""
+    """How the junction layer is initialised: average, random or first. If empty, features are only concatenated."""
     spec: JointSpec
     branches: dict[tuple[Shape, tuple[Block, ...], bool], nn.Module] = field(default_factory=dict)
-    """By (shape of the examples, blocks, whether it is cut for training), so that slots with the same blocks have one module."""
+    """Cached modules by (input shape, blocks, built for training), so that slots with equal blocks share one."""
     segments: dict[tuple[int, bool], nn.Module] = field(default_factory=dict)
-    """By (number, whether it is cut for training)."""
+    """Cached modules by (segment number, built for training)."""
 
 
 _vertical_models: WeakKeyDictionary[TensorBackend, VerticalModel] = WeakKeyDictionary()
 
 
 def vertical_model_of(backend: TensorBackend) -> VerticalModel:
-    """ConfigError if the model cannot be divided there."""
+    """Return the backend's cached model. Raise ConfigError if it cannot be cut where the job says."""
     if backend not in _vertical_models:
         _vertical_models[backend] = _build_vertical_model(backend)
     return _vertical_models[backend]
@@ -104,7 +106,7 @@ def _outline_custom_module(spec: ModelSpec) -> ModelSpec:
 
 
 def result_shapes(backend: TensorBackend) -> dict[str, Shape]:
-    """Names and shapes of the tensors that `joint_whole` gives."""
+    """Return the names and shapes of the tensors that `joint_whole` gives."""
     joint = _build_vertical_model(backend)  # not kept: the preflight may have fewer columns or slots than the job
     if not joint.spec.full_model.factory:
         return joint.spec.parameter_shapes()
@@ -112,7 +114,7 @@ def result_shapes(backend: TensorBackend) -> dict[str, Shape]:
 
 
 def _custom_tensors(backend: TensorBackend, joint: VerticalModel) -> dict[str, Tensor]:
-    """All tensors of the model, buffers included, by their names in the result. Only those that are not trained have their true values."""
+    """Return all tensors and buffers by their names in the result. Only the untrained ones have their true values."""
     parts = [
         (f"branches.{slot}.", _cached_branch(backend, joint, slot, False)) for slot in range(len(joint.spec.branches))
     ]
@@ -123,12 +125,12 @@ def _custom_tensors(backend: TensorBackend, joint: VerticalModel) -> dict[str, T
 
 
 def branch_of(backend: TensorBackend, slot: int, training: bool = True) -> nn.Module:
-    """The blocks of a source. training False: for `forward_in_eval_mode`."""
+    """Return the blocks of a source. Pass `training=False` to use them with `forward_in_eval_mode`."""
     return _cached_branch(backend, vertical_model_of(backend), slot, training)
 
 
 def segment_of(backend: TensorBackend, segment_number: int, training: bool = True) -> nn.Module:
-    """A segment behind the branches, from 0. The first one takes the features of all sources, and joins them. training: as of `branch_of`."""
+    """Return a shared segment, counted from 0. Segment 0 takes the features of all sources and joins them."""
     return _cached_segment(backend, vertical_model_of(backend), segment_number, training)
 
 
@@ -159,7 +161,7 @@ def _cached_segment(backend: TensorBackend, joint: VerticalModel, segment_number
 
 
 def _init_junction_columns(junction: nn.Module, init: str, seed: int) -> None:
-    """average: the mean of the features, first: those of the first source, random: as any fully connected layer."""
+    """Initialise the junction layer to average the features, to pass on the first source's, or at random."""
     assert isinstance(junction, Junction)
     size, widths = len(junction.bias), {slot: columns.shape[1] for slot, columns in junction.columns.items()}
     bound, rng = 1 / sqrt(sum(widths.values())), stream("weights", seed, "junction")
@@ -177,7 +179,10 @@ def _init_junction_columns(junction: nn.Module, init: str, seed: int) -> None:
 
 
 def branch_init(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights: the first ones of the branch. rows: ids (R,) of the slot's examples, ascending, and with labels = 1 their labels (R,)."""
+    """Return the branch's initial `weights`, and as `rows` the ascending ids (R,) of the slot's examples.
+
+    With `labels` = 1, `rows` also holds their labels (R,).
+    """
     slot = backend.slot_of(task, params)
     rows = _labelled_examples(backend, slot) if params.get("labels", 1) else Weights({"ids": backend.rows.ids(slot)})
     return {"weights": _initial_parameters(backend, branch_of(backend, slot)), "rows": rows}, {}
@@ -197,7 +202,7 @@ def _labelled_examples(backend: TensorBackend, slot: int) -> Weights:
 
 
 def try_branch(backend: TensorBackend, slot: int) -> None:
-    """Forward and backward of the branch, with a gradient of zeros."""
+    """Dry-run the branch's forward and backward pass, with a gradient of zeros."""
     joint = vertical_model_of(backend)
     weights = _initial_parameters(backend, branch_of(backend, slot))
     outputs = branch_forward(backend, "", {"weights": weights}, {"slot": slot, "step": 1})[0]
@@ -207,8 +212,10 @@ def try_branch(backend: TensorBackend, slot: int) -> None:
 
 
 def branch_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """features: z (B, Z) of the batch of `step` (from 1) in the slot's view; a row that it lacks is 0. ids: (R,) of the job's examples, if
-    this slot has others."""
+    """Compute the `features` (B, Z) of the batch for `step`, which counts from 1, in the slot's view.
+
+    The input `ids` (R,) lists the job's examples if this slot has different ones. An example that it lacks gives zeros.
+    """
     joint, slot, step = vertical_model_of(backend), backend.slot_of(task, params), int(params["step"])
     ids = inputs.get("ids")
     x, _, is_present = backend.batches.aligned_batch(slot, step - 1, ids and ids["ids"])
@@ -221,7 +228,7 @@ def branch_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
 
 
 def branch_held(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """features: z (H, Z) of the examples `ids` (H,), by which the model is evaluated; 0 for an example that the slot lacks."""
+    """Compute the `features` of the held-out examples `ids`. An example that the slot lacks gives zeros."""
     slot, joint, ids = backend.slot_of(task, params), vertical_model_of(backend), inputs["ids"]["ids"]
     index, is_present = backend.rows.find_by_ids(slot, ids.numpy())
     rows = backend.rows.train(slot)
@@ -238,15 +245,20 @@ def branch_held(backend: TensorBackend, task: str, inputs: dict[str, Any], param
 
 
 def segment_init(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights: the first ones of segment `segment`."""
+    """Return the initial `weights` of the segment with the number `segment`."""
     return {"weights": _initial_parameters(backend, segment_of(backend, int(params["segment"])))}, {}
 
 
 def align(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """ids: (R,), ascending, of all examples whose label is known; rows: the same with their labels (R,). own = 1: the labels are those of this
-    node's data, otherwise those that the sources sent. Gives same{slot} = 1 for a slot that has these examples and no others. OpError if two
-    sources label an example differently, or one shares no example with the others. holdout: this fraction of them is left out, and goes as `held_out_indices`
-    and `held_ids`."""
+    """Match the sources' examples by id, and settle which examples the job uses.
+
+    The output `ids` (R,) lists all examples with a known label in ascending order, and `rows` adds their labels. With
+    `own` = 1 the labels come from this node's data, and otherwise from the sources. The fraction `holdout` of the
+    examples goes to `held` and `held_ids` instead. Without a holdout, the metric `same{slot}` is 1 for a slot that has
+    exactly the job's examples.
+
+    Raise OpError if two sources label an example differently, or if one shares no example with the others.
+    """
     slots = suffix_numbers(inputs, "rows")
     rows_by_slot = {slot: inputs[f"rows{slot}"] for slot in slots}
     labelled_rows = (
@@ -291,12 +303,12 @@ def align(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
 
 
 def _example_outputs(labelled_name: str, ids_name: str, ids: Tensor, labels: Tensor) -> dict[str, Any]:
-    """Examples with their labels for the junction, and their ids alone for the sources."""
+    """Return two outputs: the labelled examples for the junction, and their ids alone for the sources."""
     return {labelled_name: Weights({"ids": ids, "labels": labels}), ids_name: Weights({"ids": ids})}
 
 
 def segment_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """features: (B, Z) of the next segment, with the labels that came or, in the first segment, those of `rows`. Gives examples = B."""
+    """Compute the `features` (B, Z) for the next segment, and pass the batch's labels on with them."""
     graph = _forward_segment(backend, inputs, params)
     y = _batch_labels(backend, inputs, int(params["step"]))
     features = Weights({**pack_activations("z", graph.output, vertical_model_of(backend).wire), "labels": y})
@@ -304,8 +316,11 @@ def segment_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], p
 
 
 def segment_loss(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """A step of the last segment: weights and opt, in place, and gradient{slot}: dl/dz (B, Z) of what came in. Gives l, the mean over the
-    examples = B. With defer = 1 it gives grads in the place of weights and opt, and segment_update ends the step."""
+    """Take a step on the last segment, in place, and report the mean loss of the batch.
+
+    The outputs are `weights`, `opt` and, for each input, its dl/dz (B, Z) as `gradient{slot}`. With `defer` = 1,
+    `grads` replaces `weights` and `opt`, and `segment_update` finishes the step.
+    """
     graph = _forward_segment(backend, inputs, params)
     y = _batch_labels(backend, inputs, int(params["step"])).to(
         backend.device, backend.dtype if backend.job.regression else torch.int64
@@ -318,7 +333,7 @@ def segment_loss(backend: TensorBackend, task: str, inputs: dict[str, Any], para
 
 
 def segment_step(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """The backward pass of `graph` from `gradient` = dl/dz of what it gave, and one optimiser step: as segment_loss. Of a branch, too."""
+    """Run a segment or branch backward from its output's `gradient`, and step it. Outputs are as in `segment_loss`."""
     graph: ForwardGraph = inputs["graph"]
     gradient = unpack_activations("z", inputs["gradient"], backend, vertical_model_of(backend).wire)
     if gradient.shape != graph.output.shape:
@@ -329,14 +344,17 @@ def segment_step(backend: TensorBackend, task: str, inputs: dict[str, Any], para
 
 
 def segment_update(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """The rest of the backward pass that gave `grads`, and one optimiser step: weights and opt, in place."""
+    """Finish the backward pass that gave `grads`, and take one optimiser step in place."""
     weights, opt = apply_optimiser_step(backend, inputs["weights"], inputs["grads"].compute(), inputs.get("opt"))
     return {"weights": weights, "opt": opt}, {}
 
 
 def resize_junction(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """The junction layer for other sources, in place: with add{slot} = 1 the columns of a source that begins anew are 0, and so is their optimiser
-    state; with drop{slot} = 1 those of a source that is gone are removed. Neither changes an output of the other sources."""
+    """Adapt the junction layer to a changed set of sources, in place.
+
+    `add{slot}` = 1 zeroes the columns of a source that starts from scratch, and their optimiser state. `drop{slot}` = 1
+    removes those of a source that is gone. Neither changes what the other sources contribute.
+    """
     weights, opt = inputs["weights"].own(), prepare_optimizer_state(inputs.get("opt"))
     for slot in (*suffix_numbers(params, "add"), *suffix_numbers(params, "drop")):
         name = f"{COLUMNS_PREFIX}{slot}"
@@ -386,7 +404,7 @@ def _backward_and_update(
     inputs: dict[str, Any],
     params: Arguments,
 ) -> dict[str, Any]:
-    """Columns of absent sources have a gradient of 0, as if their features had been 0."""
+    """Run the backward pass and, unless deferred, the optimiser step. Absent sources' columns get a zero gradient."""
     defer, wire = bool(params.get("defer")), vertical_model_of(backend).wire
     gradients, grads = (
         backward(graph, output, gradient, defer_weight_gradients=defer)
@@ -404,7 +422,7 @@ def _backward_and_update(
 
 
 def _batch_labels(backend: TensorBackend, inputs: dict[str, Any], step: int) -> Tensor:
-    """Labels (B,) of the step's batch: those that came with the features, or those of `rows`."""
+    """Return the labels (B,) of the step's batch, from `rows` or else from the previous segment's features."""
     rows = inputs.get("rows")
     if rows is None:
         labels: Tensor = inputs["features0"]["labels"]
@@ -416,8 +434,10 @@ def _batch_labels(backend: TensorBackend, inputs: dict[str, Any], step: int) -> 
 
 
 def joint_whole(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """weights: the whole model, from branch{slot} and segment{number}. What is missing is 0: the branch of a source that has never taken part, the
-    columns of one that was forgotten."""
+    """Assemble the full model from `branch{slot}` and `segment{number}`.
+
+    Missing tensors are zeros: the branch of a source that never took part, and the columns of one that was forgotten.
+    """
     available_tensors = {
         f"branches.{slot}.{name}": tensor
         for slot in suffix_numbers(inputs, "branch")
@@ -446,7 +466,7 @@ def joint_whole(backend: TensorBackend, task: str, inputs: dict[str, Any], param
 
 
 def _initial_parameters(backend: TensorBackend, module: nn.Module) -> Weights:
-    """First values of a module's trained parameters: those of the job's model, where it has them in this shape."""
+    """Return a module's initial trained parameters, taken from the job's model wherever name and shape match."""
     initial_weights, module_parameters = backend.models.initial_weights(), trained_parameters(backend, module)
     matching_names = {
         name
