@@ -133,7 +133,7 @@ class AttackHarness:
     def forge_frame(self, node: str, body: Any, **fields: Any) -> Frame:
         """A letter of its own in place of a recorded one of `node`: no blobs, a stream of its own, all else as it was."""
         self._sequence += 1
-        defaults = {"stream": "forged", "seq": self._sequence, "base": self._sequence, "parts": [], "inline": []}
+        defaults = {"stream": "forged", "seq": self._sequence, "base": self._sequence, "manifest": [], "inline": []}
         return self.recorded_frame(node).with_fields(body=body, **{**defaults, **fields})
 
     def recorded_control_message(self, node: str, message_type: str) -> dict[str, Any]:

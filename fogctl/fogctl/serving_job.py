@@ -22,13 +22,13 @@ def serving_spec(
     name: str | None,
     overrides: Sequence[str],
     *,
-    helper_selectors: Sequence[str] = (),
+    via: Sequence[str] = (),
     objective: str | None = None,
     **method_keys: Any,
 ) -> dict[str, Any]:
     """Build and validate the serving job that these options describe.
 
-    `selectors` (--on) choose the nodes that take requests, and `helper_selectors` (--via) those that run the later
+    `selectors` (--on) choose the nodes that take requests, and `via` those that run the later
     blocks of a split model. `method_keys` are keys of the job's `method` section, named like their options. A
     ConfigError names the option that is wrong.
     """
@@ -45,7 +45,7 @@ def serving_spec(
     if objective is not None:
         document = document.with_override("--objective", "placement.objective", objective)
     job, _ = validate_job(
-        with_node_selection(with_node_selection(document, selectors), helper_selectors, "--via", "placement"),
+        with_node_selection(with_node_selection(document, selectors), via, "--via", "placement"),
         name=name,
         overrides=overrides,
     )

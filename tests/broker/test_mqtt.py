@@ -435,7 +435,7 @@ def test_messages_flushed_on_the_callers_thread_arrive_intact_and_in_order(broke
     for burst in range(20):
         payloads = [bytes([burst, number]) * (len(CHUNK) // 2 if number % 3 == 0 else 1) for number in range(16)]
         for payload in (*payloads, b"end"):
-            bus.queue("x", payload)
+            bus.enqueue("x", payload)
             bus.flush(here=True)
         assert inbox.payloads_before(b"end") == payloads
 

@@ -51,7 +51,7 @@ class TeamRun:
     def _run_and_record(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         outputs, metrics = self._run(op, task, inputs, params)
         if op == "remember":
-            self.entries[task].append(Arrays.decode(inputs["log"].read(inputs["log"].numbers()[-1])))
+            self.entries[task].append(Arrays.decode(inputs["log"].read(inputs["log"].entry_numbers()[-1])))
         if op in ("learn", "learn_alone", "mix"):
             self.states[task].append(deepcopy(dict(outputs.get("weights") or inputs["practice"].weights)))
         if op in ("add_errors", "mix"):

@@ -81,8 +81,6 @@ def serve(
     from foglearn.submission import start_serving
 
     method_keys: dict[str, Any] = {"cut": cut, "activations": activations, "exits": exits, "exit_loss": exit_loss}
-    spec = serving_spec(
-        model, on or (), precision, name, sets or (), helper_selectors=via or (), objective=objective, **method_keys
-    )
+    spec = serving_spec(model, on or (), precision, name, sets or (), via=via or (), objective=objective, **method_keys)
     with session.client() as client:
         show_serving_progress(session, client, start_serving(client, spec, session.out.note, at_most).job, at_most)

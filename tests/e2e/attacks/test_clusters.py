@@ -39,7 +39,7 @@ def send_forged(
     parts = [[digest, size, 0, 0] for _, digest, size in named.values()]
     sender = "trainer-0" if attacker.user == MEMBER else "aggregator-1-1"
     message = harness.forge_frame(
-        attacker.user, body | named, sender=sender, to=task, parts=parts, inline=list(blobs.values())
+        attacker.user, body | named, sender=sender, to=task, manifest=parts, inline=list(blobs.values())
     )
     attacker.publish(harness.inbox_topic(TASKS.get(task, harness.root), attacker.user), message.bytes())
 

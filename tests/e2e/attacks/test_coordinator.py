@@ -126,7 +126,7 @@ def test_a_forged_result_does_not_finish_a_job(siege: AttackHarness, history: st
         "history": [record] if history == "invented" else [],
     }
     message = siege.forge_frame(
-        CLOUD_NODE, body, sender=root["task"], to="@coordinator", parts=weights["parts"], inline=weights["inline"]
+        CLOUD_NODE, body, sender=root["task"], to="@coordinator", manifest=weights["manifest"], inline=weights["inline"]
     )
     with siege.attacker(CLOUD_NODE) as attacker:
         attacker.publish(siege.inbox_topic("coordinator", CLOUD_NODE), message.bytes())

@@ -85,7 +85,7 @@ def test_a_forged_header_cannot_advance_the_view_or_the_durable_checkpoint(siege
     """
     with siege.attacker(who) as attacker:
         for victim in (CLOUD_NODE, VICTIM):
-            for fields in ({"view": number, "root_saved": number}, {"root_saved": number}):
+            for fields in ({"view": number, "root_safe_label": number}, {"root_safe_label": number}):
                 message = siege.forge_frame(MEMBER, siege.recorded_frame(MEMBER).body, **fields)
                 attacker.publish(siege.inbox_topic(victim, who), message.bytes())
     assert siege.find_harm() == ""
@@ -150,7 +150,7 @@ def test_announced_blobs_take_no_memory_before_their_data_arrives(siege: AttackH
     with siege.attacker(who) as attacker:
         for victim in (VICTIM, CLOUD_NODE, "coordinator"):
             parts = [[blake3(bytes([number])).hexdigest(), chunk * count + 1, number, chunk] for number in range(1, 11)]
-            attacker.publish(siege.inbox_topic(victim, who), siege.forge_frame(MEMBER, b"", parts=parts).bytes())
+            attacker.publish(siege.inbox_topic(victim, who), siege.forge_frame(MEMBER, b"", manifest=parts).bytes())
             tails = [forging.make_chunk(incarnation, int(part[2]), count, count + 1, b"x") for part in parts]
             attacker.publish(siege.inbox_topic(victim, who), *tails)
     assert siege.find_harm() == ""

@@ -69,7 +69,7 @@ def test_a_malformed_update_is_refused_and_leaves_the_model_intact(learning: Att
             body = {**learning.recorded_frame(MEMBER, "Update").body, **known, **fields}
             sender = learning.task_on(MEMBER)["task"]
             message = learning.forge_frame(
-                MEMBER, body, sender=sender, to="server", parts=[[digest, len(content), 0, 0]], inline=[content]
+                MEMBER, body, sender=sender, to="server", manifest=[[digest, len(content), 0, 0]], inline=[content]
             )
             attacker.publish(learning.inbox_topic(learning.root, MEMBER), message.bytes())
     number = learning.wait_for_round_after(learning.status()["round"] + 1, min_updates=2)["round"]

@@ -171,14 +171,14 @@ def test_models_that_stay_on_their_nodes_are_the_same_files(tmp_path: Path):
         )
 
 
-@pytest.mark.parametrize("request", [StopJob("alone"), CancelJob("alone", keep=True)])
-def test_a_job_that_is_ended_has_the_models_of_the_nodes_that_answer(tmp_path: Path, request: Any):
+@pytest.mark.parametrize("ending", [StopJob("alone"), CancelJob("alone", keep=True)])
+def test_a_job_that_is_ended_has_the_models_of_the_nodes_that_answer(tmp_path: Path, ending: Any):
     world = start_job(spec(10_000, own_models={"wait_s": 90}))
     until(world, lambda: root(world) is not None and root(world).machine.round_log.round > 2)
     world.nodes["node-2"].workers["alone"].core.host._stepper._step_collection = lambda now, task, event: (
         True
     )  # it lives, and does not answer
-    world.coordinator.ask(request)
+    world.coordinator.ask(ending)
     written = finish_and_write(world, tmp_path)
     assert list(written["own_models"]) == ["node-1", "node-3"]
     assert written["without_model"] == {"node-2": "it did not arrive within own_models.wait_s"}

@@ -35,7 +35,7 @@ class Fleet:
     def __init__(self, nodes=chaos.SECURE_STAR.nodes, oracle=PrivacyOracle, **options):
         def backend(job, slots, size):
             self.oracle = oracle(job, slots, size)
-            self.oracle.watch(self.world)
+            self.oracle.watch_checkpoints(self.world)
             return self.oracle, nominal_costs(job, 256)
 
         self.world = Simulation(nodes, replace(chaos.SECURE_SUM_FLEET, spread=0.0), backend, **options)

@@ -112,7 +112,9 @@ def test_join_stores_no_expired_certificate_and_the_line_works_once_the_clock_is
     line = harness.invite("pi-1")
     monkeypatch.setattr(joining, "one_time_broker", lambda _: nullcontext())
     monkeypatch.setattr(
-        joining, "EnrolmentClient", lambda line, key, *_: nullcontext(Mock(request_certificate=lambda: harness.join(line, key)))
+        joining,
+        "EnrolmentClient",
+        lambda line, key, *_: nullcontext(Mock(request_certificate=lambda: harness.join(line, key))),
     )
     monkeypatch.setattr(joining, "time", Mock(time=lambda: harness.now + node_days * 86_400))
     harness.core.wall_clock.update_offset(coordinator_days * 86_400)

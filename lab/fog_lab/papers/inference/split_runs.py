@@ -156,7 +156,7 @@ def measure_interleaved(
             senders = [_RequestSender(testbed, model, option, jobs[option]) for option in options]
             for iteration in range(WARM_UP_REQUESTS + iterations):
                 for index in np.random.default_rng(iteration).permutation(len(senders)):
-                    senders[index].send(timed=iteration >= WARM_UP_REQUESTS)
+                    senders[index].send_request(timed=iteration >= WARM_UP_REQUESTS)
             metrics += [each.metrics(link) for each in senders]
             for option in auto_options:
                 testbed.cancel(jobs[option])

@@ -175,5 +175,3 @@ class MaskingGroup(Struct):
     @property
     def threshold(self) -> int:
         return share_threshold(len(self.keys))
-
-
