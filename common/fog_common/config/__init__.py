@@ -1,4 +1,7 @@
-"""Configuration and job files: strict YAML to typed values, with errors that name file, line and key. Read `reader.py` first."""
+"""Reads configuration and job files from strict YAML into typed values.
+
+Errors name the file, the line and the key. Read `reader.py` first.
+"""
 
 from fog_common.config.reader import (
     Document,

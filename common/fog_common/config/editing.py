@@ -1,4 +1,4 @@
-"""New values for some keys of a configuration file. Text in, text out, so that other keys and comments of people stay."""
+"""Changes some keys in the text of a configuration file, and keeps its other keys and its comments."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from fog_common.errors import ConfigError
 
 
 def parse_mapping(text: str, source: str = "text") -> dict[str, Any]:
-    """The file's content; {} for one of comments alone. ConfigError."""
+    """Return the file's content, which is empty if it has only comments. Raise ConfigError if it is invalid."""
     return compose(text, source).root if re.search(r"^\s*[^#\s]", text, re.MULTILINE) else {}
 
 
 def to_flow_yaml(sections: Mapping[str, Any]) -> str:
-    """One line of YAML for each key."""
+    """Return one line of YAML for each key."""
     return "".join(
         yaml.safe_dump([{key: value}], default_flow_style=True, sort_keys=False, width=10_000)[2:-3] + "\n"
         for key, value in sections.items()
@@ -28,8 +28,15 @@ def to_flow_yaml(sections: Mapping[str, Any]) -> str:
 
 
 def replace_keys(text: str, sections: Mapping[str, Any]) -> str:
-    """The file with these keys of its top level: each in the place of the old one, a new one behind the one before it. ConfigError for a text
-    that is not a configuration. A file that would not read back as meant, such as one in JSON, is written anew without its comments."""
+    """Return the text of a file with new values for some of its top-level keys.
+
+    An existing key is replaced in place. A new key goes after the one that precedes it in `sections`, or else at the
+    end. If the result would not read back as intended, as with a JSON file, the whole file is rewritten without its
+    comments.
+
+    Raises:
+        ConfigError: The text is not a configuration.
+    """
     expected_content = {**parse_mapping(text), **sections}
     insert_offset = len(text := text.rstrip("\n") + "\n" if text else "")
     for key, value in sections.items():

@@ -1,7 +1,8 @@
-"""Keys of a configuration file that open access by being left without a value. Pure.
+"""Finds configuration keys that grant access because they were left without a value.
 
-YAML reads `operators:` with nothing behind it as null, which allows everybody, though whoever comments out the last entry of a list means nobody.
-A program still runs with such a file, and warns; its `check` refuses the file. A `null` that is written out says what is meant.
+YAML reads a bare `operators:` as null, which allows everybody. Yet someone who comments out the last entry of a list
+means to allow nobody. A program still runs with such a file and logs a warning, but its `check` command refuses the
+file. An explicit `null` is accepted, because its intent is clear.
 """
 
 from __future__ import annotations
@@ -13,9 +14,15 @@ from fog_common.config import Document, format_key_path
 
 
 def empty_key_warnings(document: Document, meanings: Mapping[str, tuple[str, str]]) -> dict[str, str]:
-    """Dotted key -> a question for a person, with file and line, for each of these keys that has no value in the file.
+    """Return a warning, with file and line, for each of the given keys that has no value in the file.
 
-    meanings: dotted key, in which `*` stands for a name -> (what it does without a value, what to write instead).
+    Args:
+        document: The parsed file.
+        meanings: Maps a dotted key to what it does without a value and what to write instead. In a key, `*` matches any
+            name.
+
+    Returns:
+        The warnings by dotted key.
     """
     return {
         format_key_path(path): str(

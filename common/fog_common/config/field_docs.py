@@ -1,4 +1,4 @@
-"""The descriptions of keys: the string below each field of a struct, read from its source."""
+"""Reads the descriptions of configuration keys, which are the docstrings below the fields of a struct."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from itertools import pairwise
 
 
 def field_docs(struct: type) -> dict[str, str]:
-    """Return the description of each field as one line, inherited fields included. Fields without one, or without source, are left out."""
+    """Return the description of each field as one line, including inherited fields.
+
+    A field is left out if it has no description or its source is not available.
+    """
     return {
         name: text
         for struct_class in reversed(struct.__mro__)

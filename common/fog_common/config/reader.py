@@ -1,12 +1,18 @@
-"""Strict YAML to typed configuration. Every error is a ConfigError of one line: file, line, key, found value, allowed values.
+"""Reads strict YAML into typed configuration.
 
-    load(path, Job)                        # jobs/a.yaml:7: train.rounds: expected an integer ≥ 1, got -3
-    convert(section, Plan, key="method")   # method.local_stepz: unknown key, did you mean 'local_steps'? …
+Every error is a one-line ConfigError that names the file, the line, the key, the value found and the values allowed:
 
-The reader takes a part of YAML: one document, a mapping at the root, no anchors, aliases, tags, merge keys, duplicate keys, NaN
-or infinity. Plain scalars follow YAML 1.2 (`1e-3` is a number, `no` and `on` are text), except that a key which takes only a boolean
-accepts `on`, `off`, `yes` and `no`, and one which takes only text accepts a number as it is written. A deprecated key (`fog_common.compat.aliases`) is
-read as today's, with a FutureWarning.
+    load(path, Job)
+    # jobs/a.yaml:7: train.rounds: expected an integer ≥ 1, got -3
+    convert(section, Plan, key="method")
+    # method.local_stepz: unknown key, did you mean 'local_steps'? …
+
+The reader accepts a subset of YAML: one document with a mapping at its root, and no anchors, aliases, tags, merge keys,
+duplicate keys, NaN or infinity. Plain scalars follow YAML 1.2, so `1e-3` is a number, and `no` and `on` are text. There
+are two exceptions. A key that takes only a boolean accepts `on`, `off`, `yes` and `no`, and a key that takes only text
+accepts a number as it was written.
+
+A deprecated key (see `fog_common.compat.aliases`) is read as its replacement, with a FutureWarning.
 """
 
 from __future__ import annotations
@@ -32,38 +38,44 @@ T = TypeVar("T")
 
 MAX_BYTES: Final = 256 * 1024
 MAX_DEPTH: Final = 24
-"""Levels of a file."""
+"""How many levels deep a file may nest."""
 MAX_VALUE_DEPTH: Final = MAX_DEPTH + 4
-"""Levels of builtins that came in another way: a file may be a part of them."""
+"""How deep a value that does not come from a file may nest. It is higher because the value may contain a file."""
 MAX_EXTRA_ERRORS: Final = 20
-"""Further problems that the error of a conversion carries."""
+"""How many further problems a conversion error carries besides the first."""
 _INT = re.compile(r"[-+]?(0|[1-9][0-9]*)")
 _FLOAT = re.compile(r"[-+]?(\.[0-9]+|[0-9]+\.[0-9]*)([eE][-+]?[0-9]+)?|[-+]?[0-9]+[eE][-+]?[0-9]+")
 _NOT_FINITE = re.compile(r"[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)")
 _NO_BREAK_INDENT = re.compile(r"^[ \xa0-]*([\w.-]+:\xa0+)?", re.MULTILINE)
-"""Where text that was copied from a web page has no-break spaces, which YAML takes for letters."""
+"""Matches the places where text copied from a web page has no-break spaces, which YAML treats as letters."""
 _KEYWORD_VALUES: Final[dict[str, Any]] = {"": None, "~": None, "null": None, "Null": None, "NULL": None}
 _KEYWORD_VALUES.update({"true": True, "True": True, "TRUE": True, "false": False, "False": False, "FALSE": False})
 
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """A parsed file with the line of each key."""
+    """A parsed but untyped file. It remembers where each key came from, so that errors can point there."""
 
     root: dict[str, Any]
     source: str
     lines: dict[KeyPath, int] = field(default_factory=dict)
     override_options: dict[KeyPath, str] = field(default_factory=dict)
-    """Key -> the option of the command line that gave its value in place of the file."""
+    """For each overridden key, the command-line option that gave its value."""
     blank_keys: tuple[KeyPath, ...] = ()
-    """Keys behind which the file has nothing, or only empty quotes."""
+    """The keys that have no value in the file, or only empty quotes."""
     number_literals: dict[KeyPath, str] = field(default_factory=dict)
-    """Key -> the text of its number."""
+    """For each key whose value is a number, that number as it was written."""
 
     def with_override(self, option: str, key: str, value: Any) -> Document:
-        """The document with another value at a key such as `model.hidden[0]`; missing sections are added. option: named in errors about the key.
+        """Return a copy with another value at a key, adding any sections that are missing.
 
-        ConfigError if the text is not a key, or leads through a single value or beyond the end of a list.
+        Args:
+            option: The command-line option that errors about this key will name.
+            key: A dotted key, such as `model.hidden[0]`.
+            value: The new value.
+
+        Raises:
+            ConfigError: `key` is malformed, or leads through a scalar or past the end of a list.
         """
         path = _parse_key_path(key)
         if not path or len(path) > MAX_DEPTH:
@@ -105,7 +117,7 @@ class Document:
         )
 
     def without_key(self, path: KeyPath) -> Document:
-        """The document without that key, if it has it. Lines and options stay, so that errors about other keys read as before."""
+        """Return a copy without this key. Lines and options are kept, so errors about other keys do not change."""
         root = copy.deepcopy(self.root)
         section: Any = root
         for part in path[:-1]:
@@ -115,14 +127,17 @@ class Document:
         return replace(self, root=root)
 
     def error(self, path: KeyPath, text: str) -> ConfigError:
-        """An error `file:line: key: text`, with the line of the nearest enclosing key that is in the file."""
+        """Return the error `file:line: key: text`, with the line of the nearest enclosing key that is in the file."""
         key = f"{format_key_path(path)}: " if path else ""
         error = ConfigError(_escape_unprintable(f"{self._location_prefix(path)}{key}{text}"))
         error.key = path
         return error
 
     def add_location(self, error: ConfigError) -> ConfigError:
-        """The error with the file, and with the line if its text begins with a key of this document (`model.hidden must …`)."""
+        """Return the error prefixed with the file's name.
+
+        The line is added too if the error is about a key of this document, as in `model.hidden must …`.
+        """
         text = str(error)
         if self.source and text.startswith(
             tuple(f"{location}:" for location in (self.source, *self.override_options.values()))
@@ -136,7 +151,7 @@ class Document:
         return located_error
 
     def _location_prefix(self, path: KeyPath) -> str:
-        """'job.yaml:7: ', or '--set: ' for a key that an option gave."""
+        """Return a prefix such as 'job.yaml:7: ', or '--set: ' for a key that an option has set."""
         for key, option in reversed(self.override_options.items()):
             if path[: len(key)] == key:
                 return f"{option}: "
@@ -144,34 +159,44 @@ class Document:
         return "" if not self.source else f"{self.source}: " if line is None else f"{self.source}:{line}: "
 
     def line(self, path: KeyPath) -> int | None:
-        """The line of a key, or of the nearest enclosing one that is in the file."""
+        """Return the line of a key, or of the nearest enclosing key that is in the file."""
         while path and path not in self.lines:
             path = path[:-1]
         return self.lines.get(path)
 
     def to(self, type: type[T]) -> T:
-        """The document as a `type`; ConfigError with file, line and key."""
+        """Convert the document to `type`, or raise a ConfigError that names file, line and key."""
         return _convert_value(self, self.root, type, ())
 
 
 def load(path: str | FilePath, type: type[T]) -> T:
-    """The file at `path` as a `type` (a msgspec struct). ConfigError as of read() and convert()."""
+    """Read a file into the msgspec struct `type`. Raise ConfigError if it is unreadable or does not fit the type."""
     return read(path).to(type)
 
 
 def parse(text: str, type: type[T], source: str = "text") -> T:
-    """YAML text as a `type`. source: name of the text in errors."""
+    """Parse YAML text into `type`. Errors refer to the text as `source`."""
     return compose(text, source).to(type)
 
 
 def convert(value: Any, type: type[T], source: str = "", key: str = "") -> T:
-    """Builtins (a section, an argument, a decoded message) as a `type`, as strictly as a file. key: prefix of the keys in a ConfigError."""
+    """Convert built-in values to `type`, as strictly as a file is read.
+
+    Args:
+        value: Plain data, such as a section, an argument or a decoded message.
+        type: The type to convert to.
+        source: The name by which errors refer to the value's origin.
+        key: A dotted prefix for the keys that errors name.
+
+    Raises:
+        ConfigError: The value does not fit the type.
+    """
     prefix = tuple(key.split(".")) if key else ()
     return _convert_value(Document({}, source), value, type, prefix)
 
 
 def read(path: str | FilePath) -> Document:
-    """The untyped document in a file. ConfigError if the file cannot be read or is not a plain YAML mapping."""
+    """Read a file as an untyped document. Raise ConfigError if it is unreadable or not a plain YAML mapping."""
     try:
         with open(path, "rb") as file:
             raw = file.read(MAX_BYTES + 1)
@@ -183,7 +208,7 @@ def read(path: str | FilePath) -> Document:
 
 
 def decode_text(raw: bytes | bytearray, source: str) -> str:
-    """The text of a file in UTF-8, UTF-16 or Windows-1252. ConfigError for other bytes."""
+    """Decode a file in UTF-8, UTF-16 or Windows-1252. Raise ConfigError for anything else."""
     utf16_encoding = (
         "utf-16"
         if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
@@ -204,14 +229,14 @@ def decode_text(raw: bytes | bytearray, source: str) -> str:
 
 
 def compose(text: str, source: str = "text") -> Document:
-    """The untyped document in `text`. ConfigError if the text is not a plain YAML mapping."""
+    """Parse text into an untyped document. Raise ConfigError if it is not a plain YAML mapping."""
     if len(text) > MAX_BYTES:
         raise ConfigError(f"{source}: larger than {MAX_BYTES // 1024} KiB, the limit of a configuration file")
     return _Composer(source).compose(text)
 
 
 def parse_assignment(text: str, option: str) -> tuple[str, Any]:
-    """(key, value) of `KEY=VALUE`; the value is read as in a file. ConfigError names the option."""
+    """Split `KEY=VALUE` into the key and its value, which is read as in a file. A ConfigError names `option`."""
     key, _, value = text.partition("=")
     if not _parse_key_path(key) or not value.strip() or not value.isprintable():
         raise ConfigError(f"{option}: expected KEY=VALUE, like train.lr=0.05, got {format_value(text)}")
@@ -222,7 +247,7 @@ def parse_assignment(text: str, option: str) -> tuple[str, Any]:
 
 
 def format_key_path(path: KeyPath) -> str:
-    """('nodes', 'names', 2) -> 'nodes.names[2]'."""
+    """Format a path such as ('nodes', 'names', 2) as 'nodes.names[2]'."""
     text = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in path)
     return text.removeprefix(".")
 
@@ -231,7 +256,7 @@ def format_key_path(path: KeyPath) -> str:
 
 
 class _Composer:
-    """Builds builtins from parser events, and refuses at its line all YAML beyond plain data."""
+    """Builds dicts, lists and scalars from the parser's events, and rejects all YAML that is not plain data."""
 
     def __init__(self, source: str) -> None:
         self.source = source
@@ -240,7 +265,7 @@ class _Composer:
         self.number_literals: dict[KeyPath, str] = {}
 
     def compose(self, text: str) -> Document:
-        import yaml  # a worker reads no file, and is smaller without it
+        import yaml  # imported here because workers read no files, and use less memory without it
 
         try:
             text = _NO_BREAK_INDENT.sub(lambda match: match[0].replace("\xa0", " "), text)
@@ -392,7 +417,9 @@ def _convert_value(document: Document, value: Any, type: type[T], path: KeyPath)
         )
     try:
         return msgspec.convert(value, type)
-    except msgspec.ValidationError as error:  # raised by a __post_init__, or by a type that problems() does not check
+    except (
+        msgspec.ValidationError
+    ) as error:  # raised by a __post_init__, or by a type that find_problems does not check
         text, _, error_location = str(error).rpartition(" - at `$")
         inner_path = tuple(part for part in error_location.rstrip("`").split(".") if part) if text else ()
         message_path = _parse_key_path(text.partition(": ")[0]) if ": " in text else ()
@@ -404,7 +431,10 @@ def _convert_value(document: Document, value: Any, type: type[T], path: KeyPath)
 
 
 def _rewrite_deprecated_keys(document: Document, value: Any, type: Any, path: KeyPath) -> Any:
-    """A copy of the value with today's keys in place of deprecated ones. Warns of each; ConfigError for one that cannot be rewritten."""
+    """Return a copy of the value in which deprecated keys are replaced, and warn about each.
+
+    Raise ConfigError for a key that cannot be rewritten.
+    """
     from fog_common.compat.aliases import KEYS
 
     value = _copy_containers(value)
@@ -442,14 +472,17 @@ def _copy_containers(value: Any) -> Any:
 
 
 def _to_flow_yaml(value: Any) -> str:
-    """The value as YAML on one line."""
+    """Return the value as one line of YAML."""
     if isinstance(value, dict):
         return "{" + ", ".join(f"{key}: {_to_flow_yaml(item)}" for key, item in value.items()) + "}"
     return f"{value:.12g}" if isinstance(value, float) else msgspec.json.encode(value).decode()
 
 
 def _find_too_deep_path(value: Any) -> KeyPath | None:
-    """The first two levels of a place below DEEPEST; None if there is none. Without recursion, as the value may come from anybody."""
+    """Return the first two keys of a path that is deeper than MAX_VALUE_DEPTH, or None if there is none.
+
+    The search does not recurse, because the value is untrusted.
+    """
     level: list[tuple[KeyPath, Any]] = [((), value)]
     for _ in range(MAX_VALUE_DEPTH + 1):
         next_level: list[tuple[KeyPath, Any]] = []
@@ -472,12 +505,12 @@ def _fail(document: Document, path: KeyPath, text: str) -> NoReturn:
 
 
 def _escape_unprintable(text: str) -> str:
-    """The text with line breaks and control characters escaped, so that a hostile file cannot steer the terminal."""
+    """Escape line breaks and control characters, so that a hostile file cannot control the terminal."""
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
 
 
 def _parse_key_path(text: str) -> KeyPath:
-    """'nodes.names[2]' -> ('nodes', 'names', 2); () if the text is not a key."""
+    """Parse 'nodes.names[2]' into ('nodes', 'names', 2). Return () if the text is not a key."""
     if not re.fullmatch(r"[A-Za-z_][\w-]*(\[\d+\]|\.[\w-]+)*", text):
         return ()
     return tuple(int(part) if part.isdigit() else part for part in re.findall(r"[\w-]+", text))

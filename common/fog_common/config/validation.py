@@ -1,4 +1,4 @@
-"""Mismatch between builtins and a type, in words for a person."""
+"""Checks plain data against a type, and describes each mismatch in words that a user can act on."""
 
 from __future__ import annotations
 
@@ -15,49 +15,53 @@ from msgspec.structs import replace
 from fog_common.urls import without_password
 
 KeyPath = tuple[str | int, ...]
-"""Place of a value: mapping keys and list indices from the root."""
+"""The location of a value, as the mapping keys and list indices that lead to it from the root."""
 _SECRET_KEY_PATTERN = re.compile("password|secret")
-"""In the names of keys whose values no error shows."""
+"""Matches the names of keys whose values must never appear in an error."""
 _BOOLEAN_WORDS = {"on": True, "yes": True, "off": False, "no": False}
 
 
 def find_problems(value: Any, type: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, str]]:
-    """(place, text) of each part of a value of builtins that does not fit the type, in the order of the file.
+    """Yield (path, message) for each part of a value that does not fit the type, in the order of the file.
 
-    path: place of the value itself. A value without problems may still fail to construct, e.g. in a __post_init__.
+    `path` is the location of the value itself. A value without problems may still fail to construct, for example in a
+    `__post_init__`.
     """
     return _find_problems(value, _type_info(type), path)
 
 
 def iter_sections(value: Any, type: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, str, dict[str, Any]]]:
-    """(place, full name of the struct, mapping) of each mapping that stands for a struct. The caller may change one before it is entered."""
+    """Yield (path, qualified name of the struct, mapping) for each mapping that represents a struct.
+
+    The caller may change a mapping before the iteration descends into it.
+    """
     return _iter_sections(value, _type_info(type), path)
 
 
 def coerce_scalars(value: Any, type: Any, number_literals: Mapping[KeyPath, str], path: KeyPath = ()) -> Any:
-    """A copy of the value in which `on`, `off`, `yes` and `no` are booleans, numbers are text, and numbers in quotes are numbers,
-    wherever the type takes only that.
+    """Return a copy of the value in which scalars are converted wherever the type accepts only one kind.
 
-    written: place -> the text of each number in the file, since 1.10 is another name than 1.1.
+    `on`, `off`, `yes` and `no` become booleans, numbers become text, and quoted numbers become numbers.
+    `number_literals` holds each number as it was written, because 1.10 and 1.1 are different names.
     """
     return _coerce_scalars(value, _type_info(type), number_literals, path)
 
 
 def unknown_name_message(name: str, allowed: list[str], noun: str = "key") -> str:
-    """'unknown key, did you mean 'rounds'? allowed: …' in one line, for a name that is not allowed."""
+    """Return a line such as "unknown key, did you mean 'rounds'? allowed: …" for a name that is not allowed."""
     close_matches = difflib.get_close_matches(name, allowed, n=1, cutoff=0.6)
     hint = f", did you mean {close_matches[0]!r}?" if close_matches else "; "
     return f"unknown {noun}{hint}{' ' if close_matches else ''}allowed: {', '.join(sorted(allowed)) or 'none'}"
 
 
 def describe_type(type: Any) -> str:
-    """The values that a type allows, in plain words: 'an integer ≥ 1'."""
+    """Describe the values that a type allows in plain words, such as 'an integer ≥ 1'."""
     return _describe_type_info(_type_info(type))
 
 
 @cache
 def _type_info(type: Any) -> kinds.Type:
-    """msgspec reads a type's annotations anew at every call, which takes longer than the check of a value."""
+    """Return msgspec's description of a type. It is cached, because building it takes longer than checking a value."""
     return kinds.type_info(type)
 
 
@@ -96,7 +100,7 @@ def _find_problems(value: Any, type_info: kinds.Type, path: KeyPath) -> Iterator
         case kinds.UnionType():
             problems_by_option = [list(_find_problems(value, option, path)) for option in type_info.types]
             if all(problems_by_option):
-                # the right kind of value, with a problem inside or a key missing
+                # Prefer the option of the right kind, whose problem is nested or a missing key.
                 nested_problems = [
                     option_problems
                     for option_problems in problems_by_option
@@ -187,7 +191,7 @@ def _iter_sections(value: Any, type_info: kinds.Type, path: KeyPath) -> Iterator
 
 
 def _structs_by_tag(type_info: kinds.UnionType) -> dict[str, kinds.StructType]:
-    """The union's structs by their tags; none if it has other types too."""
+    """Return the union's structs by tag, or an empty dict unless all its members are tagged structs."""
     structs_by_tag = {
         option.tag: option
         for option in type_info.types
@@ -270,7 +274,7 @@ def _is_within_bounds(value: float, type_info: kinds.IntType | kinds.FloatType) 
 
 
 def _describe_type_info(type_info: kinds.Type) -> str:
-    """A type in plain words, with its range."""
+    """Describe a type and its range in plain words."""
     match type_info:
         case kinds.IntType() | kinds.FloatType():
             name = "an integer" if isinstance(type_info, kinds.IntType) else "a number"
@@ -310,7 +314,7 @@ def _describe_type_info(type_info: kinds.Type) -> str:
 
 
 def _format_redacted_value(path: KeyPath, value: Any) -> str:
-    """A wrong value as an error shows it: never one that is a secret, because errors end in logs."""
+    """Format a wrong value for an error. Secrets are hidden, because errors end up in logs."""
     name = next((part for part in reversed(path) if isinstance(part, str)), "")
     if isinstance(value, str) and (name == "broker" or "://" in value):
         value = without_password(value)
@@ -322,7 +326,7 @@ def _format_redacted_value(path: KeyPath, value: Any) -> str:
 
 
 def format_value(value: Any) -> str:
-    """A value as an error shows it: at most 60 characters on one line."""
+    """Format a value for an error, on one line of at most 60 characters."""
     if isinstance(value, Mapping):
         return "a mapping"
     if isinstance(value, list | tuple):

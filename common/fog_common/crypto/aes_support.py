@@ -1,4 +1,4 @@
-"""Whether this processor has instructions for AES-GCM. Does not import `cryptography`."""
+"""Detects hardware support for AES-GCM, without importing `cryptography`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,10 @@ from pathlib import Path
 
 
 def has_aes(root: Path = Path("/")) -> bool:
-    """True with both AES and the carry-less product, as on x86-64, a Pi 5 or a Jetson; False on a Pi 4, and where it is unknown."""
+    """Whether the processor has instructions for both AES and carry-less multiplication.
+
+    This is true on x86-64, a Raspberry Pi 5 and a Jetson. It is false on a Pi 4, and where it cannot be determined.
+    """
     try:
         with open(root / "proc/cpuinfo") as file:
             flags = next((line.split() for line in file if line.lower().startswith(("flags", "features"))), [])

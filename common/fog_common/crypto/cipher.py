@@ -1,4 +1,7 @@
-"""The two ciphers, as deciding code knows them. Pure; `primitives` implements the protocols."""
+"""The interfaces through which pure code uses the two ciphers, AES-GCM and ChaCha20-Poly1305.
+
+To seal means to encrypt and authenticate. `primitives.py` has the implementations.
+"""
 
 from __future__ import annotations
 
@@ -16,31 +19,37 @@ TAG_BYTES: Final = 16
 
 
 def choose_cipher(aes_support: Iterable[bool]) -> CipherName:
-    """The cipher between processors, of which `aes_support` says whether each has instructions for AES (NodeFacts.aes)."""
+    """Choose the cipher for a group of nodes, given whether each has AES instructions (`NodeFacts.aes`)."""
     return "aes-gcm" if all(aes_support) else "chacha20-poly1305"
 
 
 class Cipher(Protocol):
-    """One key. The caller never seals twice with one nonce."""
+    """Authenticated encryption with one key. The caller must never seal twice with the same nonce."""
 
     def seal_into(
         self, nonce: bytes, plaintext: Buffer, associated_data: bytes, output: bytearray | memoryview
     ) -> None:
-        """into: TAG_BYTES longer than `plaintext`."""
+        """Encrypt `plaintext` into `output`, which must be TAG_BYTES longer."""
         ...
 
     def open(self, nonce: bytes, ciphertext: Buffer, associated_data: bytes) -> bytes:
-        """WireError (wrong_seal) unless key, nonce, associated data and bytes are those of the sender."""
+        """Decrypt and verify a ciphertext.
+
+        Raises:
+            WireError: The key, nonce, associated data or bytes are not the sender's. Its reason is `wrong_seal`.
+        """
         ...
 
 
 class Primitives(Protocol):
+    """Key derivation, ciphers and randomness, as they are passed to pure code."""
+
     def derive_key(self, secret: bytes, info: bytes) -> bytes:
-        """KEY_BYTES by HKDF with SHA-256 (RFC 5869)."""
+        """Derive a key of KEY_BYTES by HKDF with SHA-256 (RFC 5869)."""
         ...
 
     def cipher(self, name: CipherName, key: bytes) -> Cipher: ...
 
     def random_bytes(self, size: int) -> bytes:
-        """Bytes that no other call gives, in this or any other process."""
+        """Return random bytes that no other call returns, in this process or any other."""
         ...

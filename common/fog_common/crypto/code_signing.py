@@ -1,4 +1,7 @@
-"""Ed25519 keys, and signatures of modules and projects. The package cryptography is imported by the first call."""
+"""Signs shipped modules and projects with Ed25519 keys, and verifies their signatures.
+
+The package `cryptography` is imported only on first use.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ Code = TypeVar("Code", ShippedModule, ShippedProject)
 
 
 def generate_key_pem() -> bytes:
-    """The file of a new private key: PKCS #8 in PEM, without a passphrase."""
+    """Return a new private key as PKCS #8 in PEM, without a passphrase."""
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
@@ -25,7 +28,13 @@ def generate_key_pem() -> bytes:
 
 
 def load_private_key(content: bytes, passphrase: Callable[[], str] = str) -> Ed25519PrivateKey:
-    """The key in a file of OpenSSL (PKCS #8) or OpenSSH. passphrase: is asked if the key is encrypted. ValueError says why there is no key."""
+    """Load an Ed25519 key from the content of an OpenSSL (PKCS #8) or OpenSSH key file.
+
+    `passphrase` is called only if the key is encrypted.
+
+    Raises:
+        ValueError: The key cannot be loaded. The message gives the reason.
+    """
     from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
     from cryptography.hazmat.primitives.serialization import load_pem_private_key, load_ssh_private_key
@@ -48,7 +57,7 @@ def load_private_key(content: bytes, passphrase: Callable[[], str] = str) -> Ed2
 
 
 def public_key_line(key: Ed25519PrivateKey) -> str:
-    """'ssh-ed25519 AAAA…', for an agent's policy."""
+    """Return the public key as 'ssh-ed25519 AAAA…', the form that an agent's policy lists."""
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
     return key.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()
@@ -59,7 +68,7 @@ def sign_code(module: Code, key: Ed25519PrivateKey) -> Code:
 
 
 def has_valid_signature(module: ShippedModule | ShippedProject) -> bool:
-    """Whether the key that the module or project names has signed its statement."""
+    """Whether the module or project was signed by the key that it names."""
     from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
     from cryptography.hazmat.primitives.serialization import load_ssh_public_key

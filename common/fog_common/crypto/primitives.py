@@ -1,4 +1,4 @@
-"""The ciphers of `cryptography`, and the kernel's random bytes."""
+"""Implements the interfaces of `cipher.py` with the package `cryptography` and the kernel's random bytes."""
 
 from __future__ import annotations
 

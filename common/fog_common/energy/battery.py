@@ -1,4 +1,4 @@
-"""The node's battery: its own gauge of energy or charge."""
+"""Measures a node's energy use with the gauge of its battery."""
 
 from __future__ import annotations
 
@@ -11,15 +11,17 @@ from fog_common.energy.reader import ON_MAINS, SensorCoverage
 from fog_common.system.sysfs import read_int, read_string
 
 GAUGE_STUCK_TIMEOUT_S: Final = 600.0
-"""A battery that discharges and shows the same charge for longer is not to be believed."""
+"""If a discharging battery shows the same level for longer than this, its gauge is not trusted."""
 
 
 class Battery:
-    """Energy that a battery gave while discharging; unknown while it charges.
+    """Reads the energy that a battery has supplied while discharging. While it charges, the energy is unknown.
 
-    A gauge of charge counts as the fall of the charge times the mean voltage meanwhile. The voltage moves with the load, so its product with
-    the whole charge is not the stored energy. The gauge moves in steps: until it falls below its lowest reading, what was used since that
-    step is not known yet, and is not zero.
+    If the gauge reports charge, the energy is the drop in charge times the mean voltage during that drop. Voltage times
+    the full charge would not give the stored energy, because the voltage varies with the load.
+
+    The gauge moves in steps. Until it falls below its lowest reading so far, the energy used since the last step is not
+    yet known, so the interval stays open and is not counted as zero.
     """
 
     name, source, period_s = "battery", "measured", 30.0
@@ -33,9 +35,9 @@ class Battery:
         self._joules = 0.0
         self._lowest_level: int | None = None
         self._joules_per_unit: list[float] = []
-        """Joules of a unit of the gauge, at each reading since its last step."""
+        """What one unit of the gauge was worth in joules, at each reading since its last step."""
         self._unchanged_since: float | None = None
-        """Since when the gauge has not fallen."""
+        """The time since which the gauge has not fallen."""
         self._reset_baseline(self._read_gauge())
 
     @classmethod
@@ -78,18 +80,21 @@ class Battery:
         self._unchanged_since = None
 
     def _read_gauge(self) -> tuple[int, float] | None:
-        """(level, joules that a unit of it is worth now): energy_now in µWh, or charge_now in µAh at voltage_now in µV."""
+        """Return the level and the joules that one unit of it is worth now, or None without a valid reading.
+
+        The level is `energy_now` in µWh, or `charge_now` in µAh, which is valued at `voltage_now` in µV.
+        """
         level = read_int(self._folder / ("charge_now" if self._reports_charge else "energy_now"))
         microvolts = read_int(self._folder / "voltage_now") if self._reports_charge else 1_000_000
         if (
             level is None or microvolts is None or not (0 <= level < 1 << 31 and 0 < microvolts < 1 << 31)
-        ):  # the kernel's are C ints
+        ):  # the kernel reports these as C ints
             return None
         return level, microvolts * 3600e-12
 
 
 def battery_folder(root: Path) -> Path | None:
-    """The node's own battery in /sys/class/power_supply, not that of a mouse."""
+    """Find the node's battery in /sys/class/power_supply, skipping those of peripherals such as a mouse."""
     for folder in sorted((root / "sys/class/power_supply").glob("*")):
         if read_string(folder / "type") == "Battery" and read_string(folder / "scope") != "Device":
             return folder

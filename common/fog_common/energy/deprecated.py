@@ -1,4 +1,7 @@
-"""The energy model without radio states, for programs that import it by its old names (`fog_common.compat.aliases`)."""
+"""The energy model without radio states, kept for programs that import its old names.
+
+`fog_common.compat.aliases` maps those names to this module.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ def modelled(
 
 
 class Radio(Struct, frozen=True):
-    """Joules per byte at these rates. Unlike those of `hardware.Radio`, they include the power of being connected."""
+    """A radio's joules per byte at the given rates. Unlike in `hardware.Radio`, they include the connected power."""
 
     send_j: float
     receive_j: float
@@ -51,7 +54,7 @@ class Radio(Struct, frozen=True):
 def radio(
     send_mw: tuple[float, float], receive_mw: tuple[float, float], send_mbit_s: float, receive_mbit_s: float
 ) -> Radio:
-    """Return the radio that takes (mW per Mbit/s, mW) in each direction, at these rates."""
+    """Build a radio from its rates and its power in each direction, given as (mW per Mbit/s, constant mW)."""
     send_j = (send_mw[0] + send_mw[1] / send_mbit_s) * hardware.MW_PER_MBIT_S
     receive_j = (receive_mw[0] + receive_mw[1] / receive_mbit_s) * hardware.MW_PER_MBIT_S
     return Radio(send_j, receive_j, send_mbit_s * hardware.BYTES_PER_MBIT, receive_mbit_s * hardware.BYTES_PER_MBIT)

@@ -1,4 +1,4 @@
-"""A reader whose sensor can neither stall nor end its caller, and is believed only as far as it is plausible."""
+"""Wraps an energy reader so that a faulty sensor cannot block or crash its caller, or report implausible values."""
 
 from __future__ import annotations
 
@@ -10,26 +10,30 @@ from fog_common.system.guarded_calls import GuardedCaller
 
 
 class GuardedReader:
-    """Reads in an `GuardedCaller`. The reading of a slow sensor counts at the next call, and one that fails or is stuck is unknown."""
+    """Runs an energy reader in a background thread, through a `GuardedCaller`.
+
+    A slow sensor's reading is returned by a later call. If the sensor fails or hangs, the total is unknown (None).
+    """
 
     def __init__(self, reader: EnergyReader, wait_s: float) -> None:
         self.name, self.source, self.covers, self.period_s = reader.name, reader.source, reader.covers, reader.period_s
         self.interval_open = False
         self.failure_reason: str | None = None
         self.answered_late = False
-        """The total was asked for at an earlier call, and is that of the time then."""
+        """Whether the last total was requested by an earlier call, and so belongs to that earlier time."""
         self.started_reading = False
-        """The last call began a reading."""
+        """Whether the last call started a new reading."""
         self._reader = reader
         self._caller: GuardedCaller[float] = GuardedCaller(reader.name, wait_s)
         self._last_reading: tuple[float, float] | None = None
-        """Time and total of the last reading that ended an interval; only the errand's thread uses it."""
+        """The time and total of the last reading that ended an interval. Only the background thread uses it."""
         self._total_j: float | None = None
 
     def read_joules(self, now: float) -> float | None:
         self.started_reading = self._caller.start(partial(self._read, now))
         if (result := self._caller.take_result()) is None:
-            # Cards only add to the board, so they catch up later; two readers that hold in turn would never let an interval end.
+            # A GPU reader never holds the interval open, because its joules are only added to the board's and can be
+            # counted later. Two readers that held it open in turn would never let it end.
             self.interval_open = self.covers != "cards"
         else:
             self._total_j, self.failure_reason, self.interval_open = (

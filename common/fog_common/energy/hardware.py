@@ -1,4 +1,7 @@
-"""The one table of boards and radios, with sources. Agents, placement, the simulator and the experiments take their watts from here."""
+"""The power consumption of boards and radios, with its sources.
+
+Agents, placement, the simulator and the experiments all take their values from this table.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from fog_common.wire.types import NonNegativeFloat
 BYTES_PER_MBIT: Final = 125_000.0
 """Bytes of a megabit."""
 MW_PER_MBIT_S: Final = 1e-3 / BYTES_PER_MBIT
-"""Joules per byte of a milliwatt per Mbit/s."""
+"""The factor that converts milliwatts per Mbit/s to joules per byte."""
 
 
 class Board(Struct, frozen=True):
@@ -19,11 +22,15 @@ class Board(Struct, frozen=True):
 
     idle_w: float
     core_w: float
-    """Further watts of one busy core."""
+    """The additional watts of one busy core."""
 
 
 class Radio(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Power of a network interface, beside that of its board. States: asleep (no power), connected while bytes move, then the tail."""
+    """The power of a network interface, in addition to that of its board.
+
+    A radio is asleep (no power), connected while bytes move, or in its tail, which is the time for which it stays awake
+    after a transfer. Waking up is called a promotion.
+    """
 
     send_j: NonNegativeFloat = 0.0
     """The joules per byte sent, in addition to `connected_w`."""
@@ -43,19 +50,20 @@ class Radio(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The typical receiving rate in bytes per second."""
 
     def send_joules(self, size_bytes: float, seconds: float | None = None) -> float:
-        """Joules of sending, without the tail. seconds: on air; None: at the usual rate."""
+        """Return the joules of sending, without the tail. The time on air, `seconds`, defaults to the
+        typical rate's."""
         return size_bytes * self.send_j + self.connected_w * (
             size_bytes / self.send_bytes_s if seconds is None else seconds
         )
 
     def receive_joules(self, size_bytes: float, seconds: float | None = None) -> float:
-        """Joules of receiving, as of `sending`."""
+        """Return the joules of receiving, without the tail. `seconds` has the same meaning as in `send_joules`."""
         return size_bytes * self.receive_j + self.connected_w * (
             size_bytes / self.receive_bytes_s if seconds is None else seconds
         )
 
     def transfer_joules(self, sent_bytes: float, received_bytes: float) -> float:
-        """Joules of both directions at the usual rates, without the tail."""
+        """Return the joules of sending and receiving at the typical rates, without the tail."""
         return self.send_joules(sent_bytes) + self.receive_joules(received_bytes)
 
     @property
@@ -66,7 +74,8 @@ class Radio(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 BoardName = Literal["pi5", "pi4", "server"]
 BOARDS: Final[dict[BoardName, Board]] = {
-    # Rounded: about 0.65 A at rest (github.com/iiab/iiab, issue 4050), 6.1 W more in Geekbench on four cores (github.com/geerlingguy/sbc-reviews, issue 21).
+    # Rounded: about 0.65 A at rest (github.com/iiab/iiab, issue 4050), 6.1 W more in Geekbench on four cores
+    # (github.com/geerlingguy/sbc-reviews, issue 21).
     "pi5": Board(3.0, 1.5),
     # pidramble.com, Power Consumption Benchmarks: 2.7 W at rest, 6.4 W with four busy cores.
     "pi4": Board(2.7, 0.925),
@@ -84,8 +93,9 @@ LTE: Final = Radio(
     send_bytes_s=5.64 * BYTES_PER_MBIT,
     receive_bytes_s=12.74 * BYTES_PER_MBIT,
 )
-"""Huang et al., A Close Examination of Performance and Power Characteristics of 4G LTE Networks, MobiSys 2012, tables 3 and 4, with the median
-rates measured there. The promotion is the 12.76 J of a single packet without its tail."""
+"""From Huang et al., A Close Examination of Performance and Power Characteristics of 4G LTE Networks, MobiSys 2012,
+tables 3 and 4, with the median rates measured there. The promotion is the 12.76 J of a single packet minus its tail.
+"""
 OLD_WIFI: Final = Radio(
     send_j=283.17 * MW_PER_MBIT_S,
     receive_j=137.01 * MW_PER_MBIT_S,
@@ -106,8 +116,9 @@ WIFI: Final = Radio(
     send_bytes_s=50 * BYTES_PER_MBIT,
     receive_bytes_s=50 * BYTES_PER_MBIT,
 )
-"""Halperin et al., Demystifying 802.11n Power Consumption, HotPower 2010: one antenna, 1.28 W sending, 0.94 W receiving; at 50 Mbit/s of payload
-(MCS 7, frames aggregated). Tail and promotion are those of OLD_WIFI."""
+"""From Halperin et al., Demystifying 802.11n Power Consumption, HotPower 2010. With one antenna, sending takes 1.28 W
+and receiving 0.94 W, at 50 Mbit/s of payload (MCS 7, aggregated frames). Tail and promotion are those of OLD_WIFI.
+"""
 ETHERNET: Final = Radio(send_j=1e-8, receive_j=1e-8)
 """Assumed, as an order of magnitude; the port's constant power is part of the board's."""
 
@@ -116,11 +127,14 @@ RADIOS: Final[dict[RadioName, Radio]] = {"lan": ETHERNET, "wifi": WIFI, "old_wif
 
 
 def resolve_board(name: BoardName | None, tier: str, idle_w: float | None = None, core_w: float | None = None) -> Board:
-    """A board of the table with the given watts in place of its own. Without a name: a server in the cloud, a Raspberry Pi 5 elsewhere."""
+    """Return a board from the table, with the given watts overriding its defaults.
+
+    Without a name, the board is a server for the tier `cloud` and a Raspberry Pi 5 otherwise.
+    """
     board = BOARDS[name or ("server" if tier == "cloud" else "pi5")]
     return Board(board.idle_w if idle_w is None else idle_w, board.core_w if core_w is None else core_w)
 
 
 def resolve_radio(radio: RadioName | Radio) -> Radio:
-    """The radio that a file names or describes."""
+    """Return the radio that a configuration gives, either by name or by its values."""
     return RADIOS[radio] if isinstance(radio, str) else radio

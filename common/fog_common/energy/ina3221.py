@@ -1,4 +1,4 @@
-"""Jetson boards: the INA3221 power monitor."""
+"""Measures the power of Jetson boards with their INA3221 monitor."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from fog_common.energy.reader import PowerIntegrator
 from fog_common.system.sysfs import read_int, read_string, scaled_product
 
 TOTAL_RAILS: Final = ("VDD_IN", "POM_5V_IN")
-"""Labels of the rail that is the whole board; the others are parts of it and are not added."""
+"""The labels of the rail that supplies the entire board. The other rails are parts of it, so they are not added."""
 
 
 class Ina3221(PowerIntegrator):
-    """The total rail of a Jetson's power monitor, under hwmon as of JetPack 5. AGX boards have no such rail."""
+    """Reads the board's total rail from hwmon, where JetPack 5 and later expose it. AGX boards have no such rail."""
 
     name = "ina3221"
 

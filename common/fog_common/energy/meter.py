@@ -1,4 +1,7 @@
-"""Joules since the agent began, by source. Whoever owns the meter samples it."""
+"""Accumulates a node's energy use since the agent started, from sensors or else from the energy model.
+
+The meter has no timer. Its owner calls `sample` at least every `period_s`.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +18,18 @@ from fog_common.system.guarded_calls import STUCK_TIMEOUT_S
 from fog_common.telemetry.metrics import ENERGY_USES, UNKNOWN_USE, joules_counter
 
 SENSOR_FAILURE_TIMEOUT_S: Final = 15.0
-"""A reader that has counted nothing for so long is no longer named as the source."""
+"""A reader that has measured nothing for this long is no longer reported as the source."""
 
 
 class EnergyMeter:
-    """Every interval between two samples is counted once, under the best source that knew it.
+    """Counts each interval between two samples once, under the best source that covered it.
 
-    A reader of the whole node replaces the model; one that covers only graphics cards is added to it. A reader that fails for an
-    interval is replaced by the model for that interval, so joules only grow and what is unknown is absent, never zero.
+    A source is `measured` (a sensor), `fitted` (a sensor with a correction) or `modelled` (an estimate from CPU time
+    and traffic). A sensor of the board or the node replaces the model, and a sensor that covers only GPUs is added on
+    top.
+
+    If a sensor fails during an interval, the model is used for that interval. The totals therefore only grow, and a
+    value that is unknown is absent, never zero.
     """
 
     def __init__(
@@ -33,7 +40,15 @@ class EnergyMeter:
         tier: str = "edge",
         wait_s: float = STUCK_TIMEOUT_S,
     ) -> None:
-        """found: readers in place of this machine's. wait_s: longest wait for a sensor; one that takes longer is counted later."""
+        """Create a meter.
+
+        Args:
+            config: The agent's `energy` section.
+            root: The folder that contains `sys`.
+            readers: Readers to use instead of detecting this machine's sensors.
+            tier: The node's tier, which selects the default board of the model.
+            wait_s: The longest wait for a sensor. A slower reading is counted at a later sample.
+        """
         self.config, self.wait_s = config, wait_s
         self._model = config.power_model(tier)
         self._tail = RadioTail(self._model.radio)
@@ -41,31 +56,34 @@ class EnergyMeter:
         self._readers = self._discovery.readers() if self._discovery is not None else readers or []
         self._counted_at: dict[str, float] = {}
         self._failed_readers: dict[str, str] = {}
-        """Reader -> why it has counted nothing for SENSOR_FAILURE_TIMEOUT_S, or from the start."""
+        """The reason, for each reader that has measured nothing for SENSOR_FAILURE_TIMEOUT_S or since the start."""
         self._last_totals: dict[str, float] = {}
         self._joules: dict[str, float] = {}
         self._joules_by_use: dict[str, float] = {}
         self._interval_start: tuple[float, ...] | None = None
         self._snapshot_at_request: tuple[float, ...] = ()
-        """The time and the totals at which the board's sensor was last asked."""
+        """The time and the totals when the board's sensor was last asked for a reading."""
         self.watts: float | None = None
         """Mean power over the last interval; None if unknown."""
 
     @property
     def source(self) -> str:
-        """For the node's profile: 'measured rapl+nvml', 'fitted pmic', 'modelled', or '' (nothing known)."""
+        """The source as the node's profile shows it, such as 'measured rapl+nvml', 'fitted pmic' or 'modelled'.
+
+        It is empty if the energy is unknown.
+        """
         if working_readers := [reader for reader in self._readers if reader.name not in self._failed_readers]:
             return f"{working_readers[0].source} {'+'.join(reader.name for reader in working_readers)}"
         return "" if self.config.reader == "none" or self.config.idle_w is None else "modelled"
 
     @property
     def sensor_failures(self) -> dict[str, str]:
-        """Sensor -> why it does not measure, of those that should."""
+        """The reason for each sensor that should be measuring and is not."""
         return {**(self._discovery.failures if self._discovery is not None else {}), **self._failed_readers}
 
     @property
     def warning(self) -> str | None:
-        """For a person: which sensors fail, and what counts in their place; None if none does."""
+        """The warning that says which sensors fail and what is used instead, or None if none fails."""
         faults = [
             f"the sensor {name} cannot be read ({reason})"
             for name, reason in self.sensor_failures.items()
@@ -79,13 +97,16 @@ class EnergyMeter:
 
     @property
     def period_s(self) -> float:
-        """Sample at least this often."""
+        """The longest time that may pass between two samples."""
         return min((reader.period_s for reader in self._readers), default=30.0)
 
     @property
     def joules_by_use(self) -> dict[str, float]:
-        """All joules by `joules(source, use)`. Those of a board's sensor are divided by `EnergyBreakdown.scale_to_measurement`, and undivided without a model; those of
-        graphics cards are computing."""
+        """The joules so far, keyed by `joules_counter(source, use)`.
+
+        A board sensor's joules are split by `EnergyBreakdown.scale_to_measurement`. Without a model their use is
+        unknown. The joules of GPUs count as compute.
+        """
         return dict(self._joules_by_use)
 
     def sample(
@@ -96,8 +117,20 @@ class EnergyMeter:
         received_bytes: float = 0.0,
         agent_totals: tuple[float, float, float] = (0.0, 0.0, 0.0),
     ) -> dict[str, float]:
-        """Joules by source (measured, fitted, modelled) since the first sample. Arguments are totals of all workers, `agent_totals` the same three of the
-        agent; a total that falls began anew."""
+        """Read the sensors and account for the time since the previous sample.
+
+        All counters are running totals. One that has fallen is taken to have restarted from zero.
+
+        Args:
+            now: The current time in seconds.
+            cpu_seconds: The CPU time of all workers.
+            sent_bytes: The bytes that all workers have sent.
+            received_bytes: The bytes that all workers have received.
+            agent_totals: The same three counters for the agent itself.
+
+        Returns:
+            The joules since the first sample, by source.
+        """
         if self._discovery is not None:
             self._discovery.retry_if_due(now)
             self._readers = self._discovery.readers()
@@ -138,7 +171,10 @@ class EnergyMeter:
         return dict(self._joules)
 
     def _interval_end(self, current_snapshot: tuple[float, ...]) -> tuple[float, ...]:
-        """Time and totals at the end of the interval, which is when the board's sensor was asked, however late it answers."""
+        """Return the time and totals that end the interval.
+
+        An interval ends when the board's sensor was asked, however late the answer arrives.
+        """
         for reader in self._readers:
             if isinstance(reader, GuardedReader) and reader.covers != "cards":
                 if reader.answered_late:
@@ -148,7 +184,7 @@ class EnergyMeter:
         return current_snapshot
 
     def _track_failures(self, now: float, totals: list[tuple[EnergyReader, float | None]]) -> None:
-        """Note the readers that count nothing, which includes one that answers only every other time."""
+        """Record which readers measure nothing. That includes a reader that answers only every other time."""
         self._failed_readers = {
             reader.name: self._failed_readers[reader.name]
             for reader, _ in totals
@@ -167,7 +203,11 @@ class EnergyMeter:
                 self._failed_readers[name] = reader.failure_reason
 
     def _model_interval(self, since: float, seconds: float, deltas: list[float]) -> EnergyBreakdown | None:
-        """Joules of an interval; None without a model. grown: the six totals of `sample`. The interval's bytes count as one transfer at its start."""
+        """Estimate the joules of an interval, or return None without a model.
+
+        `deltas` holds the growth of the six counters of `sample`. All bytes of the interval count as one transfer at
+        its start.
+        """
         if self.config.reader == "none" or self.config.idle_w is None:
             return None
         model, tail_j = self._model, self._tail.joules(since)
@@ -182,7 +222,7 @@ class EnergyMeter:
         )
 
     def _add_joules(self, source: str, delta_j: float, breakdown: EnergyBreakdown | None) -> None:
-        """parts: in whose proportions they were used."""
+        """Add joules to a source, and split them among the uses in the proportions of `breakdown`."""
         self._joules[source] = self._joules.get(source, 0.0) + delta_j
         ratio_by_use = (
             {use: getattr(breakdown, use) / breakdown.total for use in ENERGY_USES}
@@ -196,7 +236,7 @@ class EnergyMeter:
             self._joules_by_use[name] = self._joules_by_use.get(name, 0.0) + delta_j * ratio
 
     def _take_reader_delta(self, reader: EnergyReader, total: float | None) -> float | None:
-        """Joules of this reader in the interval; None if it did not know both ends."""
+        """Return a reader's joules in this interval, or None unless it gave a total at both ends."""
         last = self._last_totals.pop(reader.name, None)
         if total is None:
             return None

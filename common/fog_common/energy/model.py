@@ -1,4 +1,7 @@
-"""Energy as configured and as modelled. Pure: numbers in, joules out; nothing here is measured, and the source says so."""
+"""The energy configuration, and the model that estimates joules from CPU time and traffic.
+
+This module is pure. It measures nothing, and its results are reported under the source `modelled`.
+"""
 
 from __future__ import annotations
 
@@ -34,37 +37,46 @@ class EnergyConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """The `energy:` section of an agent's configuration."""
 
     reader: str = "auto"
-    """Where the energy figures come from. `auto` takes the first sensor that the machine has, and otherwise the model. `model` estimates from
-    `idle_w`, `core_w` and `link`, and `none` reports nothing. Several agents on one machine must use `model`, or each of them counts the whole
-    machine.
+    """Where the energy figures come from. `auto` takes the first sensor that the machine has, and otherwise the model.
+    `model` estimates from `idle_w`, `core_w` and `link`, and `none` reports nothing. Several agents on one machine must
+    use `model`, or each of them counts the whole machine.
 
-    The sensors are `pmic` (Raspberry Pi 5, through `vcgencmd`), `ina3221` (Jetson), `rapl` (processor and DRAM of x86 machines),
-    `battery` (while it discharges) and `nvml` (NVIDIA cards). Only root can read `rapl`, unless you set it here before `fog-agent install`.
-    Intervals that a sensor misses are modelled, and the agent warns of a sensor that keeps failing.
+    The sensors are `pmic` (Raspberry Pi 5, through `vcgencmd`), `ina3221` (Jetson), `rapl` (processor and DRAM of x86
+    machines), `battery` (while it discharges) and `nvml` (NVIDIA cards). Only root can read `rapl`, unless you set it
+    here before `fog-agent install`. Intervals that a sensor misses are modelled, and the agent warns of a sensor that
+    keeps failing.
     """
     board: BoardName | None = None
-    """The board that supplies the energy model's defaults for `idle_w` and `core_w`. `null` means `server` for the tier `cloud`, and `pi5`
+    """The board that supplies the energy model's defaults for `idle_w` and `core_w`. `null` means `server` for the tier
+    `cloud`, and `pi5`
     otherwise."""
     idle_w: NonNegative | Literal["board"] | None = "board"
-    """The node's idle power in watts, for the energy model. `board` takes the value from the key `board`. With `null` nothing is modelled."""
+    """The node's idle power in watts, for the energy model. `board` takes the value from the key `board`.
+    With `null` nothing is modelled."""
     core_w: NonNegative | Literal["board"] = "board"
     """The additional watts of one busy core, for the energy model. `board` takes the value from the key `board`."""
     link: RadioName | Radio = "lan"
     """The node's network interface in the energy model, given by name or as a section with its own figures."""
     pmic: PmicFit = PmicFit()
-    """The correction for the reader `pmic`, which does not see what is connected to the 5 V supply. The defaults are the fit from
+    """The correction for the reader `pmic`, which does not see what is connected to the 5 V supply. The defaults are
+    the fit from
     github.com/jfikar/RPi5-power."""
     gco2_per_kwh: NonNegative | None = None
-    """The carbon intensity of the node's electricity, in grams of CO₂ per kWh. With `null` no emissions are reported."""
+    """The carbon intensity of the node's electricity, in grams of CO₂ per kWh. With `null` no emissions are
+    reported."""
 
     def power_model(self, tier: str) -> PowerModel:
-        """The model of a node of this tier; an unknown `idle_w` is the board's here."""
+        """Return the power model for a node of this tier. If `idle_w` is None, the board's default is used."""
         idle_w, core_w = (None if isinstance(watts, str) else watts for watts in (self.idle_w, self.core_w))
         return PowerModel(resolve_board(self.board, tier, idle_w, core_w), resolve_radio(self.link))
 
 
 class EnergyBreakdown(Struct):
-    """Joules by use. compute, send, receive: of workers. idle: the board at rest, and the agent itself. tail: the radio between transfers."""
+    """Joules, split by what they were used for.
+
+    `compute`, `send` and `receive` are the workers' share. `idle` is the board at rest plus the agent itself, and
+    `tail` is the radio's use between transfers.
+    """
 
     idle: float = 0.0
     compute: float = 0.0
@@ -84,7 +96,11 @@ class EnergyBreakdown(Struct):
         return EnergyBreakdown(*map(add, astuple(self), astuple(other)))
 
     def scale_to_measurement(self, measured_j: float) -> EnergyBreakdown:
-        """A sensor's joules by use: idle and tail as modelled, as far as they reach; all above them is work, in the model's proportions."""
+        """Split a sensor's joules by use.
+
+        Idle and tail keep their modelled values, scaled down if the measurement is lower. The remainder is work, which
+        is split in the model's proportions.
+        """
         idle_and_tail_j = min(measured_j, self.idle + self.tail)
         idle_scale = idle_and_tail_j / (self.idle + self.tail) if idle_and_tail_j else 0.0
         work = self if self.work else EnergyBreakdown(compute=1.0)
@@ -101,7 +117,7 @@ class PowerModel(Struct, frozen=True):
     radio: Radio
 
     def work_energy(self, cpu_seconds: float, sent_bytes: float, received_bytes: float) -> EnergyBreakdown:
-        """Joules of a process, beside those of the node at rest."""
+        """Estimate the joules that a process uses on top of the node's idle power."""
         return EnergyBreakdown(
             compute=self.board.core_w * cpu_seconds,
             send=self.radio.send_joules(sent_bytes),
@@ -110,7 +126,7 @@ class PowerModel(Struct, frozen=True):
 
 
 def carbon_g(joules: float, gco2_per_kwh: float | None) -> float | None:
-    """Grams of CO2, derived; None without a factor."""
+    """Convert joules to grams of CO2, or return None if the carbon intensity is unknown."""
     return None if gco2_per_kwh is None else joules / JOULES_PER_KWH * gco2_per_kwh
 
 

@@ -1,4 +1,7 @@
-"""NVIDIA cards: NVML. The library is native code that may crash or hang, so it is loaded by a child process, which runs this module."""
+"""Measures the energy of NVIDIA GPUs through NVML.
+
+The library is native code that may crash or hang, so it is loaded in a child process, which runs this module.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +23,18 @@ from fog_common.system.child_process import child_environment
 
 LIBRARY: Final = "libnvidia-ml.so.1"
 CALL_TIMEOUT_S: Final = 30
-"""The child ends if the library keeps it for longer."""
+"""The child is killed if a call into the library takes longer than this."""
 RETRY_EVERY: Final = 12
-"""Readings for one start of a child that keeps ending."""
+"""A child that keeps exiting is restarted only once in this many readings."""
 UNKNOWN: Final = "unknown"
 
 
 class Nvml:
-    """All graphics cards of the node. The child answers a line with the time by a line with the joules since its start, or UNKNOWN."""
+    """Reads all GPUs of the node through the child process.
+
+    The parent writes a line with the time. The child answers with a line that has the joules since its start, or
+    UNKNOWN.
+    """
 
     name, source, period_s, interval_open = "nvml", "measured", 1.0, False
     failure_reason: str | None = None
@@ -39,7 +46,11 @@ class Nvml:
 
     @classmethod
     def detect(cls, config: EnergyConfig, root: Path, library: str = LIBRARY) -> Self | None:
-        """The library speaks of this machine, so that it is opened only on the real root. WSL has the library without the driver."""
+        """Return a reader if the machine has a readable GPU.
+
+        The library always describes the real machine, so it is opened only if `root` is the real root. WSL has the
+        library without the driver, and is recognised by /dev/dxg.
+        """
         if root != Path("/") or not (config.reader == "nvml" or has_nvidia_driver() or os.path.exists("/dev/dxg")):
             return None
         nvml = cls(library)
@@ -54,7 +65,7 @@ class Nvml:
             self._failure_count += 1
             if self._failure_count % RETRY_EVERY == 0:
                 self._start_child()
-            return None  # also after a start, from which the total begins anew
+            return None  # also after a restart, which resets the total
         assert self._child.stdin is not None
         with contextlib.suppress(BrokenPipeError):
             self._child.stdin.write(f"{now}\n".encode())
@@ -92,12 +103,13 @@ def _kill_child(child: subprocess.Popen[bytes]) -> None:
     for pipe in (child.stdin, child.stdout):
         assert pipe is not None
         pipe.close()
-    with contextlib.suppress(subprocess.TimeoutExpired):  # a driver may hold it
+    with contextlib.suppress(subprocess.TimeoutExpired):  # it may be stuck in the driver
         child.wait(0.1)
 
 
 class NvmlDevices:
-    """The cards in the child: their energy counter (mJ) where all have one, else their power integrated."""
+    """The GPUs as the child reads them. It uses their energy counters (mJ) if all have one, and else
+    integrates power."""
 
     def __init__(self, library: ctypes.CDLL, devices: list[ctypes.c_void_p]) -> None:
         self._library, self._devices = library, devices
@@ -107,7 +119,10 @@ class NvmlDevices:
 
     @classmethod
     def open(cls, library: str) -> Self | None:
-        """None without a card that gives a reading. On a Jetson Orin the library lists a card, and supports neither figure."""
+        """Open the library, or return None if no GPU gives a reading.
+
+        On a Jetson Orin the library lists a GPU, but reports neither its energy nor its power.
+        """
         try:
             nvml = ctypes.CDLL(library)
             count = ctypes.c_uint(0)
@@ -154,7 +169,10 @@ class NvmlDevices:
 
 
 def _run_child(library: str) -> None:
-    """The child: print the period, then a reading for each line. It ends with its input, or by the alarm within the library."""
+    """Run the child, which prints its sampling period and then one reading for each line of input.
+
+    It exits at the end of its input, or by SIGALRM if the library hangs.
+    """
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the agent, which may drain first
     reply_fd = os.dup(1)
     os.dup2(2, 1)  # the library may print
@@ -172,4 +190,4 @@ def _run_child(library: str) -> None:
 
 if __name__ == "__main__":
     _run_child(sys.argv[1])
-    os._exit(0)  # without the library's own handlers
+    os._exit(0)  # skip the library's exit handlers

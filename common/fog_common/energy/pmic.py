@@ -1,4 +1,7 @@
-"""Raspberry Pi 5: the rails of its PMIC, as `vcgencmd pmic_read_adc` prints them."""
+"""Measures the power of a Raspberry Pi 5 from the rails of its power management chip (PMIC).
+
+The readings come from `vcgencmd pmic_read_adc`.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +19,11 @@ from fog_common.system.board import is_pi5
 
 _RAIL = re.compile(r"^\s*(\w+)_([AV])\s+(?:current|volt)\(\d+\)=(\d+(?:\.\d+)?)[AV]\s*$", re.MULTILINE)
 RETRY_EVERY: Final = 12
-"""Readings for one start of a program that keeps failing."""
+"""If `vcgencmd` keeps failing, it is run only once in this many readings."""
 
 
 class Pmic(PowerIntegrator):
-    """Watts of a Raspberry Pi 5, fitted. After repeated failures the program is started only now and then."""
+    """Reads the PMIC and corrects its sum with a `PmicFit`. After repeated failures it tries only occasionally."""
 
     name, source, period_s = "pmic", "fitted", 5.0
 
@@ -31,7 +34,10 @@ class Pmic(PowerIntegrator):
 
     @classmethod
     def detect(cls, config: EnergyConfig, root: Path, run: Callable[[], str] | None = None) -> Self | None:
-        """run: replaces the program in tests; the program itself is looked for only on the real root."""
+        """Return a reader if the PMIC can be read.
+
+        Tests pass `run` in place of `vcgencmd`. The real program is looked for only if `root` is the real root.
+        """
         try:
             if run is None and not (root == Path("/") and shutil.which("vcgencmd")):
                 raise NoReading("vcgencmd is not installed")
@@ -55,7 +61,7 @@ class Pmic(PowerIntegrator):
 
 
 def total_rail_watts(text: str) -> float | None:
-    """Sum of V x A over the rails that have both, from the output of `vcgencmd pmic_read_adc`; None if there are none."""
+    """Sum volts times amperes over the rails that report both, or return None if the output has no such rail."""
     rails: dict[str, dict[str, float]] = {}
     for rail, kind, value in _RAIL.findall(text):
         rails.setdefault(rail, {})[kind] = float(value)
@@ -64,7 +70,11 @@ def total_rail_watts(text: str) -> float | None:
 
 
 def run_vcgencmd() -> str:
-    """OSError if the program is missing, slow, or may open neither /dev/vcio_gencmd nor /dev/vcio."""
+    """Return the output of `vcgencmd pmic_read_adc`.
+
+    Raises:
+        OSError: The program is missing or slow, or may open neither /dev/vcio_gencmd nor /dev/vcio.
+    """
     try:
         process = subprocess.run(
             ["vcgencmd", "pmic_read_adc"],

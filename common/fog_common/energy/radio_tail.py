@@ -1,4 +1,7 @@
-"""Joules that a radio takes between transfers: its tails and promotions. Pure."""
+"""Models the energy that a radio uses between transfers.
+
+A tail is the time for which the radio stays awake after a transfer, and a promotion is its wake-up from sleep.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ from fog_common.energy.hardware import Radio
 
 
 class RadioTail:
-    """One radio over time. Times are seconds of one clock, and `now` never falls."""
+    """Accumulates the tails and promotions of one radio. Times are in seconds, and `now` must never decrease."""
 
     def __init__(self, radio: Radio) -> None:
         self._radio = radio
@@ -15,7 +18,7 @@ class RadioTail:
         """End of the last transfer; None before the first."""
 
     def record_transfer(self, now: float, until: float) -> None:
-        """Bytes move from now until then."""
+        """Record a transfer that lasts from `now` to `until`."""
         last_transfer_end, radio = self._last_transfer_end, self._radio
         if not (radio.tail_w or radio.promotion_j):
             return
@@ -24,6 +27,6 @@ class RadioTail:
         self._last_transfer_end = until if last_transfer_end is None else max(until, last_transfer_end)
 
     def joules(self, now: float) -> float:
-        """Joules of all tails and promotions so far."""
+        """Return the joules of all tails and promotions so far."""
         quiet_s = 0.0 if self._last_transfer_end is None else max(0.0, now - self._last_transfer_end)
         return self._joules + self._radio.tail_w * min(quiet_s, self._radio.tail_s)

@@ -1,4 +1,4 @@
-"""Intel and AMD: RAPL, the energy counters of processor packages and their DRAM."""
+"""Measures the energy of Intel and AMD processors and their DRAM with the RAPL counters."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from fog_common.system.sysfs import read_int, read_string
 
 
 class Rapl:
-    """Processor packages and their DRAM, from /sys/class/powercap. Counters wrap at max_energy_range_uj. Only root may read them, unless granted."""
+    """Sums the counters of processor packages and DRAM in /sys/class/powercap.
+
+    The counters wrap around at `max_energy_range_uj`. Only root may read them, unless access has been granted.
+    """
 
     name, source, period_s, interval_open = "rapl", "measured", 30.0, False
     failure_reason: str | None = None

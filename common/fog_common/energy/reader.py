@@ -1,6 +1,7 @@
-"""The contract of a sensor: joules since the reader was made, or None. `PowerIntegrator` makes joules of watts.
+"""The interface of energy sensors, and `PowerIntegrator`, which turns readings of watts into joules.
 
-None means unknown for now (a sensor failed, a battery is charging), never zero.
+A reader returns the joules since it was created. None means that they are unknown for now, for example because the
+sensor failed or the battery is charging. It never means zero.
 """
 
 from __future__ import annotations
@@ -14,16 +15,16 @@ from fog_common.energy.model import EnergyConfig
 from fog_common.errors import FogError
 
 SensorCoverage = Literal["node", "board", "cards"]
-"""node: all of it, graphics cards included. board: the node without its cards. cards: the graphics cards only."""
+"""What a sensor measures. `node` is everything, `board` is the node without its GPUs, and `cards` is only the GPUs."""
 
 MAX_GAP_S: Final = 120.0
-"""A power sensor that was not read for so long says nothing about the time between."""
+"""Power is not integrated across a longer gap between two readings."""
 MAX_PLAUSIBLE_W: Final = 20_000.0
-"""No node draws more."""
+"""A reading above this is rejected, since no node draws that much."""
 NO_READING: Final = "it gives no reading"
 IMPLAUSIBLE: Final = "its readings are implausible"
 ON_MAINS: Final = "it is not discharging"
-"""The one reason for a missing reading that is no fault."""
+"""The only reason for a missing reading that is not a fault."""
 
 
 class NoReading(FogError):
@@ -33,31 +34,37 @@ class NoReading(FogError):
 class EnergyReader(Protocol):
     name: str
     source: str
-    """The kind of truth: measured, or fitted (a correction from the literature)."""
+    """Either `measured`, or `fitted` if the reading is corrected by a fit from the literature."""
     covers: SensorCoverage
     period_s: float
-    """Read at least this often: 1 s for a sensor of watts."""
+    """The longest time that may pass between two readings, such as 1 s for a sensor of watts."""
     interval_open: bool
-    """The last reading says nothing about the time since the one before: the interval goes on until the next."""
+    """Whether the last reading brought no new information, so that the current interval lasts until the next one."""
     failure_reason: str | None
-    """Why the last reading was None, for a person; None if the reason is not known."""
+    """The reason, worded for the user, why the last reading was None. It is None if the reason is not known."""
 
     def read_joules(self, now: float) -> float | None: ...
 
 
 class Sensor(EnergyReader, Protocol):
-    """A kind of reader that can be looked for: a row of the registry. Its name is the value of `energy.reader`."""
+    """A reader that can be detected on a machine. Its name in `SENSORS` is a value of `energy.reader`."""
 
     @classmethod
     def detect(cls, config: EnergyConfig, root: Path) -> Self | None:
-        """The reader of this machine, once it has given a reading; None if the machine has no such sensor. root: holds /sys; tests use a folder.
+        """Return a reader that has given a first reading, or None if the machine has no such sensor.
 
-        NoReading if the sensor is there and should be readable, but is not.
+        `root` is the folder that contains `sys`, so that tests can supply their own.
+
+        Raises:
+            NoReading: The sensor is present and should be readable, but is not.
         """
 
 
 class PowerIntegrator:
-    """Joules from a sensor of watts: trapezoids between readings. A gap (no reading, or too long ago) is not bridged."""
+    """Integrates readings of watts into joules by the trapezoidal rule.
+
+    Nothing is counted across a failed reading or a gap longer than MAX_GAP_S.
+    """
 
     name = "integral"
     source = "measured"
@@ -72,7 +79,7 @@ class PowerIntegrator:
         self._last_reading: tuple[float, float] | None = None
 
     def probe(self) -> Self:
-        """This reader, if it gives a reading; NoReading if not. The reading counts for nothing."""
+        """Take a test reading, which is not counted, and return this reader. Raise NoReading if the reading fails."""
         total, self._last_reading = self.read_joules(0.0), None
         if total is None:
             raise NoReading(self.failure_reason or NO_READING)

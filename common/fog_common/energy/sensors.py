@@ -24,24 +24,27 @@ SENSORS: Final[dict[str, type[Sensor]]] = {
     "battery": Battery,
     "nvml": Nvml,
 }
-"""Value of `energy.reader` -> sensor, in the order in which `auto` tries them. Sensors of cards come last."""
+"""The sensors by their value of `energy.reader`, in the order in which `auto` tries them. GPU sensors come last."""
 RETRY_INTERVAL_S: Final = 60.0
 """Seconds between searches for a sensor that has failed."""
 
 
 def check_reader(name: str) -> None:
-    """ConfigError if `energy.reader` names neither a sensor of the registry nor a choice without one."""
+    """Raise ConfigError unless `name` is a valid value of `energy.reader`."""
     allowed = ("auto", *READERS_WITHOUT_SENSOR, *SENSORS)
     if name not in allowed:
         raise ConfigError(f"energy.reader: expected one of {', '.join(allowed)}, got {name!r}")
 
 
 class SensorDiscovery:
-    """Looks for all sensors that the configuration allows, each in an `GuardedCaller`. One that is slow joins later, and one that is there but
-    fails, or is named and missing, is looked for again."""
+    """Detects the sensors that the configuration allows, each in a background thread.
+
+    A sensor that is slow to answer is added later. Detection is retried for a sensor that is present but fails, and for
+    one that the configuration names but that is missing.
+    """
 
     def __init__(self, config: EnergyConfig, root: Path, wait_s: float) -> None:
-        """wait_s: as of `GuardedCaller`. ConfigError if the configured name is unknown."""
+        """Start the detection, waiting at most `wait_s` for each sensor. Raise ConfigError for an unknown reader."""
         check_reader(config.reader)
         self._config, self._root, self._wait_s = config, root, wait_s
         self._pending_probes: dict[str, GuardedCaller[EnergyReader]] = {
@@ -52,11 +55,11 @@ class SensorDiscovery:
         self._retry_at: float | None = None
         self._detected_readers: dict[str, EnergyReader] = {}
         self.failures: dict[str, str] = {}
-        """Sensor -> why it cannot be read, of those that would be among the readers."""
+        """The reason for each sensor that would be used, but cannot be read."""
         self._start_probes()
 
     def retry_if_due(self, now: float) -> None:
-        """Look again for those that have failed, if it is time."""
+        """Probe the failed sensors again if RETRY_INTERVAL_S has passed."""
         if self._retry_at is not None and now < self._retry_at:
             return
         if self._retry_at is not None:
@@ -68,7 +71,10 @@ class SensorDiscovery:
             probe.start(partial(SENSORS[name].detect, self._config, self._root))
 
     def readers(self) -> list[EnergyReader]:
-        """One of the board, and one of the graphics cards unless the board's covers the node. [] = model only."""
+        """Return the readers to use, or an empty list if there is only the model.
+
+        There is at most one for the board, and one for the GPUs unless the first covers the entire node.
+        """
         for name, probe in list(self._pending_probes.items()):
             if (result := probe.take_result()) is None:
                 continue
@@ -82,7 +88,7 @@ class SensorDiscovery:
         return self._select_readers()
 
     def _select_readers(self) -> list[EnergyReader]:
-        """Choose among those found, and forget the sensors that these make needless."""
+        """Choose among the detected readers, and forget the sensors that the choice makes redundant."""
         selected: list[EnergyReader] = []
         for name, sensor in SENSORS.items():
             if any(

@@ -18,13 +18,13 @@ from fog_common.identity.interfaces import HolderKind
 from fog_common.identity.keys import PrivateKey, decode_public_key, generate_key, read_certificate, read_key
 
 VALID_FROM: Final = datetime(2000, 1, 1, tzinfo=timezone.utc)
-"""Of every certificate: a board whose clock is behind still accepts it."""
+"""Every certificate is valid from this date, so that a board whose clock is behind still accepts it."""
 NEVER_EXPIRES: Final = datetime(9999, 12, 31, 23, 59, 59, tzinfo=timezone.utc)
-"""Of the CA's own certificate (RFC 5280, section 4.1.2.5)."""
+"""The expiry date of the CA's certificate, which means "never" (RFC 5280, section 4.1.2.5)."""
 
 
 class CertificateAuthority:
-    """See fog_common.identity.interfaces.Issuer."""
+    """Issues and revokes the fleet's certificates. It implements `interfaces.Issuer`."""
 
     def __init__(self, key: PrivateKey, ca: x509.Certificate) -> None:
         self.key, self.ca = key, ca
@@ -40,7 +40,7 @@ class CertificateAuthority:
 
     @classmethod
     def read(cls, ca_path: str, key_path: str) -> Self:
-        """ConfigError if a file cannot be read, or the two do not belong together."""
+        """Load the CA. Raise ConfigError if a file is unreadable, or the key does not match the certificate."""
         key, ca = read_key(key_path, "ca_key"), read_certificate(ca_path, "identity.ca")
         if key.public_key() != ca.public_key():
             raise ConfigError(f"ca_key: {key_path} is not the key of the CA in {ca_path}")
@@ -54,7 +54,10 @@ class CertificateAuthority:
     def issue(
         self, name: str, kind: HolderKind, public_key: bytes, expires_at: float, hosts: Sequence[str] = ()
     ) -> bytes:
-        """See Issuer.issue. hosts: names and addresses of a broker, the only kind that may be a TLS server."""
+        """Issue a certificate and return it as DER.
+
+        `hosts` lists the names and addresses of a broker, which is the only kind of holder that may be a TLS server.
+        """
         key_usage = ExtendedKeyUsageOID.SERVER_AUTH if kind == "broker" else ExtendedKeyUsageOID.CLIENT_AUTH
         valid_until = max(
             datetime.fromtimestamp(expires_at, timezone.utc), VALID_FROM
@@ -71,7 +74,7 @@ class CertificateAuthority:
         return builder.sign(self.key, hashes.SHA256()).public_bytes(serialization.Encoding.DER)
 
     def revocation_list(self, serials: Iterable[int]) -> str:
-        """See Issuer.revocation_list. A broker refuses all clients once its list has run out."""
+        """Return a CRL in PEM. It never expires, because a broker with an expired list refuses all clients."""
         entries = [x509.RevokedCertificateBuilder(serial, VALID_FROM).build() for serial in serials]
         builder = x509.CertificateRevocationListBuilder(self.ca.subject, VALID_FROM, NEVER_EXPIRES, [], entries)
         builder = builder.add_extension(

@@ -1,4 +1,4 @@
-"""The check of a user's certificates, for `fogctl doctor` and `fog-agent check`."""
+"""Checks a user's certificates, for `fogctl doctor` and `fog-agent check`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,11 @@ from fog_common.identity.keys import read_certificate
 
 
 def check_certificates(user: str, broker: BrokerConfig, identity: IdentityConfig | None) -> str:
-    """One line for a person; '' without certificates. ConfigError if the user cannot work with them."""
+    """Return a line that says whose the certificates are and when they expire, or '' if none is configured.
+
+    Raises:
+        ConfigError: A key is readable by everyone, or a certificate is unreadable, expired or issued to someone else.
+    """
     for key, path in (
         ("broker.tls_key", broker.tls_key),
         ("identity.key", identity.key if identity is not None else ""),

@@ -9,7 +9,8 @@ class IdentityConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """PEM files by which members of a fleet know each other, whichever broker is between them. Relative paths are beside the configuration."""
 
     ca: str
-    """A PEM file with the certificate of the fleet's CA. Relative paths in this section start at the folder of the configuration file."""
+    """A PEM file with the certificate of the fleet's CA. Relative paths in this section start at the folder
+    of the configuration file."""
     certificate: str
     """A PEM file with this member's certificate, issued by that CA."""
     key: str

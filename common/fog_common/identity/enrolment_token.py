@@ -1,4 +1,7 @@
-"""The line with which a node joins, and what follows from its secret. Pure."""
+"""The enrolment token with which a node joins a fleet, and the one-time credentials derived from its secret.
+
+`fogctl enroll` prints the token as one line of text. This module is pure.
+"""
 
 from __future__ import annotations
 
@@ -18,23 +21,27 @@ FORMAT: Final = "fog1"
 SECRET_BYTES: Final = 16
 CHECKSUM_BYTES: Final = 4
 USER_PREFIX: Final = "enrol_"
-"""An id has no underscore, so no node or operator has such a name."""
+"""The prefix of one-time users. Ids cannot contain an underscore, so no node or operator has such a name."""
 
 
 @dataclass(frozen=True, slots=True)
 class OneTimeKey:
-    """Name, password and marks are HMAC-SHA-256 of the secret under different words: the broker, which learns the password, cannot mark."""
+    """The credentials that a node uses while it enrols.
+
+    The user name, the password and the MAC key are each an HMAC-SHA-256 of the secret with a different label. The
+    broker learns the password, but cannot compute MACs from it.
+    """
 
     secret: bytes = field(repr=False)
 
     @property
     def user(self) -> str:
-        """The name in topics."""
+        """The name that appears in topics."""
         return USER_PREFIX + self._derive(b"user").hex()[:16]
 
     @property
     def login(self) -> str:
-        """The name at the broker; mosquitto applies no pattern of its access list to a name with `#`."""
+        """The login at the broker. It contains `#`, so that mosquitto applies none of its ACL patterns to it."""
         return f"{self.user}#guest"
 
     @property
@@ -52,22 +59,24 @@ class OneTimeKey:
 
 
 class EnrolmentToken(Struct, frozen=True, array_like=True):
-    """The content of a line."""
+    """Everything that a new node needs to reach the broker, to verify the fleet and to prove that it was invited."""
 
     node: Id
     fleet: Id
     host: Annotated[str, Meta(max_length=4096)]
-    """The nodes of a cluster are separated by commas."""
+    """The broker's host. The hosts of a broker cluster are separated by commas."""
     port: Annotated[int, Meta(ge=1, le=65_535)]
-    """Of the listener for certificates."""
+    """The port of the listener that authenticates by certificate."""
     password_port: Annotated[int, Meta(ge=0, le=65_535)]
-    """Of the listener for the one-time user; 0: the node needs a user of its own."""
+    """The port of the listener for the one-time user. With 0, the node needs a broker user of its own."""
     ca_key: Annotated[bytes, Meta(max_length=33)]
     """The CA's public key."""
     secret: Annotated[bytes, Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
     made_at: Annotated[int, Meta(ge=0, le=1 << 36)]
     expires_at: Annotated[int, Meta(ge=0, le=1 << 36)]
-    """Unix time. Only the coordinator's clock decides; the node's clock chooses the words of a refusal."""
+    """The expiry in Unix time. Only the coordinator's clock decides it. The node's clock only affects how a refusal is
+    worded.
+    """
 
     def __repr__(self) -> str:
         return f"EnrolmentToken({self.node})"
@@ -78,7 +87,7 @@ class EnrolmentToken(Struct, frozen=True, array_like=True):
 
     @property
     def text(self) -> str:
-        """Letters, digits and `.-_`. The node's name stands in front, for people."""
+        """The token as a line of letters, digits and `.-_`. The node's name is readable near its start."""
         body = msgspec.msgpack.encode(msgspec.structs.astuple(self)[1:])
         return (
             f"{FORMAT}.{self.node}.{base64.urlsafe_b64encode(body + _checksum(self.node, body)).decode().rstrip('=')}"
@@ -86,7 +95,11 @@ class EnrolmentToken(Struct, frozen=True, array_like=True):
 
 
 def parse_enrolment_token(line: str) -> EnrolmentToken:
-    """ConfigError, which never quotes the line, unless it is whole. White space from a terminal's line breaks does not count."""
+    """Parse a token, ignoring any white space that a terminal's line breaks have added.
+
+    Raises:
+        ConfigError: The line is damaged or not a token. The message never quotes the line, which is a secret.
+    """
     line = "".join(line.split())
     prefix, _, rest = line.partition(".")
     if prefix != FORMAT:

@@ -1,4 +1,7 @@
-"""Bytes from one holder of a certificate to another, which nobody between them can read, alter or use for another purpose. Pure."""
+"""Encrypts and signs bytes from one certificate holder to another.
+
+Nobody in between can read an envelope, alter it or replay it for another purpose. This module is pure.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +15,16 @@ from fog_common.identity.interfaces import CertificateHolder, HolderKind, Identi
 from fog_common.wire.security.signatures import SealedEnvelope
 
 WRAP_OVERHEAD_BYTES: Final = 49
-"""By which `SealedEnvelope.wrapped` is longer than its content."""
+"""How much longer `SealedEnvelope.wrapped` is than its content."""
 
 
 def seal_envelope(
     keys: IdentityKeys, recipient: CertificateHolder, purpose: tuple[str | int, ...], content: bytes
 ) -> SealedEnvelope:
-    """Each parcel has a key of its own, so that no nonce can repeat. purpose: the receiver must name the same."""
+    """Encrypt `content` for the recipient and sign it.
+
+    The recipient must give the same `purpose` to open it. Each envelope has a fresh key, so no nonce can repeat.
+    """
     context = msgspec.msgpack.encode((keys.local_holder.public_key, *purpose))
     wrapped = keys.wrap(content, recipient, context)
     return SealedEnvelope(keys.certificate, keys.sign(_bytes_to_sign(recipient, context, wrapped)), wrapped)
@@ -27,7 +33,11 @@ def seal_envelope(
 def open_envelope(
     keys: IdentityKeys, envelope: SealedEnvelope, purpose: tuple[str | int, ...], sender: tuple[str, HolderKind]
 ) -> bytes:
-    """The content. sender: name and kind. WireError unless that sender has packed it for these keys and this purpose."""
+    """Verify an envelope and return its content. `sender` is the name and kind of the expected sender.
+
+    Raises:
+        WireError: That sender did not seal the envelope for these keys and this purpose.
+    """
     signer = keys.verify_certificate(envelope.certificate)
     if (signer.name, signer.kind) != sender:
         raise WireError(f"it is signed by {signer.kind} {signer.name}, not by {sender[0]}", "wrong_seal")

@@ -1,4 +1,7 @@
-"""Certificates and keys for deciding code: plain values and two protocols. Pure; `keyring` and `authority` implement them."""
+"""The interfaces through which pure code uses certificates and keys.
+
+`keyring.py` implements `IdentityKeys`, and `authority.py` implements `Issuer`.
+"""
 
 from __future__ import annotations
 
@@ -13,27 +16,27 @@ HolderKind = Literal["coordinator", "broker", "bridge", "node", "operator", "dev
 
 
 class CertificateHolder(Struct, frozen=True):
-    """The content of a certificate of the fleet's CA."""
+    """A member of the fleet, as described by its certificate from the fleet's CA."""
 
     name: str
-    """The user at the broker."""
+    """The holder's user name at the broker."""
     kind: HolderKind
     public_key: bytes
-    """A point of P-256, compressed: 33 bytes."""
+    """A compressed point of P-256, in 33 bytes."""
     serial: int
     expires_at: float
     """Unix time."""
 
 
 class IdentityKeys(Protocol):
-    """The private key of one holder, and the fleet's CA."""
+    """What a member of the fleet can do with its private key and the certificate of the fleet's CA."""
 
     @property
     def local_holder(self) -> CertificateHolder: ...
 
     @property
     def certificate(self) -> bytes:
-        """The own certificate as DER."""
+        """This member's certificate as DER."""
         ...
 
     @property
@@ -42,30 +45,33 @@ class IdentityKeys(Protocol):
         ...
 
     def verify_certificate(self, certificate: bytes) -> CertificateHolder:
-        """The content of a DER certificate, expired or not. WireError unless the fleet's CA has signed it."""
+        """Return the holder of a DER certificate, even an expired one. Raise WireError unless the CA signed it."""
         ...
 
     def derive_secret(self, purpose: str) -> bytes:
-        """32 bytes that follow from the private key and the purpose."""
+        """Derive 32 bytes deterministically from the private key and the purpose."""
         ...
 
     def sign(self, statement: bytes) -> bytes:
-        """statement: begins with words that no other kind of statement begins with."""
+        """Sign a statement. It must begin with a prefix that no other kind of statement uses."""
         ...
 
     def is_valid_signature(self, statement: bytes, signature: bytes, signer: CertificateHolder) -> bool: ...
 
     def wrap(self, secret: bytes, recipient: CertificateHolder, context: bytes) -> bytes:
-        """The secret in a form that only that holder opens, with the same context; 49 bytes longer. It does not prove its sender."""
+        """Encrypt a secret so that only the recipient can unwrap it, and only with the same context.
+
+        The result is 49 bytes longer than the secret. It does not authenticate the sender.
+        """
         ...
 
     def unwrap(self, wrapped: bytes, context: bytes) -> bytes:
-        """WireError if it was wrapped for another key or context, or altered."""
+        """Decrypt a wrapped secret. Raise WireError if it was altered, or wrapped for another key or context."""
         ...
 
 
 class Issuer(Protocol):
-    """The private key of the fleet's CA."""
+    """What the holder of the CA's private key can do."""
 
     @property
     def certificate(self) -> bytes:
@@ -73,9 +79,9 @@ class Issuer(Protocol):
         ...
 
     def issue(self, name: str, kind: HolderKind, public_key: bytes, expires_at: float) -> bytes:
-        """A certificate as DER. WireError if the key is not a point of P-256."""
+        """Issue a certificate and return it as DER. Raise WireError if the key is not a point of P-256."""
         ...
 
     def revocation_list(self, serials: Iterable[int]) -> str:
-        """A CRL in PEM that never runs out."""
+        """Return a certificate revocation list in PEM that never expires."""
         ...

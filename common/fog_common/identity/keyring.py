@@ -1,4 +1,4 @@
-"""The keys of one member of a fleet: its signatures, and secrets that are wrapped for it."""
+"""The keys of one member of a fleet, with which it signs, verifies, and wraps (encrypts) secrets."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from fog_common.identity.pem_files import read_certificate_der
 POINT_BYTES: Final = 33
 _SIGNATURE_ALGORITHM: Final = ec.ECDSA(hashes.SHA256())
 _ZERO_NONCE: Final = bytes(12)
-"""A wrapping key is used once."""
+"""A constant nonce is safe, because each wrapping key is used only once."""
 
 
 def verify_certificate(certificate: bytes, ca: x509.Certificate) -> CertificateHolder:
-    """See IdentityKeys.verify_certificate."""
+    """Return the holder of a DER certificate, even an expired one. Raise WireError unless `ca` signed it."""
     try:
         parsed = x509.load_der_x509_certificate(certificate)
         parsed.verify_directly_issued_by(ca)
@@ -56,7 +56,7 @@ def verify_certificate(certificate: bytes, ca: x509.Certificate) -> CertificateH
 
 
 def verified_holder_kind(certificate: bytes, ca_key: bytes) -> str:
-    """The kind of the holder of a DER certificate, if the CA with this public key has signed it; '' otherwise."""
+    """Return the kind of a DER certificate's holder, or '' unless the CA with this public key signed it."""
     try:
         parsed = x509.load_der_x509_certificate(certificate)
         decode_public_key(ca_key).verify(parsed.signature, parsed.tbs_certificate_bytes, _SIGNATURE_ALGORITHM)
@@ -67,17 +67,20 @@ def verified_holder_kind(certificate: bytes, ca_key: bytes) -> str:
 
 
 def sign_statement(key: PrivateKey, statement: bytes) -> bytes:
-    """See IdentityKeys.sign."""
+    """Sign a statement. It must begin with a prefix that no other kind of statement uses."""
     return key.sign(statement, _SIGNATURE_ALGORITHM)
 
 
 class Keyring:
-    """See fog_common.identity.interfaces.IdentityKeys. Wrapping is ECIES: ECDH with a key for this one secret, HKDF, ChaCha20-Poly1305."""
+    """Implements `interfaces.IdentityKeys`, which documents the methods.
+
+    Wrapping is ECIES: ECDH with an ephemeral key, then HKDF, then ChaCha20-Poly1305.
+    """
 
     primitives = PRIMITIVES
 
     def __init__(self, key: PrivateKey, certificate: bytes, ca: x509.Certificate) -> None:
-        """WireError if the certificate is not that of this key and CA."""
+        """Raise WireError unless the certificate belongs to this key and was issued by this CA."""
         self._key, self._ca, self.certificate = key, ca, certificate
         self.local_holder = self.verify_certificate(certificate)
         if self.local_holder.public_key != encode_public_key(key.public_key()):
@@ -85,7 +88,7 @@ class Keyring:
 
     @classmethod
     def read(cls, config: IdentityConfig) -> Self:
-        """ConfigError if a file cannot be read, or the three do not belong together."""
+        """Load the keyring. Raise ConfigError if a file is unreadable, or the three files do not belong together."""
         key, ca = read_key(config.key, "identity.key"), read_certificate(config.ca, "identity.ca")
         try:
             return cls(key, read_certificate_der(config.certificate, "identity.certificate"), ca)
@@ -94,7 +97,7 @@ class Keyring:
 
     @property
     def ca_key(self) -> bytes:
-        """The CA's public key, as CertificateHolder.public_key."""
+        """The CA's public key, encoded like `CertificateHolder.public_key`."""
         return encode_public_key(cast(ec.EllipticCurvePublicKey, self._ca.public_key()))
 
     def verify_certificate(self, certificate: bytes) -> CertificateHolder:

@@ -1,4 +1,4 @@
-"""Keys on the curve P-256, which TLS, signatures and key agreement share, and their files."""
+"""Generates, encodes and reads keys on the curve P-256. TLS, signatures and key agreement share these keys."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ def generate_key() -> PrivateKey:
 
 
 def encode_public_key(key: ec.EllipticCurvePublicKey) -> bytes:
-    """The public key in 33 bytes."""
+    """Encode a public key as a compressed point of 33 bytes."""
     return key.public_bytes(serialization.Encoding.X962, serialization.PublicFormat.CompressedPoint)
 
 
 def decode_public_key(point: bytes) -> ec.EllipticCurvePublicKey:
-    """WireError for bytes that are not a point of the curve."""
+    """Decode a public key. Raise WireError if the bytes are not a point of the curve."""
     try:
         return ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), point)
     except ValueError:
@@ -32,19 +32,19 @@ def decode_public_key(point: bytes) -> ec.EllipticCurvePublicKey:
 
 
 def private_key_pem(key: PrivateKey) -> str:
-    """The file of a private key: PKCS #8 in PEM, without a passphrase."""
+    """Encode a private key as PKCS #8 in PEM, without a passphrase."""
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     ).decode()
 
 
 def certificate_pem(certificate: bytes) -> str:
-    """A DER certificate as PEM."""
+    """Convert a DER certificate to PEM."""
     return x509.load_der_x509_certificate(certificate).public_bytes(serialization.Encoding.PEM).decode()
 
 
 def read_key(path: str, config_key: str) -> PrivateKey:
-    """ConfigError, which names the configuration's `key`, unless the file holds a key of P-256."""
+    """Read a P-256 private key. If the file holds none, raise a ConfigError that names `config_key`."""
     try:
         private_key = serialization.load_pem_private_key(read_credential(path, config_key).encode(), None)
     except (TypeError, ValueError, UnsupportedAlgorithm):
@@ -55,7 +55,7 @@ def read_key(path: str, config_key: str) -> PrivateKey:
 
 
 def read_certificate(path: str, config_key: str) -> x509.Certificate:
-    """ConfigError, which names the configuration's `key`, unless the file holds a certificate."""
+    """Read a certificate. If the file holds none, raise a ConfigError that names `config_key`."""
     try:
         return x509.load_der_x509_certificate(read_certificate_der(path, config_key))
     except ValueError:

@@ -1,4 +1,4 @@
-"""The files of an identity, as far as the daemon reads them without `cryptography`."""
+"""Locates and reads an identity's PEM files, as far as the agent's daemon can without importing `cryptography`."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from fog_common.system.credentials import read_credential, resolve_config_path
 
 C = TypeVar("C", bound=Struct)
 PEM_KEYS_BY_SECTION: Final = {"broker": ("tls_ca", "tls_cert", "tls_key"), "identity": ("ca", "certificate", "key")}
-"""Section -> its keys that name certificates and keys."""
+"""For each section of a configuration, the keys that name files with certificates or private keys."""
 PEM_CONFIG_KEYS: Final = tuple(f"{section}.{key}" for section, keys in PEM_KEYS_BY_SECTION.items() for key in keys)
 _PEM: Final = re.compile(r"-----BEGIN CERTIFICATE-----([A-Za-z0-9+/=\s]+)-----END CERTIFICATE-----")
 
 
 def resolve_pem_paths(config: C, path: str | Path) -> C:
-    """A configuration with whole paths for its PEM_KEYS_BY_SECTION. path: of the configuration's file."""
+    """Return the configuration with absolute paths to its PEM files. `path` is the configuration's own file."""
     sections: dict[str, Any] = {
         name: section for name in PEM_KEYS_BY_SECTION if (section := getattr(config, name)) is not None
     }
@@ -34,7 +34,10 @@ def resolve_pem_paths(config: C, path: str | Path) -> C:
 
 
 def read_certificate_der(path: str, config_key: str) -> bytes:
-    """The first certificate of a PEM file, as DER and unchecked. ConfigError, which names the configuration's `key`, without one."""
+    """Return the first certificate of a PEM file as DER, without verifying it.
+
+    If there is none, raise a ConfigError that names `config_key`.
+    """
     block = _PEM.search(read_credential(path, config_key))
     try:
         if block is not None:

@@ -1,4 +1,7 @@
-"""Requests that an operator signs, and replies that only this operator opens (ADR 38). Pure."""
+"""Requests that an operator signs, and replies that only that operator can decrypt (ADR 38).
+
+A request carries a recent timestamp that the coordinator has issued, called its stamp. This module is pure.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +21,9 @@ class StampedReply(Struct, frozen=True):
     """The content of `Reply.envelope`."""
 
     stamp: CoordinatorTimestamp
-    """For the operator's next requests."""
+    """The timestamp that the operator puts in its next requests."""
     reply: Reply | None = None
-    """None: the request's stamp was too old, and nothing was done."""
+    """The reply, or None if the request's stamp was too old and nothing was done."""
 
 
 def sign_request(keys: IdentityKeys, session: str, request: Request, stamp: CoordinatorTimestamp) -> Request:
@@ -42,7 +45,7 @@ def is_signed_by(keys: IdentityKeys, operator: CertificateHolder, session: str, 
 def seal_reply(
     keys: IdentityKeys, operator: CertificateHolder, session: str, request_id: str, content: StampedReply
 ) -> Reply:
-    """id: of the request."""
+    """Encrypt and sign the reply to the operator's request `request_id`."""
     return Reply(
         request_id,
         envelope=seal_envelope(keys, operator, ("reply", session, request_id), msgspec.msgpack.encode(content)),
@@ -50,7 +53,7 @@ def seal_reply(
 
 
 def open_reply(keys: IdentityKeys, session: str, request_id: str, envelope: SealedEnvelope) -> StampedReply:
-    """WireError unless the coordinator has sealed it for this request."""
+    """Decrypt a reply. Raise WireError unless the coordinator sealed it for this request."""
     content = open_envelope(keys, envelope, ("reply", session, request_id), (COORDINATOR, "coordinator"))
     try:
         return msgspec.msgpack.decode(content, type=StampedReply)

@@ -1,1 +1,4 @@
-"""The accounting of differential privacy. Read `ledger.py` first: `accountant.py` sums a ledger up, and `budget.py` limits it."""
+"""Accounting for differential privacy.
+
+Read `ledger.py` first. `accountant.py` computes the ε of a ledger, and `budget.py` defines the limits on it.
+"""

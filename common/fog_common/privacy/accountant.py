@@ -1,7 +1,7 @@
-"""From noise to ε and back, by Rényi differential privacy (RDP) over the orders 2 to 256. Pure, and light enough for the agent's daemon.
+"""Converts between noise and ε, by Rényi differential privacy (RDP) over the orders 2 to 256.
 
-The RDP of a Poisson-sampled Gaussian step is that of Mironov, Talwar and Zhang 2019, and its conversion to (ε, δ) that of Canonne, Kamath and
-Steinke 2020, Proposition 12.
+The RDP of a Poisson-sampled Gaussian step follows Mironov, Talwar and Zhang 2019. Its conversion to (ε, δ) follows
+Canonne, Kamath and Steinke 2020, Proposition 12. This module is pure, and light enough for the agent's daemon.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ ORDERS: Final = range(2, 257)
 
 
 class Charge(NamedTuple):
-    """Steps that each take a row with probability `sample_rate`, and add noise of `sigma` times the clipping norm."""
+    """A number of steps that each sample rows at `sample_rate` and add noise of `sigma` times the clipping norm."""
 
     sigma: float
     sample_rate: float
@@ -62,12 +62,12 @@ def compute_epsilon(charges: Iterable[Charge], delta: float) -> float:
 def noise_multiplier(
     target_epsilon: float, delta: float, sample_rate: float, steps: int, other_charges: tuple[Charge, ...] = ()
 ) -> float:
-    """Return the smallest σ, to six digits, with which so many steps and the `other_charges` together stay within (target, delta)."""
+    """Return the smallest σ, to six digits, that keeps `steps` steps and `other_charges` within the target (ε, δ)."""
     low, high = 1e-3, 1e9
     while high > low * (1 + 1e-6):
         middle = (
             sqrt(low * high) if high < 1e9 else min(4 * low, sqrt(low * high))
-        )  # from below, where few orders count
+        )  # approach from below, where ε needs few orders and is cheap to compute
         low, high = (
             (low, middle)
             if compute_epsilon([Charge(middle, sample_rate, steps), *other_charges], delta) <= target_epsilon

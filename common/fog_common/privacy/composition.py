@@ -1,8 +1,11 @@
-"""An upper bound on what several jobs together have spent, without their nodes' ledgers. Pure.
+"""Bounds the privacy that several jobs have spent together, without access to their nodes' ledgers.
 
-A job is known by its limit (ε, δ) and by the kinds of noise that its nodes use. Each node keeps the job within that limit, so a kind alone could
-take at most so many steps, and any mix of kinds lies below the largest of these Rényi curves. The curves of jobs add up, whichever nodes and data
-sets they had. A job whose noise is unknown adds its ε and its δ.
+All that is known of a job is its limit (ε, δ) and the noise settings that its nodes use. Each node keeps the job within
+that limit, which caps the number of steps for each setting and so gives a Rényi (RDP) curve. Any mix of settings lies
+below the largest of these curves.
+
+The curves of jobs add up, whichever nodes and data sets they used. A job whose noise is unknown adds its ε and δ
+directly. This module is pure.
 """
 
 from __future__ import annotations
@@ -21,12 +24,15 @@ MIN_STEP_RDP: Final = 1e-13
 
 
 def _rdp_to_epsilon_offset(order: int, delta: float) -> float:
-    """Return what ε exceeds the Rényi divergence of this order by, as in `accountant.epsilon`. It is never below -0.01."""
+    """Return the term that turns RDP of this order into ε, as in `compute_epsilon`. It is never below -0.01."""
     return log1p(-1 / order) - (log(order) + log(delta)) / (order - 1)
 
 
 def max_rdp(sigma: float, sample_rate: float, epsilon: float, delta: float) -> tuple[float, ...] | None:
-    """Return the curve of as many steps with this noise as fit (epsilon, delta); None if a job with that limit cannot have used it."""
+    """Return the RDP curve of the most steps with this noise that fit within (epsilon, delta).
+
+    Return None if a job with that limit cannot have used this noise.
+    """
     if step_rdp(sigma, sample_rate, ORDERS[0]) < MIN_STEP_RDP:
         return None
     steps = 0.0
@@ -55,7 +61,10 @@ def combine_accounts(*accounts: LineageAccount) -> LineageAccount:
 
 
 def privacy_guarantee(account: LineageAccount, delta: float) -> tuple[float, float]:
-    """Return (ε, δ) of all jobs in the account, rounded up to three digits. delta: at which the Rényi curve is converted."""
+    """Return the (ε, δ) of all jobs in the account, rounded up to three digits.
+
+    The RDP curve is converted to ε at the given `delta`.
+    """
     epsilon, total_delta = account.other_epsilon, account.other_delta
     if any(account.rdp):
         epsilon += max(

@@ -1,4 +1,4 @@
-"""The error bar of an accuracy that was measured under differential privacy, as it is named and shown. Pure."""
+"""Names and formats the error bar of an accuracy that was measured under differential privacy."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from collections.abc import Container, Iterable, Mapping
 from typing import Final
 
 ERROR_BAR: Final = "accuracy_error_bar"
-"""Beside `accuracy` among the metrics of a round or result: half the width of the 95 % interval of its noise."""
+"""The metric that accompanies a noisy `accuracy`. It is half the width of the 95 % interval of the noise."""
 ERROR_BAR_EXPLANATION: Final = (
     "95 % interval of the privacy noise; it leaves out the sampling error of the held-out rows"
 )
 
 
 def error_bar_text(name: str, metrics: Mapping[str, float | None]) -> str:
-    """Return what follows the value of this metric, such as ' ± 0.0080'; '' for an exact one."""
+    """Return the suffix for this metric's value, such as ' ± 0.0080', or '' if the value is exact."""
     error_bar = metrics.get(ERROR_BAR) if name == "accuracy" else None
     return "" if error_bar is None else f" ± {error_bar:.4f}"
 

@@ -1,6 +1,7 @@
-"""A node's record of the privacy that was spent: `ledgers/DATA.jsonl` in its state folder, outside all jobs. Entries are never removed.
+"""A node's record of the privacy that has been spent on each of its data sets.
 
-The first line names the format, and each further one is an `LedgerEntry`.
+A ledger is the file `ledgers/DATA.jsonl` in the state folder, outside the folders of all jobs. Its first line names the
+format, and each further line is a `LedgerEntry`. Entries are never removed.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ Purpose = Literal["training", "evaluation", "final_evaluation"]
 
 
 class LedgerEntry(Struct, frozen=True, omit_defaults=True):
-    """One training or evaluation."""
+    """The privacy cost of one training or evaluation, as `steps` steps with noise `sigma` and sampling `rate`."""
 
     job: str
-    """Its name and the time of its submission."""
+    """The job's name and the time of its submission."""
     round: NonNegativeInt
-    """0 for an evaluation."""
+    """The round of a training, or 0 for an evaluation."""
     unit: Unit
     sigma: Annotated[float, Meta(ge=1e-3, le=1e9)]
     rate: Annotated[float, Meta(gt=0, le=1)]
@@ -55,18 +56,18 @@ def epsilon_spent(entries: Iterable[LedgerEntry], delta: float) -> float:
 
 
 class LedgerStore(Protocol):
-    """Those of one node, by data set."""
+    """The ledgers of one node, by data set."""
 
     def locked(self) -> AbstractContextManager[object]:
-        """Keep other workers from adding entries."""
+        """Return a context in which other workers cannot add entries."""
         ...
 
     def read(self, dataset: str) -> list[LedgerEntry] | None:
-        """None if there is no ledger. Refused if it is damaged."""
+        """Return the entries, or None if there is no ledger. Raise Refused if it is damaged."""
         ...
 
     def append(self, dataset: str, entry: LedgerEntry) -> None:
-        """Add an entry durably, to a new ledger if there is none. OSError if the disk refuses."""
+        """Add an entry durably, and create the ledger if need be. Raise OSError if the write fails."""
         ...
 
 
@@ -92,6 +93,8 @@ class MemoryLedgerStore:
 
 
 class FolderLedgerStore:
+    """The ledgers on a node's disk. Workers share them under a lock on the folder."""
+
     def __init__(self, state_dir: Path) -> None:
         self.folder = state_dir / "ledgers"
 
@@ -109,7 +112,7 @@ class FolderLedgerStore:
             os.close(folder_fd)
 
     def create(self, dataset: str) -> bool:
-        """Begin an empty ledger; False if there is one. The caller holds the lock."""
+        """Create an empty ledger, or return False if one exists. The caller must hold the lock."""
         if self.path(dataset).exists():
             return False
         write_durably(self.path(dataset), msgspec.json.encode(HEADER) + b"\n")
@@ -149,7 +152,7 @@ class FolderLedgerStore:
             os.fsync(file.fileno())
 
     def states(self, budgets: Mapping[str, PrivacyBudget]) -> tuple[PrivacyLedgerState, ...]:
-        """Sum up each ledger, and name those that a budget lacks."""
+        """Summarise each ledger. One that is damaged, or missing despite a budget, is reported with an error."""
         states: list[PrivacyLedgerState] = []
         for dataset in sorted({*budgets, *(unquote(path.stem) for path in self.folder.glob("*.jsonl"))}):
             limit, delta = (

@@ -1,1 +1,4 @@
-"""Small tools for the operating system: files, child processes, memory, logs and systemd. Each file stands alone, so read the one you need."""
+"""Small tools for the operating system: files, child processes, memory, logs and systemd.
+
+Each file stands alone, so read the one you need.
+"""

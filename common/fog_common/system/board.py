@@ -1,4 +1,7 @@
-"""What kind of machine this is, by signs that a service without access to devices sees, too. root: holds /sys; tests use a folder."""
+"""Detects the kind of machine, from signs that even a service without access to devices can see.
+
+`root` is the folder that contains `sys`, so that tests can supply their own.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from fog_common.system.sysfs import read_string
 
 
 def is_pi5(root: Path = Path("/")) -> bool:
-    """A Raspberry Pi 5, or another board with its processor."""
+    """Whether this is a Raspberry Pi 5, or another board with its processor."""
     return "brcm,bcm2712" in _device_tree_compatible(root)
 
 
@@ -23,7 +26,10 @@ def has_nvidia_driver(root: Path = Path("/")) -> bool:
 
 
 def unused_gpu_warning(cuda_build: bool, root: Path = Path("/")) -> str | None:
-    """A warning for `device: auto` that has ended on the CPU; None on a machine without a GPU. cuda_build: torch was built with CUDA."""
+    """Return the warning for a job with `device: auto` that runs on the CPU, or None if there is no NVIDIA GPU.
+
+    `cuda_build` says whether torch was built with CUDA.
+    """
     if not (is_jetson(root) or has_nvidia_driver(root)):
         return None
     reason = (
@@ -35,5 +41,5 @@ def unused_gpu_warning(cuda_build: bool, root: Path = Path("/")) -> str | None:
 
 
 def _device_tree_compatible(root: Path) -> str:
-    """The names of board and processor in the device tree."""
+    """Return the names of the board and its processor from the device tree."""
     return read_string(root / "sys/firmware/devicetree/base/compatible") or ""

@@ -1,6 +1,7 @@
-"""Files of users that have a limit: the size comes first, and what has none, such as a pipe, is read only up to the limit.
+"""Reads users' files within a size limit.
 
-The errors are OSErrors whose `strerror` is a sentence, so that a caller words them like any other file that it cannot read.
+The size is checked before reading. A source without a size, such as a pipe, is read only up to the limit. Errors are
+OSErrors whose `strerror` is a sentence, so that callers can report them like any other unreadable file.
 """
 
 from __future__ import annotations
@@ -12,12 +13,15 @@ from pathlib import Path
 from typing import Final
 
 MAX_SECRET_BYTES: Final = 1 << 20
-"""Of a file with a password, a token, a key or certificates."""
+"""The size limit for a file with a password, a token, a key or certificates."""
 CHUNK_BYTES: Final = 1 << 20
 
 
 def check_size(path: Path, limit_bytes: int) -> None:
-    """OSError unless this is a regular file within the limit. It is not opened, since a pipe would wait for its writer."""
+    """Raise OSError unless the path is a regular file within the limit.
+
+    The file is not opened, because opening a pipe would wait for its writer.
+    """
     file_stat = path.stat()
     if stat.S_ISDIR(file_stat.st_mode):
         raise OSError(errno.EISDIR, "it is a folder; name a file")
@@ -31,7 +35,7 @@ def check_size(path: Path, limit_bytes: int) -> None:
 
 
 def read_at_most(path: Path, limit_bytes: int) -> bytearray:
-    """The content of a file or a pipe. OSError if it cannot be read or exceeds the limit."""
+    """Return the content of a file or pipe. Raise OSError if it cannot be read or exceeds the limit."""
     with path.open("rb") as file:
         if (size := os.fstat(file.fileno()).st_size) > limit_bytes:
             raise _too_large_error(f"{size} B", limit_bytes)
@@ -45,7 +49,12 @@ def read_at_most(path: Path, limit_bytes: int) -> bytearray:
 
 
 def read_text(path: Path, limit_bytes: int) -> str:
-    """As `read_at_most`, of UTF-8 without its byte order mark, and with \\n for every line end. UnicodeDecodeError."""
+    """Read UTF-8 text within the limit, drop its byte order mark and normalise its line endings.
+
+    Raises:
+        OSError: The file cannot be read or exceeds the limit.
+        UnicodeDecodeError: The content is not UTF-8.
+    """
     return read_at_most(path, limit_bytes).decode("utf-8-sig").replace("\r\n", "\n").replace("\r", "\n")
 
 

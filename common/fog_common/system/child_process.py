@@ -1,4 +1,4 @@
-"""Child processes that run Python: their environment, their memory, and the CPU time that they spend for this process."""
+"""Helpers for child processes that run Python: their environment, their memory and their CPU time."""
 
 from __future__ import annotations
 
@@ -11,8 +11,11 @@ _thread_local = threading.local()
 
 
 def child_environment(**extra_variables: str) -> dict[str, str]:
-    """This process's environment, for a child. The child's modules come from the installation and from PYTHONPATH: `python -m` alone would
-    look into the working folder first, where a user's random.py or torch.py may lie."""
+    """Return this process's environment, prepared for a child.
+
+    The child imports only from the installation and PYTHONPATH. By default, `python -m` would look in the working
+    folder first, where a user may have a random.py or torch.py.
+    """
     return {**os.environ, "PYTHONSAFEPATH": "1", **extra_variables}
 
 
@@ -23,17 +26,17 @@ def add_child_cpu_time(seconds: float) -> None:
 
 
 def children_time() -> float:
-    """The CPU seconds that children have reported to this thread."""
+    """Return the CPU seconds that children have reported to this thread."""
     return getattr(_thread_local, "children_s", 0.0)
 
 
 def process_time() -> float:
-    """The CPU seconds of this process and of the children that work for it."""
+    """Return the CPU seconds of this process and of the children that work for it."""
     return time.process_time() + _children_cpu_s[0]
 
 
 def resident_bytes(pid: int) -> int:
-    """Resident memory of a process; 0 if it is gone or this system has no /proc."""
+    """Return the resident memory of a process, or 0 if it is gone or this system has no /proc."""
     try:
         with open(f"/proc/{pid}/statm") as file:
             return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")

@@ -1,4 +1,4 @@
-"""Files with secrets that a configuration names."""
+"""Reads and writes the files with secrets that a configuration refers to."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from fog_common.system.durable_files import sync_folder
 
 
 def credential_path(name: str) -> Path:
-    """A relative path names a systemd credential in $CREDENTIALS_DIRECTORY, if that is set."""
+    """Resolve a credential's path. A relative one is in systemd's $CREDENTIALS_DIRECTORY, if that is set."""
     return Path(os.environ.get("CREDENTIALS_DIRECTORY", "")) / Path(name).expanduser()
 
 
 def read_credential(name: str, config_key: str) -> str:
-    """The file's text without its line end. ConfigError, which names the configuration's `config_key`, if it cannot be read."""
+    """Return a file's text without its line end. If it is unreadable, raise a ConfigError that names `config_key`."""
     path = credential_path(name)
     try:
         return read_text(path, MAX_SECRET_BYTES).strip("\r\n")
@@ -25,12 +25,15 @@ def read_credential(name: str, config_key: str) -> str:
 
 
 def resolve_config_path(folder: Path, name: str) -> str:
-    """The whole path of a file that a configuration in `folder` names; '' stays ''. Credentials of a service share a folder with its configuration."""
+    """Return the absolute path of a file that a configuration in `folder` names. An empty name stays empty.
+
+    This also works for a systemd service, whose credentials share a folder with its configuration.
+    """
     return str(folder.absolute() / Path(name).expanduser()) if name else ""
 
 
 def write_text_atomically(path: Path, text: str, secret: bool) -> None:
-    """Write a file durably, whole or not at all. secret: only its owner may read it. OSError."""
+    """Write a file atomically and durably, or raise OSError. With `secret`, only its owner may read it."""
     temp_path = path.with_name(path.name + ".new")
     temp_path.unlink(missing_ok=True)
     with os.fdopen(

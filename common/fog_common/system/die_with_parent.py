@@ -1,9 +1,9 @@
-"""Ties a child's life to its parent's: the kernel kills the child when the thread that started it is gone (Linux).
+"""Ties a child's life to its parent's. On Linux, the kernel kills the child once the thread that started it is gone.
 
     python -m fog_common.system.die_with_parent PARENT_PID COMMAND…
 
-The tether is a program of its own instead of a `preexec_fn`, because no code may run between fork and exec in a process with threads.
-On other systems it only runs the command, and the end of a worker's socket ends the worker.
+This is a wrapper program and not a `preexec_fn`, because a process with threads must run no code between fork and exec.
+On other systems the wrapper only runs the command, and a worker exits when its socket closes.
 """
 
 from __future__ import annotations
@@ -18,12 +18,15 @@ _PR_SET_PDEATHSIG = 1
 
 
 def command_tied_to_parent(*command: str) -> list[str]:
-    """Return a command that runs `command` tied to this process. The tether needs only the standard library, so it skips `site`."""
+    """Return a command that runs `command` tied to this process.
+
+    The wrapper needs only the standard library, so it skips `site`.
+    """
     return [sys.executable, "-IS", __file__, str(os.getpid()), *command]
 
 
 def die_with_parent(parent_pid: int) -> None:
-    """Tie this process to its parent, also over exec. Exits at once if `parent_pid` is not its parent (any more)."""
+    """Tie this process to its parent, even across exec. Exit at once if `parent_pid` is no longer its parent."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent_pid:  # the parent died before the call

@@ -1,4 +1,4 @@
-"""Whether the disk of a state folder is full."""
+"""Detects whether the disk of a state folder is full."""
 
 from __future__ import annotations
 
@@ -9,11 +9,14 @@ from typing import Final
 
 DISK_FULL_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT)
 FULL_THRESHOLD_BYTES: Final = 1_000_000
-"""A disk with less room counts as full."""
+"""A disk with less free space than this counts as full."""
 
 
 def is_full(folder: Path) -> bool:
-    """Whether the file system that holds the folder, or would hold it, is out of bytes or of inodes. False if that is unknown."""
+    """Whether the file system that holds the folder, or would hold it, has run out of space or inodes.
+
+    The answer is False if that cannot be determined.
+    """
     for path in (folder, *folder.absolute().parents):
         try:
             disk = os.statvfs(path)

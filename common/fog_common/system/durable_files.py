@@ -1,4 +1,4 @@
-"""Files that outlast a loss of power."""
+"""Writes files so that they survive a power failure."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fog_common.buffers import MappedFile, iter_chunks
 
 
 def write_durably(path: Path, content: bytes | memoryview) -> None:
-    """Replace a file, whole or not at all; the names in its folder are durable afterwards. OSError if the disk is full."""
+    """Replace a file atomically, and sync both the file and its folder. Raise OSError if the disk is full."""
     temp_path = path.with_name(f".{path.name}.new")
     try:
         if not link_mapped_file(content, temp_path):
@@ -21,13 +21,16 @@ def write_durably(path: Path, content: bytes | memoryview) -> None:
         os.replace(temp_path, path)
     except OSError:
         with suppress(OSError):
-            temp_path.unlink()  # it would keep the last room of a full disk
+            temp_path.unlink()  # it would use up the last space on a full disk
         raise
     sync_folder(path.parent)
 
 
 def link_mapped_file(content: bytes | memoryview, path: Path, mode: int | None = None) -> bool:
-    """Give this name to the unnamed file that `content` maps, once its bytes are durable. False if the caller has to write them instead."""
+    """If `content` maps an unnamed temporary file, sync that file and link it to `path`, which avoids a copy.
+
+    Return False if the caller has to write the bytes instead.
+    """
     mapped = memoryview(content).obj
     if not isinstance(mapped, MappedFile) or mapped.temporary_file is None or len(mapped) != len(content):
         return False
@@ -43,7 +46,7 @@ def link_mapped_file(content: bytes | memoryview, path: Path, mode: int | None =
             f"/proc/self/fd/{file.fileno()}", path, src_dir_fd=file.fileno()
         )  # any dir_fd makes Python call linkat, which follows the link
         try:
-            os.fsync(file.fileno())  # its count of names
+            os.fsync(file.fileno())  # make its link count durable
         except OSError:
             path.unlink()
             raise
@@ -52,7 +55,7 @@ def link_mapped_file(content: bytes | memoryview, path: Path, mode: int | None =
 
 
 def sync_folder(path: Path | str) -> None:
-    """Make the names in a folder durable."""
+    """Make a folder's entries durable."""
     folder_fd = os.open(path, os.O_RDONLY)
     try:
         os.fsync(folder_fd)

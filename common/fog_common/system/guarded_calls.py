@@ -1,4 +1,4 @@
-"""Calls that may fail or never return, such as the read of a sensor, made so that the caller does neither."""
+"""Runs calls that may fail or hang, such as the read of a sensor, without failing or blocking the caller."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ Value = TypeVar("Value")
 DAEMON_WAIT_S: Final = 0.1
 """How long a daemon waits for a call."""
 STUCK_TIMEOUT_S: Final = 5.0
-"""A call that takes longer has failed."""
+"""A call that takes longer than this counts as failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class CallResult(Generic[Value]):
     value: Value | None = None
     failure: str | None = None
-    """Why there is no value, for a person; None if the call has returned."""
+    """The reason for a failure, worded for the user. It is None if the call returned."""
 
 
 class _Call(Generic[Value]):
@@ -51,12 +51,20 @@ class _Call(Generic[Value]):
 
 
 class GuardedCaller(Generic[Value]):
-    """One call at a time, in a thread of its own, so that a call that hangs costs one thread however often it is asked for."""
+    """Runs one call at a time in a background thread.
+
+    The owner calls `start` and then polls `take_result`. No call starts while the previous one is running, so a
+    function that hangs costs only one thread, however often it is requested.
+    """
 
     def __init__(self, name: str, wait_s: float, keep_late_result: bool = False) -> None:
-        """wait_s: how long after the start of a call `answer` waits for it. It does not wait at all if the call before took longer.
+        """Create a caller.
 
-        keeps: an answer is still good after the call has failed for being stuck; otherwise it is dropped.
+        Args:
+            name: The name of the thread.
+            wait_s: How long after the start of a call `take_result` waits for it. It does not wait at all if the
+                previous call took longer than this.
+            keep_late_result: Whether to still deliver the result of a call that was already reported as stuck.
         """
         self._name, self._wait_s, self._keep_late_result, self._last_call_was_slow = (
             name,
@@ -67,13 +75,16 @@ class GuardedCaller(Generic[Value]):
         self._call: _Call[Value] | None = None
 
     def start(self, function: Callable[[], Value | None]) -> bool:
-        """Begin a call; False if the last one still runs or its answer is still to be taken."""
+        """Start a call. Return False if the previous one is still running, or its result has not been taken."""
         if (call := self._call) is None or (call.abandoned and call.done.is_set()):
             self._call = _Call(self._name, function)
         return self._call is not call
 
     def take_result(self) -> CallResult[Value] | None:
-        """The answer of the call that was begun, once; None if there is none yet. A call that is stuck fails each time it is asked for."""
+        """Return the result of the current call once, or None if there is none yet.
+
+        A call that is stuck gives a failure each time.
+        """
         if (call := self._call) is None:
             return None
         if not call.abandoned and call.done.wait(

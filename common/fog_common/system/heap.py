@@ -1,4 +1,4 @@
-"""Freed memory that a worker keeps for its next round: in the C heap, and in one large buffer."""
+"""Lets a worker reuse freed memory in its next round, both in the C heap and as one large spare buffer."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from weakref import finalize
 from fog_common.buffers import allocate
 
 MMAP_THRESHOLD_BYTES: Final = 32 << 20
-"""Buffers from this size on are still returned as soon as they are freed."""
+"""Buffers of this size or more still go back to the system as soon as they are freed."""
 TRIM_THRESHOLD_BYTES: Final = 64 << 20
-"""Free memory that stays at the end of a heap. Both are the highest values to which glibc raises them by itself."""
+"""How much free memory stays at the end of the heap. Both thresholds are the highest that glibc reaches by itself."""
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8
@@ -22,12 +22,12 @@ _spare_buffer: deque[memoryview] = deque(maxlen=1)
 
 
 def keep_freed_memory() -> None:
-    """Keep small buffers for the next round.
+    """Make glibc keep small freed buffers for the next round. Do nothing without glibc.
 
-    Every round frees and allocates buffers of a model's size. By default glibc returns them to the system, and each of their pages then costs a
-    fault.
+    Every round frees and allocates buffers of the model's size. By default glibc returns them to the system, and each
+    of their pages then costs a page fault.
 
-    Call before any thread starts: all share one heap, so that each reuses what another has freed. Does nothing without glibc.
+    Call this before any thread starts. All threads then share one heap, and each reuses what another has freed.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None and mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES):  # a system with 32 bits may refuse
@@ -36,15 +36,19 @@ def keep_freed_memory() -> None:
 
 
 def return_freed_memory() -> None:
-    """Give all free pages back, after a model was loaded or before a large buffer is taken beside the heap. Does nothing without glibc."""
+    """Return all free pages to the system. Do nothing without glibc.
+
+    Call this after loading a model, or before allocating a large buffer outside the heap.
+    """
     if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
         trim(0)
 
 
 def allocate_recycled(size_bytes: int) -> memoryview:
-    """As `allocate`, with any content, for a caller that writes every byte.
+    """Allocate a buffer with arbitrary content, for a caller that overwrites every byte.
 
-    The last such buffer that was freed is kept as a spare, and used again if it has about this size: the kernel would have to clear new pages.
+    The most recently freed buffer is kept as a spare, and reused if it has about the right size. That saves the kernel
+    from zeroing new pages.
     """
     memory, slack = memoryview(b""), size_bytes // 16
     with suppress(IndexError):
@@ -57,5 +61,5 @@ def allocate_recycled(size_bytes: int) -> memoryview:
 
 
 def release_spare_buffer() -> None:
-    """Free the spare of `allocate_recycled`, before work that takes its memory elsewhere."""
+    """Free the spare buffer of `allocate_recycled`, before work that allocates its memory in another way."""
     _spare_buffer.clear()

@@ -1,4 +1,4 @@
-"""Everything that happens to a process, in one line: many threads and signal handlers put, one thread takes."""
+"""The event queue of a process. Many threads and signal handlers put events in, and one thread takes them out."""
 
 from __future__ import annotations
 
@@ -13,18 +13,19 @@ Item = TypeVar("Item")
 
 
 class StopRequested(Struct, frozen=True):
-    """SIGTERM, SIGINT."""
+    """The process has received SIGTERM or SIGINT."""
 
 
 class Inbox(Generic[Item]):
-    """put() may be called from any thread and from a signal handler: the queue's put is reentrant and takes no lock of Python."""
+    """A queue whose `put` is safe in any thread and in a signal handler, as it is reentrant and takes no
+    Python lock."""
 
     def __init__(self) -> None:
         self._queue: queue.SimpleQueue[Item] = queue.SimpleQueue()
         self.put: Callable[[Item], None] = self._queue.put
 
     def next(self, timeout_s: float) -> Item | None:
-        """The oldest item; None after timeout_s."""
+        """Return the oldest item, or None if none arrives within `timeout_s`."""
         try:
             return self._queue.get(timeout=max(0.0, timeout_s))
         except queue.Empty:
@@ -32,6 +33,6 @@ class Inbox(Generic[Item]):
 
 
 def stop_on_signals(put: Callable[[StopRequested], None]) -> None:
-    """SIGTERM and SIGINT become a StopRequested, from now on. Main thread only."""
+    """Turn SIGTERM and SIGINT into `StopRequested` events. Call this only from the main thread."""
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(signal_number, lambda *_: put(StopRequested()))

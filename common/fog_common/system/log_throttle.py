@@ -1,4 +1,4 @@
-"""How often something has happened, so that a flood of it does not fill a log: it is told at the 1st, 2nd, 4th, 8th … time."""
+"""Keeps a repeated event from flooding the log, by reporting only its 1st, 2nd, 4th, 8th … occurrence."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Hashable
 from typing import Final
 
 MAX_KEYS: Final = 1000
-"""Different things that are counted; after that the counts begin anew."""
+"""How many distinct events are counted. One more resets all counts."""
 
 
 class LogThrottle:
@@ -14,7 +14,7 @@ class LogThrottle:
         self._counts: dict[Hashable, int] = {}
 
     def add(self, *key: Hashable) -> tuple[int, bool]:
-        """(number of times so far, whether to tell it this time)."""
+        """Count an occurrence. Return the count so far, and whether this occurrence should be logged."""
         if len(self._counts) >= MAX_KEYS and key not in self._counts:
             self._counts.clear()
         count = self._counts[key] = self._counts.get(key, 0) + 1

@@ -1,7 +1,7 @@
-"""The log of a process on standard error: one line per fact, with a time stamp unless the journal stamps lines by itself.
+"""Logs to standard error, one line per record, with a timestamp unless systemd's journal adds its own.
 
-What a message quotes may come from another node: it can neither begin a line of its own nor steer a terminal. Lines of a traceback are
-indented, and a repeated one is shortened.
+A message may quote text from another node, so it is escaped and can neither forge a line nor control a terminal.
+Tracebacks are indented, and a repeated one is shortened.
 """
 
 from __future__ import annotations
@@ -18,16 +18,19 @@ from fog_common.system.log_throttle import LogThrottle
 from fog_common.wire.text import printable
 
 TIMESTAMP_FORMAT: Final = "%(asctime)s "
-"""2026-03-01 12:00:00,123, local time."""
+"""Gives the local time in the form 2026-03-01 12:00:00,123."""
 TAIL_BYTES: Final = 4096
-"""Length of the end of a log in which its last lines are looked for."""
+"""How much of the end of a log `last_lines` reads."""
 MAX_TRACEBACK_LINES: Final = 40
-"""Of a traceback: the first ones and the last."""
+"""A longer traceback is cut down to its first and last lines."""
 _TIMESTAMP_PREFIX: Final = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3} ")
 
 
 def log_to_stderr(level: str, name: str, stream: TextIO | None = None) -> None:
-    """Log from `level` on to `stream` (standard error). name: the process, as it stands in every line: 'agent pi-1'."""
+    """Log records of `level` and above to `stream`, which defaults to standard error.
+
+    `name` identifies the process in every line, as in 'agent pi-1'.
+    """
     stream = sys.stderr if stream is None else stream
     timestamp = "" if is_systemd_journal(stream) else TIMESTAMP_FORMAT
     handler = logging.StreamHandler(stream)
@@ -36,7 +39,10 @@ def log_to_stderr(level: str, name: str, stream: TextIO | None = None) -> None:
 
 
 class SafeLineFormatter(logging.Formatter):
-    """Messages of one printable line. The traceback of one fault comes whole at the 1st, 2nd, 4th, 8th … time, otherwise as its last line."""
+    """Formats each message as one printable line.
+
+    The traceback of an error is shown at its 1st, 2nd, 4th, 8th … occurrence. Otherwise only its last line is shown.
+    """
 
     def __init__(self, format: str) -> None:
         super().__init__(format)
@@ -66,8 +72,11 @@ class SafeLineFormatter(logging.Formatter):
 
 
 def is_systemd_journal(stream: TextIO) -> bool:
-    """True if the stream is the one that systemd joined to its journal: $JOURNAL_STREAM names its device and inode. A child process
-    inherits the variable, but may write to a file of its own."""
+    """Whether systemd has connected this stream to its journal.
+
+    $JOURNAL_STREAM names the device and inode of that stream. They have to be compared, because a child inherits the
+    variable but may write to a file of its own.
+    """
     try:
         status = os.fstat(stream.fileno())
     except (OSError, ValueError):
@@ -76,19 +85,22 @@ def is_systemd_journal(stream: TextIO) -> bool:
 
 
 def with_timestamp(line: str) -> str:
-    """The line behind the present time, unless it has a time stamp."""
+    """Prefix the line with the current time, unless it already has a timestamp."""
     return (
         line if _TIMESTAMP_PREFIX.match(line) else f"{logging.Formatter().formatTime(logging.makeLogRecord({}))} {line}"
     )
 
 
 def without_timestamp(line: str) -> str:
-    """A line of such a log, its time stamp removed."""
+    """Remove the timestamp from a log line."""
     return _TIMESTAMP_PREFIX.sub("", line)
 
 
 def last_lines(path: Path, max_lines: int) -> str:
-    """The last lines of a log that are not empty, at most `max_lines`, without time stamps: 'one | two'; '' if there are none."""
+    """Return up to `max_lines` of a log's last non-empty lines as 'one | two', without timestamps.
+
+    The result is empty if there are none.
+    """
     try:
         with open(path, "rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES))

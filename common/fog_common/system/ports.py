@@ -1,4 +1,4 @@
-"""Ports of this machine for servers that are about to start."""
+"""Finds free local ports for servers that are about to start."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ EPHEMERAL_RANGE_FILE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
 def free_port() -> int:
-    """A free TCP port of 127.0.0.1, below those of outgoing connections, because one of these could take it before the server starts."""
+    """Return a free TCP port on 127.0.0.1.
+
+    It lies below the ephemeral range if possible, where no outgoing connection can take it before the server starts.
+    """
     try:
         first_ephemeral_port = int(EPHEMERAL_RANGE_FILE.read_text().split()[0])
     except (OSError, ValueError, IndexError):

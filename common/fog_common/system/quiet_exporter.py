@@ -1,4 +1,4 @@
-"""Silence for torch's exporter. Imports only the standard library, because it also runs in a Learner's environment."""
+"""Silences torch's exporter. It imports only the standard library, because it also runs in a Learner's environment."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The errors and logs of libraries, without the passwords of a URL that they were given."""
+"""Removes the passwords of a URL from the errors and logs of a library that was given that URL."""
 
 from __future__ import annotations
 
@@ -9,7 +9,11 @@ from fog_common.urls import REDACTED, secret_spans
 
 
 def redact_url_secrets(text: str, url: str) -> str:
-    """A library's text without the passwords of `url`: as written, decoded or encoded, and in the pieces that a parser took for a host or a port."""
+    """Return the text with the passwords of `url` hidden.
+
+    They are found as written, decoded or encoded, and also as the fragments that a parser may mistake for a host or
+    port.
+    """
     raw_secrets = {url[start:end] for start, end in secret_spans(url)}
     decoded_secrets = {decode(secret) for secret in raw_secrets for decode in (unquote, unquote_plus)}
     full_forms = (

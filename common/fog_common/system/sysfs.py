@@ -1,6 +1,7 @@
-"""Values of files in /sys and /proc: text and numbers, None where a file is missing, unreadable or holds something else.
+"""Reads text and numbers from files in /sys and /proc.
 
-A driver may still block a read for ever, so a daemon reads a device's files only within an `GuardedCaller`.
+The result is None if a file is missing, unreadable or malformed. A driver may still block a read for ever, so a daemon
+reads a device's files only through a `GuardedCaller`.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 MAX_BYTES: Final = 4096
-"""A file in /sys holds at most a page; of a longer one only the beginning is read."""
+"""A file in /sys holds at most one page. Anything beyond that is not read."""
 
 
 def read_string(path: Path) -> str | None:
@@ -26,7 +27,7 @@ def read_string(path: Path) -> str | None:
 
 
 def parse_int(content: str | None) -> int | None:
-    """The kernel's numbers are whole, and have at most 64 bits."""
+    """Parse an integer of at most 64 bits, as the kernel writes them. Return None for anything else."""
     try:
         value = int(content or "")
     except ValueError:
@@ -39,5 +40,5 @@ def read_int(path: Path) -> int | None:
 
 
 def scaled_product(a: float | None, b: float | None, scale: float) -> float | None:
-    """a x b x scale; None if a or b is unknown."""
+    """Return `a * b * scale`, or None if `a` or `b` is unknown."""
     return None if a is None or b is None else a * b * scale

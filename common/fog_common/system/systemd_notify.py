@@ -1,4 +1,4 @@
-"""Tell systemd how the service is (sd_notify): one datagram to $NOTIFY_SOCKET. Nothing happens where there is none."""
+"""Reports the service's state to systemd (sd_notify) by datagrams to $NOTIFY_SOCKET, if that is set."""
 
 from __future__ import annotations
 
@@ -7,7 +7,10 @@ import socket
 
 
 def notify(*states: str) -> bool:
-    """Send states such as "READY=1", "STATUS=…", "WATCHDOG=1", "STOPPING=1". True if they were sent; never raises OSError."""
+    """Send states such as "READY=1", "STATUS=…", "WATCHDOG=1" or "STOPPING=1".
+
+    Return whether they were sent. This never raises OSError.
+    """
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
         return False
@@ -22,7 +25,7 @@ def notify(*states: str) -> bool:
 
 
 def watchdog_interval_s() -> float | None:
-    """Seconds between WATCHDOG=1 messages (a third of systemd's limit); None without a watchdog."""
+    """Return the seconds between WATCHDOG=1 messages, a third of systemd's limit, or None without a watchdog."""
     limit_us, pid = os.environ.get("WATCHDOG_USEC", ""), os.environ.get("WATCHDOG_PID", "")
     if not limit_us.isdigit() or int(limit_us) == 0 or (pid and pid != str(os.getpid())):
         return None
@@ -30,7 +33,7 @@ def watchdog_interval_s() -> float | None:
 
 
 class WatchdogNotifier:
-    """WATCHDOG=1 as often as systemd wants it; nothing where nobody watches."""
+    """Sends WATCHDOG=1 as often as systemd requires. It does nothing if the service has no watchdog."""
 
     def __init__(self) -> None:
         self._interval_s = watchdog_interval_s()
@@ -38,11 +41,11 @@ class WatchdogNotifier:
 
     @property
     def next_at(self) -> float | None:
-        """When beat() is due, in the owner's seconds; None: never."""
+        """The time, by the owner's clock, at which the next message is due. It is None without a watchdog."""
         return None if self._interval_s is None else self._due_at
 
     def notify_if_due(self, now: float) -> None:
-        """Call at next_at, or at any other time."""
+        """Send the message if it is due. It is safe to call this at any time."""
         if self._interval_s is not None and now >= self._due_at:
             self._due_at = now + self._interval_s
             notify("WATCHDOG=1")

@@ -1,4 +1,8 @@
-"""A program as a service of systemd: its unit, drop-ins, configuration and credentials, planned first and then written."""
+"""Installs a program as a systemd service, with its unit, drop-ins, configuration and credentials.
+
+Installation has two steps. It first builds a plan, which maps each file's path to its content, and then writes or shows
+that plan.
+"""
 
 from __future__ import annotations
 
@@ -24,14 +28,14 @@ GENERATED_HEADER: Final = (
     "# Written by foglearn's `install`, which replaces it; use `systemctl edit` for your own settings.\n"
 )
 CERTIFICATE_KEY_SUFFIXES: Final = ("ca", "cert", "certificate")
-"""Endings of the keys that name certificates."""
+"""The endings of the configuration keys that name certificates."""
 MIN_SYSTEMD_VERSION: Final = 247
-"""The first with LoadCredential. An older one ignores the line, and starts the program without its configuration."""
+"""The first version with LoadCredential. Older ones ignore it, and start the program without its configuration."""
 
 
 @dataclass(frozen=True, slots=True)
 class SystemdUnit:
-    """The service of the program `name`. Paths in its plans are below a prefix, the root of the file system."""
+    """The service of the program `name`. Paths in its plans are relative to `prefix`, the root of the file system."""
 
     name: str
 
@@ -40,12 +44,15 @@ class SystemdUnit:
         return f"{self.name}.service"
 
     def plan_drop_in(self, name: str, lines: Iterable[str]) -> dict[Path, str]:
-        """The plan of one drop-in; empty without lines."""
+        """Plan a drop-in with these lines. The plan is empty if there are none."""
         text = "".join(f"{line}\n" for line in lines)
         return {UNIT_DIR / f"{self.file_name}.d/{name}.conf": f"{GENERATED_HEADER}[Service]\n{text}"} if text else {}
 
     def plan_unit_file(self, prefix: Path) -> dict[Path, str]:
-        """The plan of the unit, for the program of this environment; empty if a package has the same. ConfigError if systemd is too old for it."""
+        """Plan the unit file for the program in this Python environment.
+
+        The plan is empty if a package has installed the same unit. Raise ConfigError if systemd is too old.
+        """
         if prefix == Path("/") and (version := _systemd_version()) is not None and version < MIN_SYSTEMD_VERSION:
             raise ConfigError(
                 f"this machine has systemd {version}, and {self.file_name} needs {MIN_SYSTEMD_VERSION} or newer to receive its configuration; "
@@ -60,9 +67,12 @@ class SystemdUnit:
         return {} if matches_package else {UNIT_DIR / self.file_name: text}
 
     def plan_files(self, config_path: Path, keys: Iterable[str], prefix: Path) -> dict[Path, str]:
-        """Path -> content of the unit, the configuration, and the files that it names under `keys` (`section.key`), which become credentials.
+        """Plan the unit, the configuration, and the files that the configuration refers to.
 
-        ConfigError if the service could not read one, or one would replace a file of another service.
+        The files named under `keys`, each written `section.key`, become systemd credentials.
+
+        Raises:
+            ConfigError: The service could not read one of the files, or one would replace a file of another service.
         """
         config, text = CONFIG_DIR / f"{self.name.removeprefix('fog-')}.yaml", _read_text(config_path)
         names = referenced_files(config_path, keys)
@@ -78,7 +88,10 @@ class SystemdUnit:
         return {**self.plan_unit_file(prefix), **files, **credentials_drop_in, config: text}
 
     def write(self, files: Mapping[Path, str], prefix: Path) -> list[str]:
-        """Write a plan and delete the drop-ins of earlier ones; returns a line for each file. Refused without the right to write."""
+        """Write a plan, delete the drop-ins of earlier plans, and return a line of output for each file.
+
+        Raise Refused if the user may not write the files.
+        """
         lines = []
         for path, content in files.items():
             if (
@@ -98,7 +111,10 @@ class SystemdUnit:
         return [*lines, *(f"wrote {prefix / path}" for path in files)]
 
     def start(self) -> str:
-        """Enable the service and start it anew; returns a line. Refused if it does not start, ConfigError without systemd."""
+        """Enable and restart the service, and return a line for the user.
+
+        Raise Refused if it does not start, and ConfigError if the machine has no systemd.
+        """
         _systemctl("daemon-reload")
         _systemctl("enable", self.file_name)
         _systemctl("restart", self.file_name)
@@ -107,7 +123,10 @@ class SystemdUnit:
         )
 
     def install(self, files: Mapping[Path, str], prefix: Path, start: bool, show: bool) -> str:
-        """Write a plan and start the service, or only `show` the plan, without the secrets; returns the text for the user."""
+        """Write a plan, start the service if `start` is set, and return the text for the user.
+
+        With `show`, only return the plan as text, without its secrets.
+        """
         if show:
             return "\n".join(
                 f"# {prefix / path}\n{'(a copy)' if path.parent == CONFIG_DIR else content}"
@@ -129,7 +148,7 @@ class SystemdUnit:
         return program
 
     def _other_service_using(self, path: Path, prefix: Path) -> str:
-        """Another service that loads the file; '' without one."""
+        """Return the name of another service that loads this file, or '' if there is none."""
         credential_files = [
             file
             for file in (prefix / UNIT_DIR).glob("fog-*.service.d/credentials.conf")
@@ -139,8 +158,12 @@ class SystemdUnit:
 
 
 def referenced_files(config_path: Path, keys: Iterable[str]) -> list[str]:
-    """Names of the files beside a valid configuration that it names under `keys`. ConfigError for a file elsewhere, but for a certificate that
-    all may read."""
+    """Return the names of the files that a valid configuration refers to under `keys`.
+
+    Raises:
+        ConfigError: A file is not beside the configuration. The exception is a certificate at an absolute path that
+            services can see.
+    """
     document, names = yaml.safe_load(_read_text(config_path)) or {}, set()
     for key in keys:
         section, _, leaf_key = key.rpartition(".")
@@ -163,7 +186,11 @@ def is_hidden_from_services(path: Path) -> bool:
 
 
 def unit_templates() -> dict[str, str]:
-    """Path -> text of the files in systemd/ of the source tree, or in share/foglearn/systemd of the environment. ConfigError without them."""
+    """Return the text of the systemd files that come with foglearn, by relative path.
+
+    They are in the source tree's systemd/, or in the environment's share/foglearn/systemd. Raise ConfigError if they
+    are in neither.
+    """
     for folder in (Path(__file__).parents[3] / "systemd", Path(sys.prefix) / "share/foglearn/systemd"):
         if any(folder.glob("fog-*.service")):
             return {str(path.relative_to(folder)): _read_text(path) for path in folder.rglob("*.*")}
@@ -173,7 +200,7 @@ def unit_templates() -> dict[str, str]:
 
 
 def read_if_present(path: Path) -> str | None:
-    """None if the file is missing, or closed to this user."""
+    """Return a file's text, or None if it is missing or this user may not read it."""
     try:
         return path.read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -201,7 +228,7 @@ def _write_if_changed(path: Path, content: str, secret: bool) -> None:
 
 
 def _systemd_version() -> int | None:
-    """None without systemd."""
+    """Return the version of systemd, or None if the machine has none."""
     try:
         output = subprocess.run(["systemctl", "--version"], check=False, capture_output=True, text=True).stdout
     except OSError:

@@ -14,4 +14,4 @@ REFUSED_UPDATES: Final = {
     "late_rows": "late",
     "troubled_steps": "troubled",
 }
-"""Name of a worker's counter -> its label `reason`."""
+"""Maps the name of a worker's counter to its value of the label `reason`."""

@@ -1,6 +1,7 @@
-"""Samples as Prometheus reads them: written by prometheus_client, and the text kept for a moment.
+"""Renders samples in Prometheus's text format with prometheus_client, and caches the text briefly.
 
-Imported only by who serves a page: an idle daemon has no use for the library. Names, kinds and labels are those of fog_common.telemetry.metrics.
+Only a process that serves metrics imports this module, so an idle daemon does not load the library. Names, kinds and
+labels are defined in `fog_common.telemetry.metrics`.
 """
 
 from __future__ import annotations
@@ -23,15 +24,21 @@ from fog_common.wire.text import printable
 
 CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
 CACHE_S: Final = 1.0
-"""Readers within this time get the same text."""
+"""Scrapes within this time get the same text."""
 FAST_PATH_THRESHOLD: Final = 500
-"""Of one metric. The library takes over a second for the series of 5 000 nodes, so of more than these it writes one line, which is repeated."""
+"""A metric with more series than this is rendered from a template line.
+
+The library alone takes over a second for the series of 5 000 nodes.
+"""
 _SAFE_LABEL_PATTERN: Final = re.compile(r"[\w.-]*", re.ASCII)
 _KNOWN_SERIES: Final = frozenset(series_names())
 
 
 class CachedExposition:
-    """look: asked for the samples, at most once in CACHE_S, on the thread of the reader; what it raises, text() raises."""
+    """The text of the metrics page, rendered at most once in CACHE_S.
+
+    `collect_samples` runs on the thread that calls `text`, and its exceptions propagate to that caller.
+    """
 
     def __init__(self, collect_samples: Callable[[], Samples], clock: Callable[[], float] = time.monotonic) -> None:
         self._collect_samples, self._clock = collect_samples, clock
@@ -40,8 +47,8 @@ class CachedExposition:
         self._expires_at: float | None = None
 
     def text(self) -> bytes:
-        """Text format 0.0.4. KeyError for a name that is not in the table; ValueError for a wrong number of labels."""
-        with self._lock:  # a second reader takes what the first one made
+        """Return the page in text format 0.0.4. Errors are the same as for `render`."""
+        with self._lock:  # a concurrent scrape reuses the text of the first
             if self._expires_at is None or self._clock() >= self._expires_at:
                 self._text = render(self._collect_samples())
                 self._expires_at = self._clock() + CACHE_S
@@ -49,7 +56,12 @@ class CachedExposition:
 
 
 def render(samples: Mapping[str, Sequence[Sample]]) -> bytes:
-    """The text of these samples; errors as of CachedExposition.text."""
+    """Return the samples in Prometheus's text format.
+
+    Raises:
+        KeyError: A name is not in METRICS.
+        ValueError: A sample has the wrong number of labels.
+    """
     if unknown := samples.keys() - _KNOWN_SERIES:
         raise KeyError(f"not in METRICS: {', '.join(sorted(unknown))}")
     return b"".join(
@@ -59,7 +71,8 @@ def render(samples: Mapping[str, Sequence[Sample]]) -> bytes:
 
 
 class SampleCollector(Collector):
-    """The family of one metric, if it has samples. No `_created` series: they would double the counters."""
+    """Yields the family of one metric, if it has samples. It omits `_created` series, which would double
+    the counters."""
 
     def __init__(self, metric: Metric, samples: Mapping[str, Sequence[Sample]]) -> None:
         self._metric, self._samples = metric, samples
@@ -81,13 +94,16 @@ def _prometheus_samples(name: str, labels: tuple[str, ...], series: Sequence[Sam
         if len(values) != label_count:
             raise ValueError(f"{name} has labels {labels}, got {values}")
         label_values = tuple(map(printable, values))
-        if label_values not in seen_labels:  # two names that differ in what is hidden would spoil the whole page
+        if label_values not in seen_labels:  # labels that are equal after escaping would invalidate the page
             seen_labels.add(label_values)
             yield written.Sample(name, dict(zip(labels, label_values, strict=True)), value)
 
 
 def _render_many_series(metric: Metric, series: Sequence[Sample]) -> bytes:
-    """The text of many series, after the pattern of a line of the library; b'' if they are few, or need any escaping."""
+    """Render many series quickly, by using one line from the library as a template.
+
+    Return b'' if there are few series or any needs escaping, so that the caller falls back to the library.
+    """
     value_by_labels = dict(series)
     if len(value_by_labels) <= FAST_PATH_THRESHOLD or set(map(len, value_by_labels)) != {len(metric.labels)}:
         return b""

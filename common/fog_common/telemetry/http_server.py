@@ -1,4 +1,7 @@
-"""A few read-only pages over HTTP, on loopback unless said otherwise: /metrics, /healthz, /readyz. Standard library; imported only where it is wanted."""
+"""A small HTTP server for read-only pages such as /metrics, /healthz and /readyz.
+
+It uses only the standard library and is imported only when needed. Unless configured otherwise, it listens on loopback.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from fog_common.errors import ConfigError
 
 CLIENT_TIMEOUT_S: Final = 10.0
-"""A reader that sends or takes nothing for so long is let go."""
+"""A client that neither sends nor receives for this long is disconnected."""
 TEXT_CONTENT_TYPE: Final = "text/plain; charset=utf-8"
 
 
@@ -21,10 +24,20 @@ class Page(NamedTuple):
 
 
 class PageServer:
-    """Serves from the moment it is made. pages: path -> what makes the page, called on a thread of the request."""
+    """Serves pages in a background thread from the moment it is created."""
 
     def __init__(self, host: str, port: int, pages: Mapping[str, Callable[[], Page]], config_key: str) -> None:
-        """port: 0 takes a free one, see `port`. key: of the configuration, for the ConfigError if the port cannot be had."""
+        """Start to serve.
+
+        Args:
+            host: The address to listen on.
+            port: The port, or 0 for any free one. The attribute `port` holds the actual port.
+            pages: Maps a path to the function that renders its page. That function runs on the request's thread.
+            config_key: The configuration key that an error names.
+
+        Raises:
+            ConfigError: The server cannot listen on that port.
+        """
 
         class Handler(BaseHTTPRequestHandler):
             timeout = CLIENT_TIMEOUT_S
@@ -75,4 +88,4 @@ class _Server(ThreadingHTTPServer):
     block_on_close = False
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A reader that went away in the middle of a page is not an error."""
+        """Ignore the error, since a client may disconnect in the middle of a page."""

@@ -1,4 +1,7 @@
-"""The counters by which a worker tells of inference requests. Their names are closed sets, so that none can hold an input. Pure."""
+"""The counters with which a worker reports inference requests.
+
+Their names come from fixed sets, so that no input of a request can leak into one. This module is pure.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,11 @@ from typing import Final, Literal, get_args
 from fog_common.telemetry.metrics import Samples, add_histogram, bucket_index
 
 RequestStage = Literal["queue", "compute", "network"]
-"""queue: until the request's batch begins; compute: of that batch; network: the rest of its time on the node (read, decode, encode, write)."""
+"""A part of a request's time on the node.
+
+`queue` lasts until its batch starts, `compute` is that batch, and `network` is the rest: reading, decoding, encoding
+and writing.
+"""
 STAGES: Final[tuple[RequestStage, ...]] = get_args(RequestStage)
 ERROR_REASONS: Final = (
     "bad_input",
@@ -44,18 +51,22 @@ REQUEST_BUCKET_BOUNDS: Final = (
 REQUESTS_COUNTER: Final = "requests"
 ERROR_COUNTERS: Final = {reason: f"errors/{reason}" for reason in (*ERROR_REASONS, "other")}
 ALWAYS_REPORTED_COUNTERS: Final = frozenset((REQUESTS_COUNTER, *ERROR_COUNTERS.values()))
-"""What a worker reports even with `metrics: false`: a status would otherwise show 0 requests."""
+"""A worker reports these even with `metrics: false`, because the job's status would otherwise show 0 requests."""
 ROW_COUNTERS: Final = {end: f"rows/{end}" for end in ("exit", "last", "fallback")}
-"""Rows that were computed: those that have ended at a side head, at the last block, and there on an entry whose chain has failed."""
+"""The counters of computed rows, by where they ended.
+
+`exit` is an early-exit head, and `last` is the last block. `fallback` is the last block too, but computed by the entry
+node because its chain of helpers failed.
+"""
 BUCKET_COUNTERS: Final = {
     stage: tuple(f"{stage}_le_{bound:g}" for bound in (*REQUEST_BUCKET_BOUNDS, math.inf)) for stage in STAGES
 }
-"""Each counter holds its own bucket only."""
+"""The latency buckets of each stage. They are not cumulative."""
 SECONDS_COUNTERS: Final = {stage: f"request_{stage}_seconds" for stage in STAGES}
 
 
 def count_request(counters: dict[str, float], reason: str | None = None) -> None:
-    """Count a request that has ended. reason: of its error; None if it was answered."""
+    """Count a finished request. `reason` names its error, and is None if it was answered."""
     counters[REQUESTS_COUNTER] = counters.get(REQUESTS_COUNTER, 0.0) + 1.0
     if reason:
         name = ERROR_COUNTERS.get(reason, ERROR_COUNTERS["other"])
@@ -72,7 +83,11 @@ def observe_latency(counters: dict[str, float], stage: RequestStage, seconds: fl
 def add_request_samples(
     samples: Samples, job: str, sums: Mapping[str, float], requests_by_node: Mapping[str, float]
 ) -> None:
-    """Samples of a job's requests. sums: the counters of its workers; by_node: their REQUESTS. Series begin at 0, so that a rate sees the first error."""
+    """Add the samples of a job's requests.
+
+    `sums` holds the counters summed over its workers, and `requests_by_node` each node's REQUESTS_COUNTER. Series start
+    at 0, so that Prometheus's `rate` sees the first error.
+    """
     samples.setdefault("fog_serving_requests_total", []).extend(
         ((job, node), count) for node, count in requests_by_node.items()
     )

@@ -1,8 +1,11 @@
-"""Every exported metric, once: name, kind, help, labels, and what agents and workers call it. Pure; no dependency.
+"""Defines every exported metric, and maps the counters and gauges of agents and workers to them.
 
-Base units (seconds, bytes, joules, watts, ratios from 0 to 1); labels are closed sets or ids of the fleet: node, site, job, role, plane,
-direction, source, model, and small vocabularies (state, op, use, budget, reason, codec, stage, version). Never a round number, a task id, or a text.
-A value that is not known is absent, never 0.
+Metrics use base units: seconds, bytes, joules, watts, and ratios from 0 to 1. A value that is not known is absent,
+never 0.
+
+A label is either an id in the fleet (such as node, site, job, role or model) or a word from a small fixed set (such as
+plane, direction, source, state, op, use, budget, reason, codec or stage), or a version. It is never a round number, a
+task id or free text. This module is pure.
 """
 
 from __future__ import annotations
@@ -20,18 +23,23 @@ from fog_common.wire.control.link_report import LinkReport
 
 Value = float
 Sample = tuple[tuple[str, ...], Value]
-"""(label values in the metric's order, value)"""
+"""The label values, in the metric's order, and the value."""
 Samples = dict[str, list[Sample]]
-"""Metric name -> its series. Of a histogram: names with _bucket, _sum, _count."""
+"""The series of each metric, by name. A histogram appears under its names with _bucket, _sum and _count."""
 
 
 class Metric(Struct, frozen=True):
+    """The definition of one Prometheus metric."""
+
     name: str
     kind: Literal["gauge", "counter", "histogram"]
     help: str
     labels: tuple[str, ...] = ()
     measured: Literal["", "most", "root"] = ""
-    """A gauge of jobs whose value is a `Measure` of the same name without `fog_job_`: the largest of all workers, or that of the root's."""
+    """Marks a job's gauge whose value workers report under the same name without `fog_job_`.
+
+    `most` takes the maximum over all workers, and `root` takes the value of the root's worker.
+    """
 
 
 _NODE_LABELS = ("node", "site")
@@ -454,12 +462,12 @@ ACK_SUM_COUNTER: Final = "ack_seconds"
 
 
 def bucket_index(bounds: tuple[float, ...], value: float) -> int:
-    """Index of the smallest bound that is >= value; len(bounds) for more than all."""
+    """Return the index of the smallest bound that is at least `value`, or `len(bounds)` if there is none."""
     return bisect_left(bounds, value)
 
 
 def ack_counter(value: float) -> str:
-    """The counter of a worker that grows by one for an acknowledgement after `value` seconds. Each holds its own bucket only."""
+    """Return the name of the (non-cumulative) bucket that counts an acknowledgement after `value` seconds."""
     return ACK_COUNTERS[bucket_index(ACK_BUCKET_BOUNDS, value)]
 
 
@@ -468,38 +476,45 @@ ACK_COUNTERS: Final = tuple(f"ack_seconds_le_{bound:g}" for bound in (*ACK_BUCKE
 # -- counters of workers -------------------------------------------------------------------
 
 RefusalReason = Literal["late", "repeated", "bad", "troubled"]
-"""Reason for which an update, or a part of one, does not count."""
+"""Why an update, or a part of one, was not aggregated. `troubled` means that the trainer reported a problem."""
 
 
 def refused_counter(reason: str, name: str = "") -> str:
-    """The counter of a worker for things called `name` that do not count; without a name: the beginning of all counters of that reason."""
+    """Return the name of a worker's counter for refused items called `name`.
+
+    Without a name, the result is the prefix of all counters with that reason.
+    """
     return f"refused/{reason}/{name}"
 
 
 CodecReason = Literal["free", "time", "price", "steady", "late"]
-"""A node has the richest codec; or a richer one would lengthen the round, or cost too many joules or bytes, or gain too little;
-or the node misses rounds."""
+"""Why a node does not use a more accurate codec.
+
+With `free` it already has the most accurate one. Otherwise a more accurate one would lengthen the round (`time`), cost
+too many joules or bytes (`price`) or gain too little (`steady`), or the node misses rounds (`late`).
+"""
 
 
 def codec_gauge(codec: str, reason: str) -> str:
-    """The gauge of a root's worker for the number of nodes with this codec and reason."""
+    """Return the name of the root's gauge for the number of nodes with this codec and reason."""
     return f"codec/{codec}/{reason}"
 
 
 PLANES: Final = ("up", "down", "d2d", "cast")
+"""The kinds of a job's traffic: up and down between tiers, device to device within a site, and broadcasts."""
 DIRECTIONS: Final = ("sent", "received")
 PREPARE_USE: Final = "prepare"
-"""Use of a job's joules before its tasks run."""
+"""The label `use` of the joules that a job spends before its tasks run."""
 ENERGY_USES: Final = ("idle", "compute", "send", "receive", "tail")
 UNKNOWN_USE: Final = "unknown"
-"""Use of joules that an agent without an energy model cannot divide."""
+"""The label `use` of joules that an agent cannot split because it has no energy model."""
 TRAINING_USES: Final = ("compute", "send", "receive", UNKNOWN_USE)
 """Uses whose sum is a job's energy."""
 ENERGY_SOURCES: Final = ("measured", "fitted", "modelled")
 
 
 def joules_counter(source: str, use: str) -> str:
-    """The counter of an agent."""
+    """Return the name of an agent's energy counter."""
     return f"joules/{source}/{use}"
 
 
@@ -530,13 +545,13 @@ NODE_COUNTERS: Final[dict[str, tuple[str, tuple[str, ...]]]] = {
         for use in (*ENERGY_USES, UNKNOWN_USE)
     },
 }
-"""Counter of a node -> (metric, its last labels). The tail counts as idle, so that a node has few series."""
+"""Maps a node's counter to its metric and trailing labels. The radio's tail counts as idle, to save series."""
 
 
 def add_node_samples(
     samples: Samples, node: str, site: str, gauges: Mapping[str, float], totals: Mapping[str, float]
 ) -> None:
-    """Samples of a node's own measurements. totals: its counters."""
+    """Add the samples of a node's gauges and of its counters, `totals`."""
     labels = (node, site)
     for name, metric in NODE_GAUGES.items():
         if (value := gauges.get(name)) is not None:
@@ -587,7 +602,11 @@ def add_histogram(
     total: float,
     labels: tuple[str, ...] = (),
 ) -> None:
-    """counts: observations of each bucket (not cumulative), one more than bounds; total: the sum of all observed values."""
+    """Add the samples of a histogram.
+
+    `counts` holds the observations in each bucket. It is not cumulative, and has one more entry than `bounds`. `total`
+    is the sum of all observed values.
+    """
     cumulative_count, buckets = 0.0, samples.setdefault(f"{name}_bucket", [])
     for bound, count in zip((*bounds, math.inf), counts, strict=True):
         cumulative_count += count
@@ -616,7 +635,7 @@ def series_specs(metric: Metric) -> Iterator[SeriesSpec]:
 
 
 def series_names() -> list[str]:
-    """Every name that a query can ask for, sorted: the golden list."""
+    """Return every name that a query can ask for, sorted."""
     return sorted(spec.name for metric in METRICS for spec in series_specs(metric))
 
 

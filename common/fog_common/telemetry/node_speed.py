@@ -1,4 +1,4 @@
-"""Speed of a node, measured by its workers. The agent's daemon reads it without importing a backend."""
+"""The speed of a node, as its workers measure it. The agent's daemon can read it without importing a backend."""
 
 from __future__ import annotations
 
@@ -14,11 +14,14 @@ SPEED_GAUGES: Final = {
     "message_s": "message_overhead_seconds",
     "save_s": "save_overhead_seconds",
 }
-"""Field of Speed and of NodeFacts -> gauge of a worker that has measured it."""
+"""Maps a field of NodeSpeed and NodeFacts to the gauge in which a worker reports it."""
 
 
 class NodeSpeed(Struct, frozen=True):
-    """Measurements of a preflight, for placement; fog_common.wire.facts.NodeFacts describes the fields. None: not measured."""
+    """What a preflight has measured, for use in placement.
+
+    `fog_common.wire.facts.NodeFacts` describes the fields. A field is None if it was not measured.
+    """
 
     flops: float | None = None
     op_s: float | None = None
@@ -30,7 +33,7 @@ class NodeSpeed(Struct, frozen=True):
         return {gauge: value for name, gauge in SPEED_GAUGES.items() if (value := getattr(self, name)) is not None}
 
     def with_cpu_share(self, share: float) -> NodeSpeed:
-        """The speed of a node whose ops get this share of a core."""
+        """Return the speed of this node if its ops get only this share of a core."""
         return NodeSpeed(
             self.flops and self.flops * share,
             self.op_s and self.op_s / share,
@@ -41,5 +44,5 @@ class NodeSpeed(Struct, frozen=True):
 
 
 def speed_facts(gauges: Mapping[str, float]) -> dict[str, Any]:
-    """Fields of NodeFacts that a worker's gauges tell."""
+    """Return the fields of NodeFacts that a worker's gauges provide."""
     return {name: gauges[gauge] for name, gauge in SPEED_GAUGES.items() if gauge in gauges}

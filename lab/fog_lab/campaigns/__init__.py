@@ -1,1 +1,4 @@
-"""The fault campaign, which no real job uses: seeded schedules of faults, checked by test oracles. Read `chaos.py` first."""
+"""The fault campaigns, which run simulated jobs under seeded schedules of faults and check them with test oracles.
+
+No real job uses this package. Read `chaos.py` first.
+"""

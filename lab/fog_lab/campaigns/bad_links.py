@@ -1,11 +1,15 @@
-"""Jobs behind links that are thin, or that flap until the job ends. `python -m fog_lab.campaigns.chaos --only bad-links --schedules 100`.
+"""A fault campaign for jobs behind links that are slow, or that flap (go on and off) until the job ends.
 
-A model takes many frames, and on a flapping link several of its windows. What must hold (fog_lab.campaigns.oracles.links):
+    python -m fog_lab.campaigns.chaos --only bad-links --schedules 100
 
-- progress: the job ends within a time that follows from the bytes that it needs, the link's rates and the time for which the link is on;
-- no bytes cross a link twice, beyond one frame for each broken connection;
-- every value that a node reads is one that a node has written, however its transfer was pieced together;
-- rounds close once each, nothing piles up, and no invariant of a host or of the coordinator breaks (fog_lab.campaigns.inspector).
+A model takes many frames to send, and on a flapping link it takes several of the periods in which the link is on. The
+oracles (see `fog_lab.campaigns.oracles.links`) check that:
+
+- the job ends by a deadline that follows from the bytes it needs, the link's rates and the link's uptime;
+- no bytes cross a link twice, apart from one frame for each broken connection;
+- every value that a node reads was written by some node, however its chunks were reassembled;
+- each round closes once, no backlog builds up, and the invariants of the hosts and the coordinator hold (see
+  `fog_lab.campaigns.inspector`).
 """
 
 from __future__ import annotations
@@ -35,15 +39,15 @@ from fog_sim.world import Simulation
 
 HEALTHY_FLEET: Final = Fleet(link=LinkModel(up_bytes_s=5e6, down_bytes_s=5e6, latency_s=0.005))
 CYCLES_PER_LINK: Final = 48
-"""Drawn for each link, after which they repeat."""
+"""How many on/off cycles are drawn for each link. After that they repeat."""
 MAX_HOST_MODELS: Final = 30
 INSPECT_EVERY_S: Final = 10
 LONG_TRAINING_S: Final = (120.0, 300.0)
-"""Where rounds go on without the bad node, they must be long enough for it to return several times."""
+"""Training times for scenarios whose rounds go on without the bad node. They let it reconnect several times."""
 
 
 class TrafficBound(Struct, frozen=True):
-    """The most that a step of a job needs to move over a bad link, in multiples of one update's bytes."""
+    """The most that one step of a job needs to move over a bad link, in multiples of an update's size."""
 
     up: float = 0.0
     down: float = 0.0
@@ -61,9 +65,9 @@ class LinkScenario(Struct, frozen=True):
     start: TrafficBound = TrafficBound()
     end: TrafficBound = TrafficBound(down=1)
     compression: int = 1
-    """The model has so many times the bytes of an update."""
+    """The size of the model divided by the size of an update."""
     train_s: tuple[float, ...] = (1.0, 20.0, 120.0)
-    """A seed chooses one of these times for a training."""
+    """The possible durations of a training, of which the seed chooses one."""
 
     @property
     def rounds(self) -> int:
@@ -71,7 +75,7 @@ class LinkScenario(Struct, frozen=True):
 
 
 class LinkConditions(Struct, frozen=True):
-    """All that a seed decides."""
+    """The parameters of a run that its seed determines."""
 
     update_bytes: int
     train_s: float
@@ -146,7 +150,7 @@ SCENARIOS: Final = {
 
 
 class SizedBackend(VectorOracle):
-    """The real plain ops on a model of any size, with a check that each value arrives as it was written."""
+    """Runs the real NumPy ops on a model of any size, and checks that each value arrives as it was written."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int, model_bytes: int) -> None:
         self._parameter_count = model_bytes // np.dtype(job.train.dtype).itemsize
@@ -169,7 +173,7 @@ class SizedBackend(VectorOracle):
 
 
 def draw_conditions(scenario: LinkScenario, seed: int) -> LinkConditions:
-    """Draw the conditions of a seed. Seeds take turns: links that flap, thin links, and thin links that flap."""
+    """Draw the conditions for a seed. Seeds rotate through flapping links, slow links, and slow links that flap."""
     rng = random.Random(f"{scenario.name}-{seed}")
     flaps, is_slow = seed % 3 != 1, seed % 3 != 0
     update_bytes = rng.randrange(300_000, 500_000) if is_slow else rng.randrange(600_000, 1_500_000)
@@ -192,7 +196,7 @@ def draw_conditions(scenario: LinkScenario, seed: int) -> LinkConditions:
 
 
 def _draw_cycles(rng: random.Random, on_s: float) -> tuple[OnOffCycle, ...]:
-    """Regular or erratic cycles, with outages that nobody notices, that break connections, or after which the node counts as gone."""
+    """Draw regular or erratic cycles, whose outages may go unnoticed, break connections or take the node offline."""
     if rng.random() < 0.5:
         cycles = [OnOffCycle(on_s, rng.choice([3.0, 12.0, 18.0, 40.0, 40.0, 150.0]))] * CYCLES_PER_LINK
     else:
@@ -206,7 +210,7 @@ def _draw_cycles(rng: random.Random, on_s: float) -> tuple[OnOffCycle, ...]:
 
 
 def deadline_s(scenario: LinkScenario, conditions: LinkConditions) -> float:
-    """Return the seconds after its submission by which the job must have ended, if each step waits for the slowest link."""
+    """Return how many seconds after its submission the job must end, if each step waits for the slowest link."""
 
     def transfer_end(start: float, traffic: TrafficBound) -> float:
         size = conditions.update_bytes

@@ -1,39 +1,60 @@
 """Random fault schedules in virtual time, and what must hold whatever happens. `python -m fog_lab.campaigns.chaos --schedules 5000`.
 
-Ops are exact numbers (fog_lab.campaigns.oracles.base), so that what is counted can be checked, and not only that something comes out:
+A scenario is a job on a simulated fleet, and a schedule is a seeded list of faults. `play` runs one scenario under one
+schedule. The job's ops are run by a test oracle (see `fog_lab.campaigns.oracles.base`) that uses exact numbers, so the
+campaign can check which updates were counted and not merely that the job finished. A slot is a numbered share of the
+training data, held by one node. "Coded" means compressed.
 
-- the final weights are those of the updates that the history names, round by round; no slot is counted twice;
-- an update that a trainer's Save has made durable is counted, where the job takes late ones, unless the job was over before it came;
-- a job ends, or says what it waits for when time is up (which is a violation all the same: every fault ends);
-- rounds are closed once each, in order; one that was shown as closed stays as it was, unless two nodes were away at once; if every update was counted in every round, the weights are the undisturbed run's, bit for bit;
-- nothing piles up: blobs, letters and events that a host holds are looked at every second;
-- in a compressed tree, what the root counted + residuals + named losses is what was computed; compressed peers mix with the same public copies;
-- the result of gossip is the weighted mean of the last models of the peers that the status names, and the final metrics are its own;
-- a row is in the model at most once, and none that arrived is lost;
-- a source of one model that has been back for a minute takes part again;
-- a trainer that has been back for a minute has the shared rows of all owners that consent to it, if the keeper does too, and of no others;
-- with client sampling exactly the slots that the seed chooses train, while no task is given up, and again a minute after the last fault;
-- asynchronous rounds count an update once or refuse it as too stale, and the order in the history gives the final weights, bit for bit;
-  with compression a trainer's counted updates and its residual add up to what it has computed;
-- in a compressed star, what the root counted + residuals + named losses = what was computed, and all train from a model that the root made;
-- on a cell with a scheduler only granted nodes train, only their updates without an error count, and the budgets of time and energy hold;
-- over the air, the history and the draws of fading and noise give the final weights; silent nodes do not train, and the power limit holds;
-- a node's own state has each round at most once, and each of its trainings that counts; held-out nodes never train, and rate the result;
-- where nodes exchange outputs, a consensus is the sum that it names, and a node's model has each round once and loses none that counted;
-- the models of multi-task learning are those of the duals that the history names, and the dual objective does not fall;
-- agents that learn to act draw the same transitions by the same ids, and learn of each round once (fog_lab.campaigns.oracles.teams);
-- a cut or centralised model takes each step once, and the nodes evaluate the weights of the right round (fog_lab.campaigns.oracles.split_training);
-- a Learner's state has each round at most once and every training that counted, its metrics reach the history, and only its roles run it;
-- secure aggregation keeps its four crash rules, and a privacy ledger has every training (fog_lab.campaigns.oracles.privacy);
-- among nodes that move, a round of a tree has the update of every trainer that was live, however the tree changes;
-- the states of the hosts and of the coordinator break none of their invariants, looked at every second.
+For every job:
 
-Scenarios take turns: a star that drops late updates, one with a quorum that takes them and with a second cloud node, trees over sites with
-brokers of their own, once averaged upwards and once from neighbour to neighbour; peers on a ring without a server; sources of one model; rows that move; rows that are shared;
-a star and a tree that sample their clients; asynchronous rounds; stars that compress, whose nodes also lose disks; a Learner under each protocol.
-Four of these are also paused while the journal is lost (fog_lab.campaigns.pausing). A job that serves takes its turn too (fog_lab.campaigns.serving),
-and so does one whose model is split (fog_lab.campaigns.split_serving). Jobs with larger models run behind thin and flapping links, with oracles of their own
-(fog_lab.campaigns.bad_links).
+- The final weights consist of the updates that the history names, round by round, and no slot is counted twice.
+- If the job accepts late updates, an update that a trainer's checkpoint has made durable is counted, unless the job
+  ended before it arrived.
+- The job ends. Every fault is temporary, so a job that is still waiting at the time limit is a violation.
+- Rounds close once each, in order. A round that was reported as closed does not change, unless two nodes were down at
+  once.
+- If every update was counted in every round, the weights equal those of a run without faults, bit for bit.
+- The blobs, messages and events that a host holds stay bounded, and the invariants of the hosts and the coordinator
+  hold. Both are checked every second.
+
+For particular kinds of job:
+
+- In a compressed star or tree, what the root counted + residuals + reported losses = what was computed. In the star,
+  all nodes train from a model that the root made. Compressed gossip peers mix with the same public copies.
+- The result of gossip is the weighted mean of the last models of the peers that the status names, and the final metrics
+  belong to that result.
+- When rows move between nodes, each enters the model at most once, and none that arrived is lost.
+- In a model with several sources, a source that has been back for a minute takes part again.
+- With shared rows, a trainer that has been back for a minute has the rows of exactly those owners that consent,
+  provided that the keeper of the rows consents too.
+- With client sampling, exactly the slots that the seed chooses train. This holds while no task has been given up, and
+  again a minute after the last fault.
+- Asynchronous rounds count an update once or refuse it as too stale, and the order in the history gives the final
+  weights bit for bit. With compression, a trainer's counted updates and its residual add up to what it computed.
+- In a radio cell with a scheduler, only nodes with a grant train, only their error-free updates count, and the budgets
+  of time and energy hold.
+- With over-the-air aggregation, the history and the draws of fading and noise give the final weights. Silent nodes do
+  not train, and the power limit holds.
+- A node's personalised state contains each round at most once, and every training that counted. Held-out nodes never
+  train, but evaluate the result.
+- In distillation, a consensus is the sum of the updates that it names, and a node's model contains each round once and
+  loses none that counted.
+- In multi-task learning, the models follow from the duals that the history names, and the dual objective never falls.
+- In multi-agent reinforcement learning, the agents draw the same transitions for the same ids, and learn from each
+  round once (see `fog_lab.campaigns.oracles.teams`).
+- A split or centralised model takes each step once, and the nodes evaluate the weights of the right round (see
+  `fog_lab.campaigns.oracles.split_training`).
+- A Learner's state contains each round at most once, and every training that counted. Its metrics reach the history,
+  and only the intended roles run it.
+- Secure aggregation keeps its four crash rules, and a privacy ledger records every training (see
+  `fog_lab.campaigns.oracles.privacy`).
+- With mobile nodes, a round of a tree has the update of every live trainer, however the tree changes.
+
+The scenarios in `SCENARIOS` take turns. They include stars that drop or accept late updates, trees over sites with
+their own brokers (averaged upwards or between neighbours), gossip on a ring, stars that compress while nodes lose their
+disks, and a Learner under each protocol. Some are also paused while the coordinator's journal is lost (`pausing.py`).
+Serving jobs (`serving.py`, `split_serving.py`) and larger models behind slow or flapping links (`bad_links.py`) take
+turns with them, and have their own oracles.
 """
 
 from __future__ import annotations
@@ -96,7 +117,7 @@ MOVING_ROWS_JOB: Final[dict[str, Any]] = read(JOBS_DIR / "moving.yaml").root
 MOVING_ROWS_TREE_JOB: Final[dict[str, Any]] = read(JOBS_DIR / "moving-up.yaml").root
 SHARED_ROWS_JOB: Final[dict[str, Any]] = read(JOBS_DIR / "shared.yaml").root
 LARGE_FLEET_RULES: Final = Rules(witnesses=0, inline_rows=2)
-"""Makes a few nodes fare like thousands: hardly any knows the whole table, and tables travel as deltas."""
+"""Makes a few nodes behave like thousands: hardly any knows the full placement table, and tables travel as deltas."""
 LIMIT_S: Final = 900.0
 SLOW = Fleet(link=LinkModel(up_bytes_s=1e5, down_bytes_s=1e5, latency_s=0.2), node=NodeModel(op_overhead_s=0.7))
 """A round takes about a second, so that faults hit every part of it."""
@@ -116,31 +137,32 @@ SITES = Fleet(
     cloud=NodeModel(op_overhead_s=0.3),
 )
 MAX_HOST_BYTES: Final = 64_000
-"""Of blobs: about thirty models of the stand-in."""
+"""The most bytes of blobs that a host may hold, which is about thirty stand-in models."""
 ON_ITS_WAY_S: Final = 30.0
-"""An update that was made durable, or whose node was away, so shortly before the job's end need not have come."""
+"""An update may be missing if it became durable, or its node was down, within this time before the job's end."""
 REJOIN_LIMIT_S: Final = 60.0
-"""After the last fault, a source has so long to take part again."""
+"""How long after the last fault a source may take to rejoin."""
 
 
 class Scenario(Struct, frozen=True):
-    """A job on a fleet; schedules hit it."""
+    """A job on a simulated fleet, to be run under schedules of faults."""
 
     name: str
     job: dict[str, Any]
     nodes: tuple[NodeSpec, ...]
     fleet: Fleet
     book: Callable[[JobFile, dict[str, int], int], Any]
+    """The class of the test oracle, which runs the job's ops and verifies its result."""
     kinds: tuple[FaultKind, ...] = (*NODE_FAULTS, *FLEET_FAULTS)
     slots: int = 4
     rows: Mapping[str, RowPolicies] = {}
-    """Node -> with whom it shares rows, if not with all."""
+    """The sharing policies of the nodes that do not share their rows with everyone."""
     max_bytes: int = MAX_HOST_BYTES
     sealed: bool = False
     loses_pause: bool = False
-    """The job is paused, and the journal is lost meanwhile."""
+    """Whether the job is paused, and the coordinator's journal is lost during the pause."""
     large: bool = False
-    """Its small models are treated as large ones are."""
+    """Whether the job's small models take the code paths for large ones."""
 
     @property
     def sites(self) -> list[str]:
@@ -169,18 +191,18 @@ UPWARDS = Scenario(
     slots=6,
 )
 EXACT_CONSENSUS: Final = {"mode": "d2d", "consensus": {"shrink": 1e-9}}
-"""A cluster that lost a link needs several turns; their error must be below the book's tolerance."""
+"""A cluster that has lost a link needs several iterations, whose error must stay below the oracle's tolerance."""
 SIDEWAYS = replace(UPWARDS, name="sideways", job={**TREE, "method": {**TREE["method"], **EXACT_CONSENSUS}})
 FEDERATED_EVALUATION: Final = {"evaluation": {"where": "federated"}}
 TREE_FEDERATED = replace(
     SIDEWAYS, name="tree-federated", job={**SIDEWAYS.job, **FEDERATED_EVALUATION, "train": {"rounds": 4}}
 )
-"""It ends while faults still begin, so that they hit the evaluation of the result."""
+"""This job ends while faults are still starting, so that they hit the evaluation of the result."""
 RING_GOSSIP = Scenario("around", RING_JOB, tuple(flat_fleet(4)), SLOW, RingOracle)
 RING_GOSSIP_SHORT = replace(
     RING_GOSSIP, name="around-briefly", job={**RING_JOB, "train": {"rounds": 3}}, nodes=(*flat_fleet(4), CLOUD_2)
 )
-"""It ends while faults still begin, so that they hit the collection of the result."""
+"""This job ends while faults are still starting, so that they hit the collection of the result."""
 RING_GOSSIP_CODED = Scenario(
     "around-coded", {**RING_JOB, "compression": {"up": {"ternary": 0.1}}}, tuple(flat_fleet(4)), SLOW, CodedGossipOracle
 )
@@ -242,7 +264,7 @@ COMPRESSED_ASYNC: Final = {
     "compression": {"up": {"ternary": 0.1}, "down": {"quantize": 4}},
     "rounds": {"mode": "async", "buffer": 3, "max_staleness": 2},
 }
-"""Two nodes that are away leave too few for a buffer."""
+"""With this buffer size, two absent nodes leave too few to fill the buffer."""
 BUFFERED_CODED = replace(
     BUFFERED, name="buffered-coded", job={**BUFFERED.job, **COMPRESSED_ASYNC}, book=CodedBufferedOracle
 )
@@ -292,9 +314,9 @@ CODED_SAMPLED = replace(
     job={**JOB, **TWO_SAMPLED_PER_ROUND, "compression": {"up": {"tcs": 0.2}, "down": "union"}},
 )
 CODED_AUTO = replace(CODED, name="coded-auto", job={**CODED_JOB, "compression": {"up": "auto"}})
-"""Nodes that miss rounds get the leanest codec and come back from it, so that most rounds have several."""
+"""Nodes that miss rounds drop to the cheapest codec and later recover, so most rounds mix several codecs."""
 TWO_BLOCK_SCHEDULER: Final = SchedulerModel(blocks=2, time_s=0.8, energy_j=0.0005, waterfall_db=3.0)
-"""Far nodes miss the time, and the energy holds the power down. About every third update is garbled."""
+"""Distant nodes miss the time budget, and the energy budget limits the power. About every third update is garbled."""
 SCHEDULED_CELL_FLEET = Fleet(
     cell=CellModel(speed_m_s=20.0, latency_s=0.1, scheduler=TWO_BLOCK_SCHEDULER),
     node=NodeModel(op_overhead_s=0.7, core_w=0.0),
@@ -665,7 +687,7 @@ SERVING_CAMPAIGNS: Final[dict[str, tuple[Callable[[int], Schedule], Callable[...
     serving.NAME: (serving.serving_schedule, serving.ServingRun),
     split_serving.NAME: (split_serving.split_schedule, split_serving.SplitServingRun),
 }
-"""Name -> (the schedule of a seed, its run), of the jobs that serve."""
+"""For each serving campaign, the function that draws a seed's schedule and the class that runs it."""
 FAMILIES: Final[dict[str, tuple[Scenario | bad_links.LinkScenario, ...]]] = {
     "learners": LEARNERS,
     "paused": LOST_PAUSES,
@@ -689,14 +711,17 @@ REPEATABLE: Final = (
     "large-sampled",
     "seldom-star",
 )
-"""Scenarios in which a run that counted every update ends with the weights of the undisturbed run."""
+"""The scenarios in which a run that counted every update must end with the weights of a run without faults."""
 SCHEDULES_PER_BATCH: Final = 16
 
 
 def play(
     seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: bytes | None = None
 ) -> tuple[ScheduleOutcome, bytes]:
-    """(what happened, the final weights). reference: the undisturbed run's weights."""
+    """Run a scenario under a schedule, and return the outcome and the final weights.
+
+    `reference` holds the final weights of a run without faults, to compare with.
+    """
     default_large_bytes = buffers.LARGE_BYTES
     buffers.LARGE_BYTES = 0 if scenario.large else default_large_bytes
     try:
@@ -731,7 +756,7 @@ def _run_schedule(
     name = world.submit(scenario.job)
     inspector = Inspector(world, name, scenario.max_bytes)
     if hasattr(scenario.book, "on_checkpoint"):
-        inspector.on_machine = lambda *checkpoint: oracles[-1].on_checkpoint(*checkpoint)  # noqa: PLW0108 (the first worker opens the book)
+        inspector.on_machine = lambda *checkpoint: oracles[-1].on_checkpoint(*checkpoint)  # noqa: PLW0108 (the first worker opens the oracle)
     started_at = world.kernel.now
     world.inject(schedule)
     operator = LostPauseOperator(world, name, schedule, inspector.inspect) if scenario.loses_pause else None
@@ -746,7 +771,7 @@ def _run_schedule(
         ],
         False,
     )
-    if _faults_are_disjoint(schedule):  # else both nodes with the newest Save may be away at once
+    if _faults_are_disjoint(schedule):  # otherwise both holders of the newest checkpoint may be down at once
         violations += inspector.changed_rounds.values()
     if status["state"] != "finished":
         violations += [text for oracle in oracles for text in oracle.violations]
@@ -825,7 +850,7 @@ def _run_schedule(
 
 
 def _may_differ(scenario: Scenario, oracle: Any, weights: bytes, reference: bytes) -> bool:
-    """Whether a run that counted every update may end with these weights in place of the undisturbed run's."""
+    """Whether a run that counted every update may end with other weights than the run without faults."""
     if scenario.name == "learner-tree":  # faults change the shape of the tree, and with it the rounding
         return bool(oracle.distance(weights, reference) <= 1e-5)
     return scenario.name not in REPEATABLE
@@ -837,7 +862,7 @@ def _faults_ended_by(schedule: Schedule, started_at: float, deadline: float) -> 
 
 
 def _faults_are_disjoint(schedule: Schedule) -> bool:
-    """No two nodes are away at the same time, nor just after each other."""
+    """Whether no two nodes are down at the same time, or shortly after each other."""
     spans = [(fault.at, fault.at + fault.seconds + ON_ITS_WAY_S, fault.node) for fault in schedule.faults]
     return not any(a[2] != b[2] and a[0] < b[1] and b[0] < a[1] for a in spans for b in spans)
 
@@ -850,7 +875,7 @@ def _lost_update_violations(
     ended_at: float,
     status: dict[str, Any],
 ) -> list[str]:
-    """Updates that were on a disk and are in no round, though there was time for them to come."""
+    """Report the updates that were durable but are in no round, although they had time to arrive."""
     absent_nodes = {
         fault.node for fault in schedule.faults if started_at + fault.at + fault.seconds + ON_ITS_WAY_S > ended_at
     }
@@ -866,7 +891,10 @@ def _lost_update_violations(
 
 
 def draw_schedule(scenario: Scenario, seed: int, kinds: tuple[FaultKind, ...] = ()) -> Schedule:
-    """One to four faults. They follow from the seed and this scenario alone, so a seed names the same schedule whatever other scenarios there are."""
+    """Draw one to four faults.
+
+    They depend only on the seed and this scenario, so adding other scenarios does not change a seed's schedule.
+    """
     nodes = ["cloud-1", *(node.name for node in scenario.nodes)]
     scenario_seed = seed + (zlib.crc32(scenario.name.encode()) << 32)
     faults = 1 + seed // 4 % 4  # seed % 4 chooses the coordinator's rules
@@ -884,7 +912,7 @@ def draw_schedule(scenario: Scenario, seed: int, kinds: tuple[FaultKind, ...] = 
 def campaign(
     first: int, count: int, *, kinds: tuple[FaultKind, ...] = (), scenarios: tuple[Scenario, ...] = SCENARIOS
 ) -> list[ScheduleOutcome]:
-    """`count` schedules: every scenario plays the seed `first`, then every one the next seed, and so on."""
+    """Run `count` schedules. Every scenario plays the seed `first`, then every scenario the next seed, and so on."""
     outcomes, references = [], dict[str, bytes]()
     for index in range(count):
         scenario, seed = scenarios[index % len(scenarios)], first + index // len(scenarios)
@@ -899,7 +927,7 @@ def campaign(
 
 
 def serving_campaign(first: int, count: int, name: str = serving.NAME, sealed: bool = False) -> list[ScheduleOutcome]:
-    """`count` seeded schedules against a job that serves."""
+    """Run `count` seeded schedules against a serving job."""
     outcomes, (draw_serving_schedule, run_class) = [], SERVING_CAMPAIGNS[name]
     for seed in range(first, first + count):
         schedule = draw_serving_schedule(seed)
@@ -911,7 +939,7 @@ def serving_campaign(first: int, count: int, name: str = serving.NAME, sealed: b
 
 
 def link_campaign(first: int, count: int, name: str, sealed: bool = False) -> list[ScheduleOutcome]:
-    """`count` seeded schedules of bad links against one of `bad_links.SCENARIOS`."""
+    """Run `count` seeded schedules of bad links against one of `bad_links.SCENARIOS`."""
     outcomes, scenario = [], bad_links.SCENARIOS[name]
     for seed in range(first, first + count):
         try:
@@ -922,14 +950,14 @@ def link_campaign(first: int, count: int, name: str, sealed: bool = False) -> li
 
 
 def _crash_outcome(seed: int, scenario: str, schedule: Schedule, error: Exception) -> ScheduleOutcome:
-    """A machine or host that raises would end its worker: the worst of violations, and no reason to stop."""
+    """Report an exception as a violation, since it would have killed a real worker. The campaign continues."""
     frame = traceback.extract_tb(error.__traceback__)[-1]
     violation = f"{type(error).__name__}: {error} ({Path(frame.filename).name}:{frame.lineno})"
     return ScheduleOutcome(seed, scenario, tuple(schedule.faults), "crashed", "", 0.0, False, (violation,))
 
 
 def _run_batch(name: str, first: int, count: int, sealed: bool) -> list[ScheduleOutcome]:
-    """What one process plays at a time."""
+    """Run a batch of one scenario's schedules. This is the unit of work of a process."""
     if name in SERVING_CAMPAIGNS:
         return serving_campaign(first, count, name, sealed)
     if name in bad_links.SCENARIOS:
@@ -971,7 +999,7 @@ def _format_summary(name: str, outcomes: list[ScheduleOutcome]) -> str:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Print one JSON line per violation as it is found, then a line per scenario; 1 if there was a violation."""
+    """Print a JSON line for each failing schedule, then a summary per scenario. Return 1 if there was a violation."""
     names = [*(scenario.name for scenario in SCENARIOS), *SERVING_CAMPAIGNS, *bad_links.SCENARIOS]
     parser = argparse.ArgumentParser(prog="fog_lab.campaigns.chaos", description=str(__doc__).splitlines()[0])
     parser.add_argument(

@@ -1,4 +1,4 @@
-"""What is observed while a schedule of a campaign runs, and its outcome."""
+"""Observes a simulated job while a schedule of faults runs, and describes the outcome of that run."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from fog_sim.faults import Fault
 from fog_sim.world import Simulation
 
 MAX_BACKLOG: Final = 128
-"""Letters and events that wait in one host."""
+"""The most messages and events that may wait in one host."""
 HOST_TRACE_LINES: Final = 20
-"""Of each host."""
+"""How many of each host's recent events the debug trace shows."""
 COORDINATOR_TRACE_LINES: Final = 60
-"""Of the coordinator."""
+"""How many of the coordinator's recent events the debug trace shows."""
 
 
 class ScheduleOutcome(Struct, frozen=True):
-    """One schedule's run."""
+    """The result of running one schedule. `state` and `line` are the job's final state and status line."""
 
     seed: int
     scenario: str
@@ -31,21 +31,24 @@ class ScheduleOutcome(Struct, frozen=True):
     state: str
     line: str
     wall_s: float
-    """Virtual seconds."""
+    """The job's duration in virtual seconds."""
     whole: bool
-    """Every round held every slot's update; with client sampling, of every slot that the seed chooses."""
+    """Whether every round counted the update of every slot, or with client sampling, of every sampled slot."""
     violations: tuple[str, ...]
     story: tuple[str, ...] = ()
-    """Last stimuli of the coordinator and of the hosts, if there was a violation."""
+    """The debug trace, with the last events of the coordinator and the hosts. It is empty without a violation."""
     requests: tuple[int, int] = (0, 0)
-    """(asked, answered) of a job that serves."""
+    """For a serving job, the numbers of requests sent and answered."""
     new_trees: int = 0
-    """Times that an automatic tree has changed."""
+    """How often an automatic tree has changed."""
 
 
 class Inspector:
-    """Observations while a job runs: the most that a host held, which updates were made durable and when, which rounds were shown as closed, and
-    which invariants were broken."""
+    """Watches a running job through the simulation's callbacks and through periodic calls of `inspect`.
+
+    It records when each update became durable, which rounds were reported as closed and whether they changed later,
+    whether a host held too much, and which invariants were broken.
+    """
 
     def __init__(self, world: Simulation, job: str, max_bytes: int) -> None:
         self.world, self.job, self.max_bytes = world, job, max_bytes
@@ -55,14 +58,14 @@ class Inspector:
         self.host_violations: dict[str, str] = {}
         self.coordinator_violations: dict[str, str] = {}  # violation -> its text with the time
         self.marked_gone_at: dict[str, list[float]] = {}
-        """Task -> times at which a node's table had it as gone, if the nodes move."""
+        """For each task, the times at which a node's table listed it as gone. It is kept only if the nodes move."""
         self.closed_at: dict[int, list[float]] = {0: [0.0]}
-        """Round -> times of the server's checkpoints after it."""
+        """For each round, the times at which the server checkpointed it."""
         self.trees: set[object] = set()
         self.all_live = True
-        """No table of the running job has lacked a task below the root."""
+        """Whether all tasks below the root were live in every placement table of the running job."""
         self.on_machine: Callable[[str, Machine, Mapping[str, memoryview]], None] | None = None
-        """Called for each Save that is not a copy: (task, its machine, the blobs on that disk)."""
+        """Called with (task, machine, blobs on that disk) for each checkpoint that is not a replica."""
         world.on_checkpoint = self.on_checkpoint
         for node in world.nodes.values():
             node.on_table = self.on_placement
@@ -80,7 +83,7 @@ class Inspector:
                     self.marked_gone_at.setdefault(peer.task, []).append(self.world.kernel.now)
 
     def missing_update_violations(self, history: Iterable[Mapping[str, Any]]) -> list[str]:
-        """Updates that a round lacks, although their trainer was never given up while it was open."""
+        """Report updates that a round lacks, although their trainer was never given up while it was open."""
         return [
             f"round {round_number} lacks slot {slot}, whose trainer was live"
             for round_number, absent in ((record["round"], record["absent"]) for record in history)

@@ -1,11 +1,14 @@
-"""An operator pauses a job while a schedule of faults runs, the journal is lost or replaced by an older one, and the job is resumed.
+"""Simulates an operator who pauses and resumes a job during a schedule of faults.
 
-The seed also decides whether all nodes restart meanwhile, whether the journal is lost twice, and whether the pause outlasts the time after
-which a node deletes the checkpoints of an unknown job. Beside the checks of the job's scenario:
+During the pause, the coordinator's journal is lost or replaced by an older one. The seed also decides whether all nodes
+restart meanwhile, whether the journal is lost twice, and whether the pause outlasts the time after which a node deletes
+the checkpoints of an unknown job.
 
-- the job is known again once the faults are over;
-- if all its nodes had stored the pause, it is paused, at its round, and sealed if it was;
-- no node loses a checkpoint while it is paused.
+In addition to the checks of the job's scenario:
+
+- the coordinator must know the job again once the faults are over;
+- if all its nodes had stored the pause, the job must still be paused at the same round, and sealed if it was before;
+- no node may lose a checkpoint while the job is paused.
 """
 
 from __future__ import annotations
@@ -23,20 +26,24 @@ from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
 
 TAKEOVER_LIMIT_S: Final = 60.0
-"""After the last fault, the coordinator has so long to take the job over."""
+"""How long after the last fault the coordinator may take to adopt the job."""
 
 
 class LostPauseOperator:
     def __init__(self, world: Simulation, job: str, schedule: Schedule, inspect: Callable[[], None]) -> None:
-        """schedule: injected just now; the restarts of nodes are added to it. look: called every second."""
+        """Prepare to pause `job`.
+
+        `schedule` has just been injected, and the faults that the operator causes are added to it. `inspect` is called
+        after each wait, usually every second.
+        """
         self._world, self._job, self._faults, self._inspect = world, job, schedule.faults, inspect
         self._rng, self._started_at = random.Random(f"paused-{world.seed}"), world.kernel.now
         self._history: dict[int, dict[str, Any]] = {}
-        """Rounds that lost journals had."""
+        """The rounds that were recorded in journals that have since been lost."""
         self.violations: list[str] = []
 
     def run(self, limit_s: float) -> dict[str, Any]:
-        """The job's last status, with the rounds of all its journals."""
+        """Pause and resume the job, and return its last status with the rounds from all its journals."""
         world, rng = self._world, self._rng
         pause_at = rng.randint(1, world.status(self._job)["rounds"] // 2)
         self._wait_until(lambda: self._job_state() == RUNNING, limit_s)
@@ -92,7 +99,7 @@ class LostPauseOperator:
             self.violations.append("the job is sealed otherwise than before")
 
     def _stored_round(self, node: str) -> int | None:
-        """The round by the table of the pause on the node's disk."""
+        """Return the round at which the job is paused according to the node's disk, or None."""
         table = self._world.nodes[node].disk.tables.get(self._job)
         return None if table is None or table.pause is UNSET else table.pause.round
 
@@ -108,13 +115,13 @@ class LostPauseOperator:
         ]
 
     def _resume_and_check_ended(self) -> bool:
-        """The operator resumes the job whenever it is paused."""
+        """Resume the job if it is paused, and return whether it has ended."""
         if self._job_state() == PAUSED:
             self._world.coordinator.request("job.resume", job=self._job)
         return self._job_state() in ENDED_STATES
 
     def _job_state(self) -> str:
-        """'' while no coordinator knows the job."""
+        """Return the job's state, or '' while the coordinator is down or does not know the job."""
         coordinator = self._world.coordinator
         is_known = coordinator.alive and coordinator.core is not None and self._job in coordinator.core.job_table
         return str(self._world.status(self._job)["state"]) if is_known else ""

@@ -1,10 +1,14 @@
-"""A job that serves under a fault schedule, while an operator rolls good and bad versions out and back. What must hold:
+"""A fault campaign for a serving job, in which an operator rolls good and bad versions out and back.
 
-- the book of the clients (fog_lab.campaigns.serving_clients): right answers in time, none of a bad version, and errors only where a fault stops a node;
-- every rollout ends; a bad version goes back; a good one is done, unless the operator aborts it, a disk fails or a worker dies twice;
-- in the end every node answers with the stable version and has no other one loaded, also one that joined late;
-- no node asks again for a part of a file that it has had, unless that file was damaged on its disk;
-- the states of the hosts and of the coordinator break none of their invariants, looked at every second.
+It checks that:
+
+- clients get correct answers in time, never from a bad version, and errors only if a fault stops a node (see
+  `fog_lab.campaigns.serving_clients`);
+- every rollout ends, a bad version is rolled back, and a good one completes unless the operator aborts it, a disk fails
+  or a worker dies twice;
+- in the end every node, even one that joined late, answers with the stable version and has no other one loaded;
+- no node downloads a part of a file twice, unless that file was damaged on its disk;
+- the invariants of the hosts and the coordinator hold, which is checked every second.
 """
 
 from __future__ import annotations
@@ -41,10 +45,13 @@ FLEET: Final = Fleet(
     node=NodeModel(op_overhead_s=0.2),
 )
 FILE_BYTES: Final = 150_000
-"""A file takes several pieces and seconds, so that faults hit its transfer."""
+"""A file of this size takes several chunks and several seconds, so that faults hit its transfer."""
 ROLLOUT_POLICY: Final = {"canary": 0.5, "min_requests": 8}
 FLAWS: Final = ("broken", "contrary", "slow", "failing", "damaged")
-"""Those of fog_sim.standins.sessions, and a file that is damaged on the coordinator's disk."""
+"""The ways in which a version can be bad.
+
+`damaged` is a corrupt file on the coordinator's disk. `fog_sim.standins.sessions` defines the others.
+"""
 FAULT_KINDS: tuple[FaultKind, ...] = (
     *(kind for kind in NODE_FAULTS if not kind.startswith("clock")),
     *FLEET_FAULTS,
@@ -59,7 +66,7 @@ MAX_HOST_BYTES: Final = 64_000
 
 
 def serving_schedule(seed: int) -> Schedule:
-    """1 to 6 faults or a storm of them, and a node that joins."""
+    """Draw 1 to 6 faults or a burst of them, and add a node that joins late."""
     nodes, sites = [node.name for node in NODES], sorted({node.site for node in NODES})
     schedule = random_schedule(
         seed,
@@ -74,12 +81,15 @@ def serving_schedule(seed: int) -> Schedule:
 
 
 class ServingRun:
-    """One schedule. The seed also decides the versions, what the operator does, and whether files rot on a node."""
+    """One run of a serving job under a schedule.
+
+    The seed also decides which versions are bad, what the operator does, and whether a node's files become corrupt.
+    """
 
     name = NAME
     flaws: tuple[str, ...] = FLAWS
     corruptible_nodes = tuple(node.name for node in NODES)
-    """The nodes whose files may rot."""
+    """The nodes whose files may become corrupt."""
 
     def __init__(
         self,
@@ -89,7 +99,7 @@ class ServingRun:
         policy: Mapping[str, float] = ROLLOUT_POLICY,
         sealed: bool = False,
     ) -> None:
-        """policy: of the rollouts."""
+        """Set up the simulation, its model versions and its clients. `policy` is the policy of the rollouts."""
         self._rng, self._faults, self._policy = random.Random(f"serving-{seed}"), schedule.faults, policy
         world = self.world = self._new_world(seed, sealed)
         world.kernel.run(START_S)
@@ -103,7 +113,7 @@ class ServingRun:
         self.clients = self._new_clients(good_versions)
         self.violations: list[str] = []
         self._offsets: dict[tuple[str, str], tuple[int, int]] = {}
-        """(node, digest) -> (ticket, offset) of the last query."""
+        """The (request id, offset) of the last chunk query for each (node, digest)."""
         self._corrupted_files: set[tuple[str, str]] = set()
         world.broker.on_message = self._on_message
         corrupts_files = self._rng.random() < 0.25
@@ -111,7 +121,7 @@ class ServingRun:
             world.kernel.after(self._rng.uniform(0.0, HORIZON_S), self._corrupt_files)
         kinds = [fault.kind for fault in self._faults]
         self._may_fail = corrupts_files or "disk_full" in kinds or kinds.count("kill_worker") > 1
-        """A node may fail at a good version."""
+        """Whether the faults excuse a node that fails to load a good version."""
 
     def run(self) -> ScheduleOutcome:
         world, inspector = self.world, Inspector(self.world, self._job, MAX_HOST_BYTES)
@@ -190,7 +200,7 @@ class ServingRun:
             yield from self._await_rollout_end()
 
     def _faults_explain_rollback(self, rollout: RolloutStatus) -> bool:
-        """Whether faults may have taken a good version back."""
+        """Whether the faults can explain why a good version was rolled back."""
         related_faults = sum(bool(fault.node) and fault.node in rollout.line for fault in self._faults)
         return self._may_fail or (
             related_faults > 1 and "went offline" in rollout.line
@@ -212,7 +222,10 @@ class ServingRun:
         return rollout.new if rollout.phase == "done" else rollout.old
 
     def _convergence_problem(self) -> str | None:
-        """A node that does not serve the stable version alone, by its agent, the clients or the coordinator; None if all do."""
+        """Describe a node that does not serve just the stable version, or return None if all do.
+
+        The agents, the clients and the coordinator must all agree.
+        """
         stable = self._stable_version()
         for name, node in self.world.nodes.items():
             if node.profile.tier != "edge":
@@ -244,7 +257,7 @@ class ServingRun:
         return content
 
     def _corrupt_files(self) -> None:
-        """A byte changes in each file of one node."""
+        """Change one byte in each file of one node."""
         name = self._rng.choice(self.corruptible_nodes)
         contents = self.world.nodes[name].disk.files.contents
         for file, content in contents.items():
@@ -255,7 +268,7 @@ class ServingRun:
         if topic.endswith(f"/{topics.FILES}") and isinstance(query := chunks.decode(payload), ChunkQuery):
             key = topics.parse(topic).sender, query.digest
             request_id, offset = self._offsets.get(key, (0, 0))
-            if query.request_id <= request_id:  # repeated, or heard at a second broker
+            if query.request_id <= request_id:  # repeated, or seen at a second broker
                 return
             if query.offset < offset:
                 if key not in self._corrupted_files:

@@ -1,4 +1,7 @@
-"""Closed-loop clients of a simulated job that serves, and their book: each request ends once, in time, and with its own right answer."""
+"""Closed-loop clients of a simulated serving job, and their test oracle.
+
+Each request must end exactly once, in time, and with the correct answer to that request.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,17 @@ SIGNATURE: Final = Signature(
 CLIENT_COUNT: Final = 8
 DEADLINE_S: Final = 2.0
 RECOVERY_LIMIT_S: Final = 45.0
-"""After the last fault, a node has so long to answer again."""
+"""How long after the last fault a node may take to answer again."""
 STOPPING_FAULTS: Final = ("kill_worker", "kill_agent", "power_loss", "stop", "freeze", "drain")
-"""Faults that may cost requests on their node, as a pause does on all. No other fault may, and no rollout."""
+"""The faults that may fail requests on their node. A pause may do so on all nodes, but no other fault or rollout may.
+"""
 
 
 class ClientOracle:
-    """Clients ask at whole seconds, so that requests share batches. They draw from few ids, and repeat some requests."""
+    """Simulates the clients and checks every reply.
+
+    Clients send at whole seconds, so that requests share batches. They use only a few ids, and repeat some requests.
+    """
 
     client_count, deadline_s = CLIENT_COUNT, DEADLINE_S
 
@@ -39,7 +46,10 @@ class ClientOracle:
         good_versions: Mapping[int, bytes],
         faults: Sequence[Fault],
     ) -> None:
-        """sound: version -> its file, of those that may answer. faults: counted from now."""
+        """Start the clients.
+
+        `good_versions` maps each version that may answer to its file. The times of `faults` are relative to now.
+        """
         self._world, self._job, self._nodes, self._good_versions, self._faults = (
             world,
             job,
@@ -51,9 +61,9 @@ class ClientOracle:
         self._started_at = world.kernel.now
         self.sent_count = self.answered_count = 0
         self.versions: dict[str, int] = {}
-        """Node -> version of its last answer that was computed, 0 after an error; from its first answer on."""
+        """The version of each node's last computed answer, or 0 after an error. A node is absent until it answers."""
         self.violations: dict[str, str] = {}
-        """Kind -> the first of it."""
+        """The first violation of each kind."""
         self._pending_requests: dict[int, tuple[str, float]] = {}
         for _ in range(self.client_count):
             self._send_new_request()
@@ -68,7 +78,7 @@ class ClientOracle:
         self._send_request(node, InferRequest((tensor,), request_id, deadline_s=self.deadline_s), None)
 
     def _draw_request(self, rows: int) -> tuple[str, InferTensor, str]:
-        """(node, input, id) of a new request."""
+        """Draw the node, the input and the id of a new request."""
         data = struct.pack(f"<{2 * rows}f", *(self._rng.random() for _ in range(2 * rows)))
         request_id = self._rng.choice(("", "a", "b"))
         return self._rng.choice(self._nodes), InferTensor("input", "FP32", (rows, 2), data), request_id
@@ -77,7 +87,7 @@ class ClientOracle:
         return standin_outputs(self._good_versions[version], SIGNATURE, request.inputs)
 
     def _send_request(self, node: str, request: InferRequest, first_answer: tuple[int, int] | None) -> None:
-        """earlier: of a repeat, (the worker's incarnation, the version) of the first answer."""
+        """Send a request. For a repeat, `first_answer` is the (worker incarnation, version) of the first answer."""
         self.sent_count += 1
         self._pending_requests[self.sent_count] = node, self._world.kernel.now
         self._world.nodes[node].send_request(
@@ -127,7 +137,7 @@ class ClientOracle:
             self._record_violation("a wrong answer", node, f"version {answer.version}")
 
     def _is_late(self, node: str, sent_at: float) -> bool:
-        """A frozen process cannot keep a deadline: its time counts from the thaw."""
+        """Whether a request has missed its deadline. For a frozen process, the time counts from when it resumed."""
         freezes = [
             (self._started_at + fault.at, fault.seconds)
             for fault in self._faults

@@ -1,4 +1,7 @@
-"""Versions of a stand-in model of four blocks with two side heads, and the right answer to a row (fog_sim.standins.sessions)."""
+"""Versions of a stand-in model with four blocks and two early-exit heads, and the correct answer for an input row.
+
+`fog_sim.standins.sessions` defines what a stand-in computes.
+"""
 
 from __future__ import annotations
 
@@ -25,15 +28,15 @@ CUT_POINTS: Final = {
 }
 EXITS: Final = ("b1", "b3")
 EXIT_THRESHOLD: Final = 0.5764
-"""A stand-in's side head reaches it for about a third of the rows."""
+"""An exit head of the stand-in reaches this confidence for about a third of the rows."""
 BLOCK_BYTES: Final = 20_000
 
 
 class StandinBlocks:
-    """One version. Its block b2 is the same file in all, as after training with frozen layers."""
+    """One version of the model. Block b2 is the same file in all versions, as after training with frozen layers."""
 
     def __init__(self, rng: random.Random, flawed_block: str = "", flaw: str = "") -> None:
-        """flawed: the block whose file names the flaw."""
+        """Generate the version's files. The file of `flawed_block` carries the `flaw`."""
 
         def content(name: str) -> bytes:
             return f"standin:{flaw * (name == flawed_block)} {name} {name == 'b2' or rng.random()}".encode().ljust(
@@ -59,7 +62,10 @@ class StandinBlocks:
         return [self.full_model, *self.blocks.values(), *self.exit_heads.values()]
 
     def trace(self, row: bytes, exits: Collection[str]) -> list[bytes]:
-        """The activations of a row behind each block that it leaves; last, its scores. exits: those that are open."""
+        """Return a row's activations after each block that passes it on, followed by its scores.
+
+        `exits` names the exit heads that are enabled.
+        """
         values, input_spec = [row], INPUT
         for name, cut_point in CUT_POINTS.items():
             values.append(_run_block(self.blocks[name], input_spec, cut_point.tensor, values[-1]))

@@ -1,13 +1,20 @@
-"""A model that is split over four devices at two sites and their helpers, under the faults and rollouts of fog_lab.campaigns.serving.
+"""A fault campaign for a model that is split between four entry devices at two sites and their helpers.
 
-The seed chooses the cut, `fallback` and the exits. Beside the faults, links change, a battery runs low, a helper is removed, loses its right or
-changes its tier, a device becomes a helper for a time, and the journal is lost or replaced by an older one. Beyond the books of serving:
+An entry takes requests, a helper computes later blocks of the model for it, and a chain is the sequence of tasks that a
+request passes through. The faults and rollouts are those of `fog_lab.campaigns.serving`. The seed chooses the cut,
+`fallback` and the early exits.
 
-- with `fallback`, only a fault of its own device costs a request, once that has all blocks. Without, none is lost to a drain while a spare
-  helper is left, to a restart of the coordinator, a re-cut or a rollout: the faults of each third schedule are only such;
-- neither inputs nor activations of a device are in a message to a node that its policy excludes;
-- the letters that a host keeps are bounded;
-- in the end each entry takes its chosen chain, no node has blocks or chains beside these, and each segment is the helper of an entry.
+Other events happen besides the faults. Links change, a battery runs low, a helper is removed, loses a right or changes
+its tier, a device becomes a helper for a while, and the journal is lost or replaced by an older one.
+
+In addition to the checks of `serving.py`:
+
+- With `fallback`, once a device has all blocks, only a fault of that device may fail its requests.
+- Without `fallback`, no request may fail because of a drain (while a spare helper is left), a restart of the
+  coordinator, a new cut or a rollout. Every third schedule has only such mild faults.
+- No message carries a device's inputs or activations to a node that its policy excludes.
+- The number of messages that a host keeps is bounded.
+- In the end each entry uses its chosen chain, no node has other blocks or chains, and each helper serves an entry.
 """
 
 from __future__ import annotations
@@ -55,17 +62,17 @@ FLEET: Final = replace(
     cloud=NodeModel(flops=1e9),
     tiers={"thing": TierModel(node=NodeModel(flops=5e6)), "edge": TierModel(node=NodeModel(flops=2e7))},
 )
-"""A row takes 0.2 s on a device and 0.05 s at its site; the way to the cloud and back takes 0.2 s."""
+"""A row takes 0.2 s on a device and 0.05 s on its site's edge node. A round trip to the cloud takes 0.2 s."""
 PRIVATE_ENTRY: Final = ENTRIES[-1]
 ROW_POLICIES: Final = RowPolicies(
     rows_to=NodeAllowList(sites=("site-2",)), activations_to=NodeAllowList(sites=("site-2", "hub"), nodes=("cloud-2",))
 )
-"""Of PRIVATE. It leaves no spare helper for the first and for the longest chains."""
+"""The policy of PRIVATE_ENTRY. It leaves no spare helper for the first and for the longest chains."""
 CUTS: Final = ("auto", "b2", "input,b2", "auto", "b1,b2,b3", "input", "b1,b3")
 ROW_POOL_SIZE: Final = 6
-"""Rows from which the requests to one device are drawn."""
+"""The requests to one device are drawn from this many rows."""
 FINGERPRINT_BYTES: Final = 16
-"""The beginning of a row or of its activations, by which it is found in a message."""
+"""A row or its activations are recognised in a message by this many leading bytes."""
 MAX_PENDING_MESSAGES: Final = 8 * MAX_BATCHES_IN_FLIGHT
 
 
@@ -74,7 +81,10 @@ def has_mild_faults(seed: int) -> bool:
 
 
 def split_schedule(seed: int) -> Schedule:
-    """Gentle: the drain of a helper, and restarts of the coordinator. Otherwise 1 to 4 faults or a storm of them."""
+    """Draw the faults for a seed.
+
+    A mild schedule drains a helper and may restart the coordinator. Any other has 1 to 4 faults or a burst of them.
+    """
     if has_mild_faults(seed):
         drains = random_schedule(seed, HELPERS, horizon_s=HORIZON_S, faults=1, max_duration_s=40.0, kinds=("drain",))
         return Schedule(
@@ -98,7 +108,7 @@ def split_schedule(seed: int) -> Schedule:
 
 
 def method_section(seed: int) -> dict[str, Any]:
-    """The job's `method`."""
+    """Return the job's `method` section for a seed."""
     method = {"cut": CUTS[seed % len(CUTS)], "fallback": seed % 2 == 0, "exits": "all" if seed // 2 % 2 else "none"}
     return {**JOB["method"], **method}
 
@@ -114,14 +124,14 @@ class SplitClientOracle(ClientOracle):
         good_versions: Mapping[int, bytes],
         faults: Sequence[Fault],
     ) -> None:
-        """faults: those of the schedule, and what the operator does that amounts to one; the list grows."""
+        """Start the clients. `faults` is the schedule's list, which grows with each event that amounts to a fault."""
         rng, method = random.Random(f"rows-{world.seed}"), method_section(world.seed)
         exits, self._fallback = EXITS if method["exits"] == "all" else (), method["fallback"]
         self._rows = {
             node: [rng.randbytes(4 * INPUT.shape[1]).translate(bytes(range(64)) * 4) for _ in range(ROW_POOL_SIZE)]
             for node in ENTRIES
         }
-        """Small bytes make finite numbers."""
+        """The pool of inputs for each entry. Their bytes are kept small, so that they decode to finite floats."""
         rows = [row for pool in self._rows.values() for row in pool]
         self._traces = {
             version: {row: versions[version - 1].trace(row, exits) for row in rows} for version in good_versions
@@ -143,7 +153,7 @@ class SplitClientOracle(ClientOracle):
             for name, node in world.nodes.items()
         }
         self.fetching_at: dict[str, float] = {}
-        """Node -> time at which it last lacked a block of its active version, and so its fallback."""
+        """The last time at which each node lacked a block of its active version, and so could not fall back."""
         super().__init__(world, job, ENTRIES, good_versions, faults)
 
     def check_for_leak(self, topic: str, payload: bytes) -> None:
@@ -209,7 +219,7 @@ class SplitServingRun(ServingRun):
         super().__init__(seed, Schedule(list(schedule.faults)), {**JOB, "method": self._method}, policy, sealed)
         self._older_journal = copy.deepcopy(self.world.coordinator.rows)
         self._may_forget_until_s = 0.0
-        """A rollout that began before this age may be forgotten with the journal."""
+        """A rollout that began before this elapsed time may be forgotten with the lost journal."""
         events: list[Callable[[], None]] = [
             self._change_link,
             self._change_link,
@@ -247,7 +257,7 @@ class SplitServingRun(ServingRun):
     # -- events beside the faults --------------------------------------------------------------
 
     def _schedule_event(self, seconds: float, event: Callable[[], object]) -> None:
-        """An event waits for a coordinator that has heard its nodes."""
+        """Run an event after `seconds`, or later if the coordinator is down or does not know the job by then."""
 
         def fire() -> None:
             self._pending_events -= 1
@@ -261,7 +271,7 @@ class SplitServingRun(ServingRun):
         self.world.kernel.after(seconds, fire)
 
     def _record_fault(self, kind: FaultKind, node: str, seconds: float) -> None:
-        """An event counts as this fault."""
+        """Record an event as a fault, so that the clients' oracle allows for it."""
         self._faults.append(Fault(self._elapsed_s, kind, node, seconds))
 
     def _change_link(self) -> None:
@@ -272,12 +282,15 @@ class SplitServingRun(ServingRun):
         self.world.nodes[self._event_rng.choice((*ENTRIES, "edge-1"))].battery = 0.1
 
     def _copy_journal(self) -> None:
-        """Not with a drain or a pause in it, which nothing would undo a second time."""
+        """Copy the journal to restore later, unless it may hold a drain or pause that nothing would undo again."""
         if not any(fault.kind in ("drain", "pause") and fault.at <= self._elapsed_s for fault in self._faults):
             self._older_journal = copy.deepcopy(self.world.coordinator.rows)
 
     def _lose_journal(self) -> None:
-        """The versions are in the registry again at once. It waits while the job is paused, which nothing here would resume."""
+        """Restart the coordinator with an empty or older journal, and register any lost versions again at once.
+
+        This is postponed while the job is paused, because nothing here would resume it.
+        """
         if self.world.status(self._job)["state"] != RUNNING or not any(self._workers()):
             self._schedule_event(5.0, self._lose_journal)
             return
@@ -303,7 +316,7 @@ class SplitServingRun(ServingRun):
         self._set_temporarily(self._event_rng.choice(HELPERS), {"rights": ["aggregate"], "without": ["see_samples"]})
 
     def _swap_role(self) -> None:
-        """A device becomes an edge node, or the other way round."""
+        """Turn a device into an edge node for a while, or the other way round."""
         name = self._event_rng.choice((ENTRIES[0], "edge-1"))
         self._set_temporarily(name, {"tier": "edge" if name in ENTRIES else "thing"})
 
@@ -344,7 +357,7 @@ class SplitServingRun(ServingRun):
         assert state is not None
         return state
 
-    # -- the books -----------------------------------------------------------------------------
+    # -- the checks ----------------------------------------------------------------------------
 
     def _workers(self) -> Iterator[tuple[str, Host, Deployment]]:
         for name, node in self.world.nodes.items():
@@ -358,7 +371,7 @@ class SplitServingRun(ServingRun):
                 yield name, core.host, core.desired.deployment
 
     def _inspect_hosts(self) -> None:
-        """Every second, also while the operator waits for the coordinator."""
+        """Check the hosts every second, even while the operator waits for the coordinator."""
         self.world.kernel.after(1.0, self._inspect_hosts)
         for name, host, deployment in self._workers():
             if (pending_count := len(host.outbox.pending_sends())) > MAX_PENDING_MESSAGES:
@@ -395,7 +408,7 @@ class SplitServingRun(ServingRun):
 
 
 def _leftover_problem(host: Host, deployment: Deployment, chosen: Sequence[SegmentChain], fallback: bool) -> str | None:
-    """The surplus of a node beside its part in the chosen chains."""
+    """Describe the chains or sessions that a node has beyond its part in the chosen chains, or return None."""
     task, version = deployment.task, chosen[0].version
     expected_chains = {chain for chain in chosen if task in chain.tasks} | (
         {SegmentChain(task, version)} if fallback and not deployment.is_helper else set()

@@ -1,8 +1,10 @@
-"""A node's link that is thin, or goes on and off for ever, with the connections on it as TCP and the live bus treat them.
+"""Simulates a node's link that is slow or keeps going on and off, and how TCP and the real bus react to it.
 
-Unlike a `NetworkInterface`, it carries a message segment by segment, and connections take turns, so a heartbeat does not wait behind a worker's model.
-An outage is a black hole. If it ends before either side gives a connection up, it only delays. Otherwise all that waits on that connection is
-lost, including the message that was partly sent.
+Unlike a `NetworkInterface`, it carries messages segment by segment and serves its connections in turn, so a heartbeat
+does not wait behind a worker's model.
+
+During an outage nothing gets through, and neither side is notified. If the outage ends before either side times out, it
+only delays messages. Otherwise everything queued on that connection is lost, including a partly sent message.
 """
 
 from __future__ import annotations
@@ -26,9 +28,9 @@ from fog_sim.virtual_time import Action, Kernel, Timer
 SEGMENT_BYTES: Final = 4096
 """What a connection sends in one turn."""
 HANDSHAKE_ROUND_TRIPS: Final = 5
-"""TCP, TLS, CONNECT and the subscriptions."""
+"""The round trips that TCP, TLS, MQTT's CONNECT and the subscriptions take together."""
 HANDSHAKE_BYTES: Final = 2500
-"""In each direction, mostly certificates."""
+"""The size of a handshake in each direction, which is mostly certificates."""
 PING_S: Final = BrokerConfig().keepalive_s
 NO_ANSWER: Final = "no answer"
 
@@ -45,7 +47,7 @@ class LinkSchedule(Struct, frozen=True):
 
     link: LinkModel
     cycles: tuple[OnOffCycle, ...] = ()
-    """They repeat for ever. Without any, the link stays on."""
+    """The cycles, which repeat for ever. Without any, the link stays on."""
 
     @property
     def handshake_s(self) -> float:
@@ -72,14 +74,14 @@ class _Message(Struct):
 
 
 class LinkDirection:
-    """The uplink or the downlink: a queue for each connection, served in turns."""
+    """The uplink or the downlink. It has a queue for each connection, and serves them round-robin."""
 
     def __init__(self, kernel: Kernel, bytes_per_s: float, latency_s: float) -> None:
         self.on_delivered: Callable[[Packet], None] = lambda packet: None
-        """Called for each message that has crossed whole."""
+        """Called for each message that has crossed completely."""
         self._kernel, self._bytes_per_s, self._latency_s = kernel, bytes_per_s, latency_s
         self._queues: dict[Connection, deque[_Message]] = {}
-        """None of them is empty, and the first has the turn."""
+        """The non-empty queues, in the order in which they will be served."""
         self._rates: dict[Connection, RateEstimate] = {}
         self._segment: Timer | None = None
         self._paused = False
@@ -92,11 +94,11 @@ class LinkDirection:
         return connection in self._queues
 
     def measured_bytes_per_s(self, connection: Connection) -> float | None:
-        """The rate that the connection's bus has measured; None until it has had a backlog for long enough."""
+        """Return the rate that the connection's bus would measure, or None until it has been busy for long enough."""
         return self._rates[connection].bytes_per_s if connection in self._rates else None
 
     def discard(self, connection: Connection) -> None:
-        """Lose all that waits on a connection."""
+        """Drop everything that is queued on a connection."""
         if connection is next(iter(self._queues), None):
             self._cancel_segment()
         if self._queues.pop(connection, None) and connection in self._rates:
@@ -140,7 +142,10 @@ class LinkDirection:
 
 
 class BadLink:
-    """Carries all that one node exchanges with the cloud's broker, once it is in `SimBroker.carriers`. It counts no joules."""
+    """Carries all traffic between one node and the cloud's broker, once it is registered in `SimBroker.carriers`.
+
+    It does not account for energy.
+    """
 
     def __init__(self, broker: SimBroker, schedule: LinkSchedule) -> None:
         self.schedule = schedule
@@ -148,7 +153,7 @@ class BadLink:
         self.up = LinkDirection(broker.kernel, link.up_bytes_s, link.latency_s)
         self.down = LinkDirection(broker.kernel, link.down_bytes_s, link.latency_s)
         self.outages: list[tuple[float, float]] = []
-        """(start, end) of those that have begun."""
+        """The (start, end) of each outage that has begun."""
         self.break_count = 0
         """Number of outages that have ended a connection."""
         self._broker, self._kernel = broker, broker.kernel
@@ -156,13 +161,13 @@ class BadLink:
         self._stuck_s = min(MAX_ACK_TIMEOUT_S, max(MIN_ACK_TIMEOUT_S, ACK_TIMEOUT_ROUND_TRIPS * self._rtt_s))
         self._off_until = self._last_break = 0.0
         self._sent_at: dict[Connection, float] = {}
-        """Of each connection that is online."""
+        """The time at which each online connection last sent something."""
         self._pending_wills: dict[Connection, None] = {}
-        """Connections that the node has given up, and the broker has not."""
+        """The connections that the node has given up and the broker has not, so that their MQTT will is still due."""
         self._lost_at: dict[Connection, float] = {}
-        """Start of the outage that has ended a connection, until it is back."""
+        """For each connection that is down, the start of the outage that ended it."""
         self._outage_s: dict[Connection, float] = {}
-        """For how long each connection was away last."""
+        """The duration of each connection's last downtime."""
 
     def start_flapping(self) -> None:
         """Begin the first cycle now."""
@@ -244,7 +249,7 @@ class BadLink:
             self._broker.drop(connection, NO_ANSWER, with_will=False)
 
     def _on_broker_timeout(self, connection: Connection) -> None:
-        self._on_node_timeout(connection)  # it would within seconds
+        self._on_node_timeout(connection)  # the node would time out within seconds anyway
         self._publish_will(connection)
 
     def _publish_will(self, connection: Connection) -> None:

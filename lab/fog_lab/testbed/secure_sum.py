@@ -1,4 +1,7 @@
-"""One secure sum through the real channels and ops, without hosts or a network: for experiments, benchmarks and tests."""
+"""Runs one secure aggregation through the real channels and ops, without hosts or a network.
+
+Experiments, benchmarks and tests use it.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,11 @@ HEAD: Final = "head"
 
 
 class SecureSum:
-    """A member's task is its slot as text. updates: (weights, examples) by slot, trained from `template`. Secrets follow from `seed` unless replaced."""
+    """An aggregating head and its members in one process. A member's task is named after its slot.
+
+    `updates` holds each slot's (weights, examples), trained from `template`. The nodes' secrets are derived from
+    `seed`, unless the caller replaces them in `secrets`.
+    """
 
     def __init__(
         self,
@@ -85,7 +92,10 @@ class SecureSum:
     def run(
         self, intercept: Callable[[str, Send], Send | None] = lambda sender, send: send
     ) -> SumUnmasked | AttemptAbandoned | AggregationFailed | None:
-        """Make an attempt; None if it is left waiting. meddle: changes a message, or returns None if its member is gone."""
+        """Run one attempt and return its outcome, or None if the head is still waiting.
+
+        `intercept` sees each message and may replace it. If it returns None, the member counts as having left.
+        """
         queue = deque((HEAD, command) for command in self.head.begin_attempt(1, (1, 1), 0, self._ready, 0.0))
         while queue:
             sender, command = queue.popleft()

@@ -1,4 +1,5 @@
-"""A LocalFleet on the very files that `fogctl broker init` writes: TLS, certificates, access list, sealed jobs."""
+"""A LocalFleet with TLS, certificates, an access list and sealed jobs, on the files that `fogctl broker
+init` writes."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ from foglearn.settings import Settings, load_settings
 
 
 class TlsFleet(LocalFleet):
-    """Options as of LocalFleet, without sites. The files are in `broker_dir`."""
+    """Takes the options of LocalFleet, except for sites. The generated files are in `broker_dir`."""
 
     def __init__(self, folder: Path, agents: int, **options: Any) -> None:
         super().__init__(folder, agents, **options | {"broker": "mosquitto"})
@@ -31,11 +32,11 @@ class TlsFleet(LocalFleet):
 
     @property
     def broker_config(self) -> BrokerConfig:
-        """The operator's access."""
+        """The settings with which the operator connects to the broker."""
         return self._settings.broker
 
     def access(self, name: str, kind: HolderKind = "node") -> BrokerConfig:
-        """Access with a new certificate of that name."""
+        """Issue a certificate for `name`, and return broker settings that use it."""
         files = self.identities.issue(name, kind)
         return replace(self.broker_config, tls_cert=files.certificate, tls_key=files.key)
 

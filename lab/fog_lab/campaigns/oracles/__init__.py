@@ -1,1 +1,4 @@
-"""Test oracles: what must hold of a job after a schedule of faults, one module for each kind of job. Read `base.py` first."""
+"""Test oracles, which check a job after a schedule of faults. There is one module for each kind of job.
+
+Read `base.py` first.
+"""

@@ -1,4 +1,7 @@
-"""The test oracle of asynchronous fog: the real plain ops on a small model in which each training leaves a mark of its own."""
+"""The test oracle of asynchronous fog.
+
+It runs the real NumPy ops on a small model in which each training leaves a distinct mark.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +17,17 @@ from fog_sim.standins.integers import examples
 
 SLOTS: Final = 6
 TOLERANCE: Final = 1e-6
-"""A consensus ends with an error."""
+"""The accepted error, since averaging by consensus is only approximate."""
 
 Orders = Sequence[Sequence[Sequence[int]]]
 
 
 class AsyncFogOracle(BufferedOracle):
-    """`marks[slot, version]` grows by 1 with each training of the slot that goes back to that version, and `w` moves towards a goal."""
+    """Checks that the final model contains exactly the trainings that the history names.
+
+    The model has two tensors. `marks[slot, version]` grows by 1 with each training of that slot that starts from that
+    version of the model, and `w` moves towards a target.
+    """
 
     def initial_arrays(self) -> Arrays:
         return Arrays({"w": np.zeros(4), "marks": np.zeros((SLOTS, self.job.train.rounds))})
@@ -52,14 +59,14 @@ class AsyncFogOracle(BufferedOracle):
         return int(self.job.method.get("period", 1))
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Compare a finished job with its history. status: as fogctl prints it."""
+        """Compare a finished job with its history."""
         assert self.job.rounds is not None
         history = status["history"]
         violations = list(self.differences([record["order"] for record in history], self.decode(weights)))
         return Verdict(violations, all(record["updates"] == self.job.rounds.buffer for record in history))
 
     def differences(self, orders: Orders, result: Arrays) -> Iterator[str]:
-        """Say how the result differs from what the orders of rounds 1, 2 … give."""
+        """Describe how the result differs from a replay of `orders`, the updates that each round counted."""
         assert self.job.rounds is not None
         history_trainings = [(slot, base) for order in orders for slot, _, base in order]
         if duplicates := {each for each in history_trainings if history_trainings.count(each) > 1}:
@@ -94,5 +101,5 @@ class AsyncFogOracle(BufferedOracle):
 
 
 def training_change(w: Array, slot: int, round_number: int) -> Array:
-    """The change that a training makes."""
+    """Return the change that a training makes to `w`."""
     return (np.random.default_rng([slot, round_number]).standard_normal(len(w)) - w) / 4

@@ -1,8 +1,13 @@
-"""Op backends that record the updates in each mean, so that fault schedules can compare them with the reported history.
+"""The basic test oracles. Each is an op backend that also records which updates went into each mean.
 
-`StarOracle` records the stand-in ops (fedavg): the final weights are traced back, round by round, to the updates in them.
-`TreeOracle` checks the plain ops (methods that average among neighbours), whose weights carry each slot's share; `RingOracle` does so where every
-peer has a model of its own. `MultiSourceOracle` compares a model over several sources with that of one process.
+After a schedule of faults, `verify` compares that record with the history that the job reports. Its argument `status`
+is the job's status as fogctl prints it. A slot is a numbered share of the training data, held by one node.
+
+- `StarOracle` runs stand-in ops for fedavg, in which a number identifies each set of weights. It traces the final
+  weights back to their updates, round by round.
+- `TreeOracle` is for methods that average among neighbours. Its weights carry each slot's share of the model.
+- `RingOracle` checks those shares where every peer has its own model.
+- `MultiSourceOracle` compares a model over several sources with the same training in a single process.
 """
 
 from __future__ import annotations
@@ -23,7 +28,7 @@ from fog_sim.standins.shares import SharesBackend
 
 
 class TracedUpdate(NamedTuple):
-    """An update: its slot, its round, the weights from which it was made (the stand-in's number)."""
+    """An update. `base` is the number that identifies the weights from which it was trained."""
 
     slot: int
     round: int
@@ -31,7 +36,7 @@ class TracedUpdate(NamedTuple):
 
 
 class TracedMean(NamedTuple):
-    """A mean (the stand-in's number) and the updates in it."""
+    """A mean, identified by the number `weights`, and the updates in it."""
 
     weights: int
     members: tuple[TracedUpdate, ...]
@@ -42,7 +47,7 @@ class Verdict(NamedTuple):
 
     violations: list[str]
     all_counted: bool
-    """Every round held every slot's update."""
+    """Whether every round counted every slot's update."""
     counted: frozenset[tuple[int, int]] = frozenset()
     """(slot, round) of every update that is in the final weights."""
     trained: frozenset[tuple[int, int]] = frozenset()
@@ -61,7 +66,7 @@ class StarOracle(StandinBackend):
         ] = {}  # id of a sum -> (the sum, which must live as long as its id; its updates)
         self._means: dict[
             int, list[TracedMean]
-        ] = {}  # round -> its means; a server that fell back closes a round again
+        ] = {}  # round -> its means; a server that rolled back closes a round again
         self.trainings: set[tuple[int, int]] = set()
         """(slot, round) of every training that ran."""
         self.updates_in_result: set[TracedUpdate] = set()
@@ -98,7 +103,7 @@ class StarOracle(StandinBackend):
         return (*summed_updates, update)
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Trace the final weights of a finished job back through its means, and compare these with the history. status: as fogctl prints it."""
+        """Trace a finished job's weights back through its means, and compare those with its history."""
         violations, counted, weights_id = list(self.violations), set(), self.decode(weights).values[0]
         base_by_round: dict[int, int] = {}
         for record in reversed(status["history"]):
@@ -137,7 +142,7 @@ class StarOracle(StandinBackend):
 
 
 class SharesOracle(SharesBackend):
-    """What the oracles on top of SharesBackend all record."""
+    """The base of the oracles on `SharesBackend`, which holds their violations and the trainings that ran."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
@@ -147,10 +152,10 @@ class SharesOracle(SharesBackend):
 
 
 class TreeOracle(SharesOracle):
-    """The plain ops, with a check that the weights before each training are a mean with each slot once, at its own weight."""
+    """Checks that each training starts from a mean in which each slot appears once, with its proper weight."""
 
     TOLERANCE = 1e-6
-    """Largest accepted error of a share; a consensus ends with an error (docs/methods/fog.md)."""
+    """The largest accepted error of a share, since consensus is only approximate (docs/methods/fog.md)."""
 
     def run(
         self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
@@ -162,7 +167,7 @@ class TreeOracle(SharesOracle):
         return super().run(op, task, dict(inputs), dict(params))
 
     def _check_shares(self, description: str, weights: list[float]) -> list[int]:
-        """Slots in the weights; a violation is noted if their shares are not those of a mean that holds each slot once."""
+        """Return the slots in the weights. Record a violation unless their shares are those of a proper mean."""
         included_slots = [slot for slot, share in enumerate(weights[1:]) if share > self.TOLERANCE]
         if any(
             abs(share - expected) > self.TOLERANCE
@@ -174,7 +179,7 @@ class TreeOracle(SharesOracle):
         return included_slots
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Compare the final weights of a finished job with its history. status: as fogctl prints it."""
+        """Compare the final weights of a finished job with its history."""
         final, slot_count = self.decode(weights), len(list(slots))
         included_slots, last = self._check_shares("the final weights", final), status["history"][-1]
         violations = list(self.violations)
@@ -198,7 +203,7 @@ class TreeOracle(SharesOracle):
     def _evaluation_violations(
         self, history: list[Mapping[str, Any]], result: float, all_counted: bool, slots: int
     ) -> list[str]:
-        """Check that each evaluation counts its slots once and, as far as the weights are known, that it is of its round's weights."""
+        """Check that each evaluation counts its slots once and, where that is known, used its round's weights."""
         violations, possible_accuracies = (
             [],
             [
@@ -226,9 +231,10 @@ class TreeOracle(SharesOracle):
 
 
 class RingOracle(SharesOracle):
-    """The plain ops for peers of which each has a model of its own, with a check that nothing is added to a model or lost from it.
+    """Checks, for peers that each have their own model, that averaging neither adds nor loses anything.
 
-    The first model holds the same share of every slot. Shares add up to 1 from then on, whatever is averaged with whatever weights.
+    The first model holds an equal share of every slot. From then on the shares must add up to 1, whichever models are
+    averaged with whichever weights.
     """
 
     TOLERANCE = 1e-6
@@ -257,7 +263,7 @@ class RingOracle(SharesOracle):
             )
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Check the final weights of a finished job. status: as fogctl prints it."""
+        """Check the final weights of a finished job."""
         self._check_shares("the final weights", self.decode(weights))
         slot_count = len(list(slots))
         violations = [*self.violations, *self._last_models.violations(status, self.decode(weights))]
@@ -265,12 +271,12 @@ class RingOracle(SharesOracle):
 
 
 class MultiSourceOracle(StandinBackend):
-    """The stand-in ops of one model over several sources: the job must end as one process does with the sources that the history names."""
+    """Checks that a model over several sources ends as it would in one process with the history's sources."""
 
     violations: tuple[str, ...] = ()
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Compare a finished job with one process. status: as fogctl prints it."""
+        """Compare a finished job with one process."""
         all_counted = all(not record["absent"] for record in status["history"])
         violations = compare_with_one_process(
             status["history"],
@@ -289,9 +295,17 @@ def compare_with_one_process(
     slots: Collection[int],
     may_lack_accuracy: bool = False,
 ) -> list[str]:
-    """Rounds whose loss or accuracy, and a model that, is not that of one process with the same sources in the same rounds.
+    """Compare a job with a single process that uses the same sources in the same rounds.
 
-    digest: of the job's final weights. method: the `method` section of the job. slots: of the whole job. unrated: rounds may lack an accuracy.
+    Args:
+        history: The job's rounds.
+        digest: The digest of the job's final weights.
+        method: The job's `method` section.
+        slots: All slots of the job.
+        may_lack_accuracy: Whether a round may be without an accuracy.
+
+    Returns:
+        The violations, if a round's loss or accuracy differs or the final weights do.
     """
     records = list(history)
     weights, metrics = vertical.train_reference(

@@ -1,4 +1,8 @@
-"""The book of a job with asynchronous rounds: the real plain ops on a small model, and a training that depends on slot, turn and weights."""
+"""The test oracle of a job with asynchronous (buffered) rounds.
+
+It runs the real NumPy ops on a small model. Training is a formula of the slot, its local round and the weights, so the
+job can be replayed from the order of updates in its history.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ TOLERANCE: Final = 1e-6
 
 
 def _mean_magnitude(weights: Arrays) -> float:
-    """The loss of a federated evaluation, which tells one model from another."""
+    """Return a value that tells models apart, for use as the loss of a federated evaluation."""
     return float(np.abs(weights["w"]).mean())
 
 
@@ -67,7 +71,7 @@ class BufferedOracle(StandinBackend):
         return Arrays.decode(content)
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Compare a finished job with the replay of its history. status: as fogctl prints it."""
+        """Compare a finished job with the replay of its history."""
         assert self.job.rounds is not None
         orders = [record["order"] for record in status["history"]]
         violations = list(counting_violations(self.job.rounds, orders))
@@ -77,7 +81,10 @@ class BufferedOracle(StandinBackend):
         return Verdict(violations, all(len(order) == self.job.rounds.buffer for order in orders))
 
     def _evaluation_violations(self, history: Sequence[Mapping[str, Any]], weights: bytes) -> Iterator[str]:
-        """Violations of: the result is evaluated, and each evaluation is one of its round's model. With compression only the result is known."""
+        """Check that the result was evaluated, and that each evaluation used its round's model.
+
+        With compression, only the last round's model is known.
+        """
         for round_number, record in enumerate(history, 1):
             is_last, loss = round_number == len(history), record.get("rated_loss")
             if is_last or (loss is not None and self.job.compression is None):
@@ -95,7 +102,11 @@ class BufferedOracle(StandinBackend):
 
 
 class TrainerAccount(NamedTuple):
-    """A trainer's books behind one update. computed: the sum of all its changes; out: code -> turn, of the updates that are not in `residual`."""
+    """A trainer's running totals after one update.
+
+    `computed` is the sum of all its changes. `sent_updates` maps each encoded update that is not in `residual` to its
+    local round.
+    """
 
     slot: int
     local_round: int
@@ -105,7 +116,7 @@ class TrainerAccount(NamedTuple):
 
 
 class CodedBufferedOracle(BufferedOracle):
-    """For a job that compresses: what the server counted + the residual = what was computed, for each trainer."""
+    """Checks for each trainer of a compressed job that counted updates + residual = what it computed."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
@@ -121,7 +132,7 @@ class CodedBufferedOracle(BufferedOracle):
             self._steps[self._content_key(outputs["weights"])] = (self._content_key(inputs["weights"]), updates)
         if op == "server_opt":
             self._steps[self._content_key(outputs["weights"])] = self._steps[self._content_key(inputs["mean"])]
-        if op == "code_change":  # the server goes on from the reference if that is exact, or from a copy
+        if op == "code_change":  # the server goes on from the reference if that is exact, or from a replica
             self._steps[self._content_key(outputs["reference"])] = self._steps[self._content_key(inputs["weights"])]
         if op == "code_update":
             previous = (
@@ -138,7 +149,7 @@ class CodedBufferedOracle(BufferedOracle):
             account = TrainerAccount(
                 int(task.rpartition("-")[2]), local_round, computed, outputs["rest"][RESIDUAL_KEY], sent_updates
             )
-            outputs["rest"]["serial"] = np.array([len(self._accounts)])  # residuals of a codec without losses are alike
+            outputs["rest"]["serial"] = np.array([len(self._accounts)])  # tells a lossless codec's residuals apart
             self._accounts[code] = self._accounts[self._content_key(outputs["rest"])] = account
         return outputs, metrics
 
@@ -163,7 +174,7 @@ class CodedBufferedOracle(BufferedOracle):
                 code
                 for code, local_round in last.sent_updates.items()
                 if local_round >= last.local_round and code != codes[0]
-            ]  # made for a server that fell back
+            ]  # made for a server that rolled back
             sent = sum(decode_update(form, self.decode(code))[0].astype(np.float64) for code in [*codes, *undecided])
             if (
                 error := np.linalg.norm(sent + last.residual - last.computed) / np.linalg.norm(last.computed)
@@ -172,9 +183,12 @@ class CodedBufferedOracle(BufferedOracle):
 
 
 def counting_violations(settings: Asynchrony, orders: Sequence[Sequence[Sequence[int]]]) -> Iterator[str]:
-    """Violations of: a slot's turns count in order and once, each from a model that holds the one before; a turn is left out only if it can have
-    been too stale; no update is. orders: of round 1, 2 …"""
-    last_counted: dict[int, tuple[int, int]] = {}  # slot -> (turn, round in which it counted)
+    """Check the updates that the rounds counted. `orders` has one list of (slot, local round, base) per round.
+
+    A slot's local rounds must count once and in order, each trained from a model that contains the previous one. One
+    may be missing only if it could have been too stale, and no counted update may be too stale.
+    """
+    last_counted: dict[int, tuple[int, int]] = {}  # slot -> (local round, round in which it counted)
     max_staleness = len(orders) if settings.max_staleness is None else settings.max_staleness
     for round_number, order in enumerate(orders, 1):
         if not 0 < len(order) <= settings.buffer:

@@ -1,4 +1,8 @@
-"""The book of compressed gossip: both ends of each link must mix with the same two public copies, so that the weighted sum of all models stays."""
+"""The test oracle of compressed gossip.
+
+A peer's public copy x̂ is the approximation of its model x that its compressed messages have conveyed. Both ends of
+each link must mix with the same two public copies, so that the weighted sum of all models is preserved.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +20,14 @@ from fog_learning.job.sections import JobFile
 
 
 class CodedGossipOracle(VectorOracle):
-    """No peer holds the copies of its neighbours. The book does, and compares each turn with x_i += step Σ W_ij (x̂_j − x̂_i)."""
+    """Compares each mixing step with x_i += step Σ W_ij (x̂_j − x̂_i).
+
+    No peer stores its neighbours' public copies, so the oracle tracks them itself.
+    """
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
-        self._public_copies: dict[bytes, list[Array]] = {}  # a share -> the copies that senders had behind it
+        self._public_copies: dict[bytes, list[Array]] = {}  # a sent value -> its senders' public copies
         self.iterations = 0
         self._last_models = GossipResultOracle()
 
@@ -66,7 +73,7 @@ class CodedGossipOracle(VectorOracle):
             )
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """status: as fogctl prints it."""
+        """Check a finished job, given its status and its final weights."""
         slot_count = len(list(slots))
         unmixed = [] if self.iterations else ["no compressed turn has run"]
         violations = [*self.violations, *unmixed, *self._last_models.violations(status, self.decode(weights))]

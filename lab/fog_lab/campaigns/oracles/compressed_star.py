@@ -1,4 +1,8 @@
-"""The book of a compressed star: the final weights are traced back to the updates in them, which the senders' books must match."""
+"""The test oracle of a compressed star.
+
+It traces the final weights back to the updates in them, which must match the senders' error feedback. The root's exact
+weights are w. The reference w̃ is the approximation of them that the trainers receive.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +30,9 @@ _Part = TypeVar("_Part")
 
 
 class RootStep(NamedTuple):
-    """The way to some weights of the root. before: digest of the earlier ones; updates: digests of those in the mean.
+    """How the root arrived at a set of weights.
 
+    `previous_digest` identifies the earlier weights, and `updates` holds the digests of the updates in the mean.
     Without updates the weights are a reference w̃, and `dropped` is w − w̃.
     """
 
@@ -37,16 +42,19 @@ class RootStep(NamedTuple):
 
 
 class CodedStarOracle(VectorOracle):
-    """For a job with error feedback and the plain mean. A method with other ops between sender and root extends `_record_op`."""
+    """Checks a job with error feedback and the plain mean.
+
+    For a method with other ops between sender and root, extend `_record_op`.
+    """
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
         self.senders = ErrorFeedbackOracle(self.form, job.stragglers.max_lateness)
         self.receipts: ReceiptTracker | None = None
-        """Of the root's newest Save."""
+        """The receipts in the root's newest checkpoint."""
         self._initial_digest = digest_of(self.initial_arrays())
         self._references = {self._initial_digest: self._initial_digest}
-        """Digest of a w̃ -> that of the weights towards which it was coded last."""
+        """Maps the digest of a reference w̃ to the digest of the weights that it last approximated."""
         self._slots: dict[str, int] = {}
         self._sums: dict[int, tuple[int, ...]] = {0: ()}
         """Digest of a sum -> its updates."""
@@ -80,7 +88,7 @@ class CodedStarOracle(VectorOracle):
         params: Mapping[str, Any],
         outputs: Mapping[str, Any],
     ) -> None:
-        """digests: of the inputs before the op."""
+        """Record an op that has run. `digests` identifies its inputs as they were before it ran."""
         match op:
             case "train":
                 self._slots[task] = int(params["slot"])
@@ -100,13 +108,13 @@ class CodedStarOracle(VectorOracle):
                 self._steps.setdefault(digest, RootStep(digests["weights"], (), dropped))
 
     def on_checkpoint(self, task: str, machine: Machine, blobs: Mapping[str, memoryview]) -> None:
-        """A task's own Save is on a disk with these blobs."""
+        """Record a task's checkpoint, which is on its own disk together with these blobs."""
         for residual in find_instances(machine, Residual):
             self.senders.record_checkpoint(task, residual, blobs)
         self.receipts = next(find_instances(machine, ReceiptTracker), self.receipts)
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Compare the final weights of a finished job with its history and the senders' books. status: as fogctl prints it."""
+        """Compare a finished job's weights with its history and with the senders' error feedback."""
         final = self.decode(weights)
         steps, current_digest = list[RootStep](), digest_of(final)
         while current_digest in self._steps and len(steps) < len(
@@ -159,7 +167,7 @@ class CodedStarOracle(VectorOracle):
 
 
 def find_instances(state: object, kind: type[_Part]) -> Iterator[_Part]:
-    """The values of this type among the fields of a machine, at any depth of structs."""
+    """Yield the values of this type among a machine's fields, including those in nested structs."""
     if isinstance(state, kind):
         yield state
     elif isinstance(state, Struct):

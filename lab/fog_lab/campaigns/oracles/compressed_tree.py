@@ -1,7 +1,8 @@
-"""The book of a compressed tree: what the root has counted + residuals + named losses = what was computed.
+"""The test oracle of a compressed tree: what the root counted + residuals + reported losses = what was computed.
 
-All amounts are examples times changes of the weights. The final weights are traced back through the ops that made them, so that no word of a
-machine is believed. A sender's account ends with its last update that has counted.
+Each amount is a change of the weights multiplied by its number of examples. The final weights are traced back through
+the ops that made them, so the check trusts nothing that a state machine reports. A sender's account ends with its last
+update that was counted.
 """
 
 from __future__ import annotations
@@ -21,7 +22,11 @@ from fog_learning.job.sections import JobFile
 
 
 class TracedCodedUpdate(NamedTuple):
-    """A coded update. before: the one whose residual is in it; parts: the updates in a compressed cluster's aggregate, with their examples."""
+    """A compressed update.
+
+    `previous` is the update whose residual went into this one. If this is the aggregate of a compressed cluster,
+    `parts` holds the updates in it with their numbers of examples.
+    """
 
     task: str
     round: int
@@ -32,25 +37,31 @@ class TracedCodedUpdate(NamedTuple):
     previous: TracedCodedUpdate | None
     parts: tuple[tuple[TracedCodedUpdate, float], ...]
     pending: tuple[TracedCodedUpdate, ...]
-    """Earlier updates of a trainer for this round or later ones, from before the root fell back; they return once their round is closed."""
+    """The trainer's updates for this round or later ones from before the root rolled back.
+
+    They return to the residual once their round is closed.
+    """
 
 
 class TracedAverage(NamedTuple):
-    """Weights that a head has made: from which, and with which updates."""
+    """How a cluster head made some weights: the weights that it started from, and the updates that it applied."""
 
     start: bytes
     parts: tuple[tuple[TracedCodedUpdate, float], ...]
 
 
 class Balance(NamedTuple):
+    """The terms of the equation `counted + residuals + lost = computed`."""
+
     counted: Array
     residuals: Array
     lost: Array
     computed: Array
     lost_norms: list[float]
-    """Of each lost residual, and of what a root had counted and not yet sent down when it went on from a copy."""
+    """The norm of each lost residual, and of what a root had counted but not sent down when it resumed from a replica.
+    """
     returned: int
-    """Updates that have not counted, and have reached the model by a residual."""
+    """The number of updates that were not counted, but reached the model through a residual."""
 
     @property
     def error(self) -> float:
@@ -127,7 +138,10 @@ class CodedTreeOracle(VectorOracle):
         )
 
     def _update_sent_to(self, head: str, code: bytes) -> TracedCodedUpdate:
-        """A head with one member may send the same code as that member: the update is that of the highest sender below `head`."""
+        """Find the update with these bytes that was sent to `head`.
+
+        A head with one member may send the same bytes as that member, so this picks the highest sender below `head`.
+        """
         below = [
             update
             for update in self._updates[code].values()
@@ -136,7 +150,10 @@ class CodedTreeOracle(VectorOracle):
         return max(below, key=lambda update: len(_with_nested_updates(update.parts)))
 
     def rounds(self, weights: bytes) -> list[tuple[Array, tuple[tuple[TracedCodedUpdate, float], ...], float]]:
-        """(change of the root's weights, updates, norm that the root has lost before) of each round that has led to these encoded weights."""
+        """Return the rounds that led to these encoded weights.
+
+        Each is (change of the root's weights, updates, norm of what the root lost before the round).
+        """
         rounds, key, averages = [], self._key(self.decode(weights)), self._averages[self._root]
         while (average := averages.get(key)) is not None:
             start, change = self._vector(average.start), self._vector(key) - self._vector(average.start)
@@ -177,7 +194,7 @@ class CodedTreeOracle(VectorOracle):
         )
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """status: as fogctl prints it."""
+        """Check a finished job, given its status and its final weights."""
         balance, history, violations = self.balance(weights), status["history"], list(self.violations)
         if balance.error > TOLERANCE:
             violations.append(
@@ -198,7 +215,7 @@ class CodedTreeOracle(VectorOracle):
 
 
 def _with_nested_updates(parts: Iterable[tuple[TracedCodedUpdate, float]]) -> list[tuple[TracedCodedUpdate, float]]:
-    """These updates, and all that are in them."""
+    """Return these updates and, recursively, all updates aggregated in them."""
     return [each for update, n in parts for each in ((update, n), *_with_nested_updates(update.parts))]
 
 
@@ -207,5 +224,5 @@ def _retained_change(update: TracedCodedUpdate) -> Array:
 
 
 def _is_same_update(one: TracedCodedUpdate, other: TracedCodedUpdate | None) -> bool:
-    """A task that has fallen back makes the same update again."""
+    """Compare updates by their residuals, because a task that has rolled back makes the same update again."""
     return other is not None and np.array_equal(one.residual, other.residual)

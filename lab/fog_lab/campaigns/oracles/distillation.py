@@ -1,7 +1,10 @@
-"""The book of a star whose nodes keep their models and exchange outputs: per label, or the predictions of a regression, of which the server takes
-the median. The server's ops are the real ones.
+"""The test oracle of federated distillation, in which nodes keep their models and exchange only outputs.
 
-A node's model is its past: (round, name of the consensus that it had digested) for each of its trainings.
+The outputs are per label, or for a regression they are predictions, of which the server takes the median. The server's
+aggregate is called the consensus, and its ops are the real ones. A node first digests the consensus (trains towards it)
+and then revisits its own data.
+
+Here a node's model is simply the list of its trainings, each as (round, checksum of the consensus that it digested).
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ CLASSES: Final = 4
 
 
 class OutputsUpdate(NamedTuple):
-    """An update, and the past of the model that made it."""
+    """A node's update, with the trainings of the model that made it."""
 
     slot: int
     trainings: Trainings
@@ -42,9 +45,9 @@ class DistillationOracle(VectorOracle):
         self._updates: dict[int, OutputsUpdate] = {}
         self._sums: dict[int, tuple[OutputsUpdate, ...]] = {0: ()}
         self._consensus_sources: dict[int, tuple[int, tuple[OutputsUpdate, ...]]] = {}
-        """Name of a consensus -> (name of the one before, its updates)."""
+        """Maps the checksum of a consensus to the checksum of the previous one and the updates in it."""
         self._digesting_models: dict[tuple[int, int], Trainings] = {}
-        """(slot, name of a consensus) -> the model that digested it last."""
+        """Maps (slot, checksum of a consensus) to the model that last digested it."""
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         checksums = {
@@ -120,7 +123,10 @@ class DistillationOracle(VectorOracle):
             )
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Trace the last consensus back through the history. A node's later models must stem from each one whose update has counted."""
+        """Trace the last consensus back through the history.
+
+        If the update of a node's model was counted, all later models of that node must descend from it.
+        """
         violations, checksum, all_slots = list(self.violations), _checksum(self.decode(weights)), set(slots)
         later_trainings = {
             slot: self._digesting_models[slot, checksum]

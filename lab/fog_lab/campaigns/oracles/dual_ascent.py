@@ -1,8 +1,12 @@
-"""The book of a job that learns by dual ascent: the real ops of the server and the real steps of the nodes, on a few rows.
+"""The test oracle of multi-task learning by dual ascent. It runs the real ops of server and nodes on a few rows.
 
-- every model that a node is called with is that of the sums which the server has counted, and each sum is that of feasible duals of its slot;
-- an update counts only in the round, and for the state, that it was called with; the history names exactly the slots that counted;
-- the dual objective of a round's Ω does not fall, if the nodes that count began at the duals that the server had.
+Each node keeps dual variables for its rows and sends their sum, weighted by the features. The server's state is these
+sums and the matrix Ω that relates the nodes' tasks. A call is the message that opens a round for a node. The oracle
+checks that:
+
+- the model in each call follows from the sums that the server has counted, and each sum comes from feasible duals;
+- an update counts only for the round and the state of its call, and the history names exactly the counted slots;
+- the dual objective under a round's Ω does not fall, if the counted nodes started from the server's sums.
 """
 
 from __future__ import annotations
@@ -26,17 +30,17 @@ TOLERANCE: Final = 1e-9
 
 
 class TracedAscent(NamedTuple):
-    """The making of a sum."""
+    """The local training that produced a sum."""
 
     slot: int
     round: int
     call: bytes
     warm_start: bool
-    """The training began at the sum of its call."""
+    """Whether the node's local sum at the start was the sum in its call."""
 
 
 class RoundClosing(NamedTuple):
-    """A closing of a round. States are (sums, relation) as bytes."""
+    """The server's states before and after it closed a round, each as the bytes of (sums, relation)."""
 
     before: tuple[bytes, bytes]
     after: tuple[bytes, bytes]
@@ -50,7 +54,7 @@ class DualAscentOracle(VectorOracle):
         super().__init__(job, slots, roster_size)
         self._ascents: dict[bytes, list[TracedAscent]] = defaultdict(list)
         self._entropies: dict[bytes, float] = {np.zeros((CLASSES, FEATURES + 1)).tobytes(): 0.0}
-        """A sum -> the part of the dual objective that its duals give."""
+        """For each sum, the term that its duals contribute to the dual objective."""
         self._calls: dict[tuple[bytes, bytes], dict[int, bytes]] = {}
         self._initial_states: set[tuple[bytes, bytes]] = set()
         self._closings: dict[int, list[RoundClosing]] = defaultdict(list)
@@ -76,7 +80,7 @@ class DualAscentOracle(VectorOracle):
         return outputs, metrics
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Follow the history from the first state to the result. status: as fogctl prints it."""
+        """Follow the history from the first state to the result."""
         states, all_slots = self._initial_states, frozenset(slots)
         for record in status["history"]:
             counted = all_slots - set(record["absent"])

@@ -1,7 +1,10 @@
-"""The books of the senders of coded updates, in any method: what was computed = what the root counted + residuals + named losses.
+"""The test oracle of error feedback in any method: computed = counted by the root + residuals + reported losses.
 
-Values are known by their content, so that the books follow a task through crashes and moves. A training counts as computed once a Save holds its
-residual; any other is made again. A *life* is a line of such residuals from zero on; a lost disk ends it.
+Values are identified by their content, so the oracle can follow a task through crashes and moves. A training counts as
+computed once a checkpoint holds its residual, since any other is repeated.
+
+A chain is a sequence of such residuals that starts from zero, and a lost disk ends it. An update is stranded if it was
+neither counted nor returned to the residual, and the sender no longer has it.
 """
 
 from __future__ import annotations
@@ -22,11 +25,18 @@ from fog_learning.compression.vectors import VectorLayout, digest_of
 from fog_learning.core.arrays import Array, Arrays
 
 CALL_TENSOR: Final = "call"
-"""A tensor by which a book tells apart the equal updates and residuals of a sender that has not trained (Residual.should_skip_training)."""
+"""An extra tensor that tells apart the identical updates and residuals of a sender that has skipped training.
+
+See `Residual.should_skip_training`.
+"""
 
 
 class EncodingRecord(NamedTuple):
-    """One run of `code_update`. base, before, after, coded: digests of the model, of the two residuals (0: none) and of the update."""
+    """One run of the op `code_update`.
+
+    `base`, `previous_residual`, `new_residual` and `coded` are the digests of the model, the two residuals and the
+    compressed update. `previous_residual` is 0 if there was none.
+    """
 
     task: str
     round: int
@@ -41,12 +51,15 @@ class EncodingRecord(NamedTuple):
 
 
 class SavedResidual(NamedTuple):
-    """A sender's state in a Save. kept: (digest, round, whether it is inside `rest`) of the updates that the sender remembers."""
+    """A sender's state in a checkpoint.
+
+    `retained_updates` holds (digest, round, whether it is in the residual) for each update that the sender still has.
+    """
 
     residual: Arrays
     retained_updates: list[tuple[int, int, bool]]
     stranded: int
-    """As of Residual."""
+    """The last round whose updates may be stranded, from `Residual.lost_up_to_round`."""
 
 
 class ErrorFeedbackOracle:
@@ -56,14 +69,14 @@ class ErrorFeedbackOracle:
         """By the digest of the update."""
         self._by_residual: dict[int, EncodingRecord] = {}
         self._saved_residuals: dict[str, dict[int, SavedResidual]] = {}
-        """Task -> digest of a residual -> its newest Save, the newest last."""
+        """For each task, the newest checkpoint of each residual by its digest. The newest residual comes last."""
         self._is_in_residual: dict[int, bool] = {}
-        """Digest of an update -> whether it was inside the residual of the last Save that kept it."""
+        """For each update's digest, whether it was in the residual at the last checkpoint that retained it."""
 
     def record_encoding(
         self, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any], outputs: Mapping[str, Any]
     ) -> None:
-        """Note a run of `code_update` with feedback."""
+        """Record a run of `code_update` with error feedback."""
         form = self._form
         known_vector = form.unpack(inputs["known"])[0] if "known" in inputs else None
         encoding = EncodingRecord(
@@ -80,7 +93,7 @@ class ErrorFeedbackOracle:
         self.updates[encoding.coded] = self._by_residual[encoding.new_residual] = encoding
 
     def record_checkpoint(self, task: str, residual: Residual, blobs: Mapping[str, memoryview]) -> None:
-        """Note a Save that is on a disk with these blobs."""
+        """Record a checkpoint that is on a disk together with these blobs."""
 
         def decode_ref(ref: Ref) -> Arrays:
             assert isinstance(ref, Blob)
@@ -104,9 +117,13 @@ class ErrorFeedbackOracle:
         receipts: ReceiptTracker | None,
         root_lost_norms: Collection[float] = (),
     ) -> list[str]:
-        """counted: digests of the updates in the final weights. bases: of the models that the root has sent on its way to these weights.
+        """Check the balance of every sender, and return the violations.
 
-        named: the root's account of lost residuals; None if it keeps none. dropped: norms of the root's own ones that are lost.
+        Args:
+            counted: The digests of the updates in the final weights.
+            bases: The digests of the models that the root sent on its way to those weights.
+            receipts: The root's account of lost residuals, or None if it keeps none.
+            root_lost_norms: The norms of the residuals that the root itself has lost.
         """
         violations = [
             f"{self._describe_update(digest)} is counted {times} times"
@@ -136,7 +153,7 @@ class ErrorFeedbackOracle:
         )
 
     def _residual_chains(self, checkpoints: Mapping[int, SavedResidual]) -> Iterator[list[EncodingRecord]]:
-        """The newest first."""
+        """Yield a sender's chains of residuals, the newest chain first."""
         visited: set[int] = set()
         for digest in reversed(list(checkpoints)):
             if digest not in visited:
@@ -149,9 +166,13 @@ class ErrorFeedbackOracle:
     def _balance_violations(
         self, task: str, chain: list[EncodingRecord], last: SavedResidual, counted: set[int], on_final_branch: bool
     ) -> list[str]:
-        """The residual includes the updates whose fate the sender has not heard yet, which its next update would add or take out.
+        """Check that one chain's counted updates and last residual add up to what it computed.
 
-        told: the call of the last update came from the final root's past, and has told the fate of all that could count no more.
+        The residual is first corrected for updates whose fate the sender has not learned yet, as its next update would
+        do.
+
+        `on_final_branch` means that the last update was based on an ancestor of the final weights. The sender has then
+        been told the fate of every update that can no longer count.
         """
         unconfirmed = [
             (digest, round_number, -1 if is_in_residual else 1)
@@ -196,9 +217,13 @@ class ErrorFeedbackOracle:
 def _unreported_loss_violations(
     receipts: ReceiptTracker, lost_norms: list[list[float]], overtaken: int, root_lost_norms: Collection[float]
 ) -> list[str]:
-    """lost: norms of the residuals of each life that a disk has ended. overtaken: lives among them of which, and after which, an update counts.
+    """Check the root's account of lost residuals against the residuals that were really lost.
 
-    The root knows a residual by the last update that it has heard.
+    `lost_norms` holds the residuals' norms for each chain that a lost disk ended. Any of them may be the reported one,
+    because the root knows a residual only from the last update that it received.
+
+    `overtaken` is the number of those chains that the root must know about, because it counted an update both from the
+    chain and from a later one.
     """
     losses = receipts.lost_residual_count - len(root_lost_norms)
     if not overtaken <= losses <= len(lost_norms):

@@ -1,4 +1,7 @@
-"""The test oracle of gossip's result: the mean of the last models of the peers that the status names, weighted by their examples."""
+"""The test oracle of gossip's result.
+
+The result must be the mean of the last models of the peers that the status names, weighted by their examples.
+"""
 
 from __future__ import annotations
 
@@ -14,22 +17,24 @@ from fog_learning.core.backend import OpResult
 
 TOLERANCE: Final = 1e-6
 MAX_RECENT_MODELS: Final = 6
-"""Models of a peer to which a crash, or a skipped round, can take it."""
+"""How many recent models of a peer are kept, since a crash or a skipped round can leave it with any of them."""
 
 
 def flatten(model: Any) -> Array:
-    """All values of a model, which is a list of numbers or arrays by name."""
+    """Return a model's values as one vector. The model is a list of numbers, or a mapping of arrays."""
     parts = [model[name] for name in sorted(model)] if isinstance(model, Mapping) else [model]
     return np.concatenate([np.ravel(each) for each in parts]).astype(float)
 
 
 def fingerprint_metrics(model: Any) -> dict[str, float]:
-    """An evaluation that tells models apart."""
+    """Return evaluation metrics that tell different models apart."""
     return {"accuracy": float(np.abs(flatten(model)).sum() % 1.0), "loss": 0.5}
 
 
 class GossipResultOracle:
-    """Records what the peers' ops give, and nothing that the observer computes."""
+    """Records the outputs of the peers' ops. It relies on nothing that the observer, which collects the result,
+    computes.
+    """
 
     def __init__(self) -> None:
         self._mixed: dict[str, Array] = {}
@@ -52,7 +57,7 @@ class GossipResultOracle:
         result: Any,
         evaluate: Callable[[Any], Mapping[str, float]] = fingerprint_metrics,
     ) -> list[str]:
-        """Compare the result of a finished job with the peers' models. status: as fogctl prints it. evaluate: gives the metrics of a model."""
+        """Compare a finished job's result with the peers' models. `evaluate` returns the metrics of a model."""
         peer_outcomes = {f"peer-{each['slot']}": each["part"] for each in status.get("peer_models", ())}
         violations = [
             f"the result lacks the model of {peer} as {outcome}"
@@ -80,7 +85,11 @@ class GossipResultOracle:
         return violations
 
     def _is_mean(self, result: Array, averaged_peers: list[str], unfinished_count: int) -> bool:
-        """unfinished: so many peers did not finish the last round, and may have another recent model than that of their newest exchange."""
+        """Whether the result is the weighted mean of one recent model from each peer.
+
+        `unfinished_count` peers did not finish the last round, so that many may contribute another model than that of
+        their newest exchange.
+        """
         examples = [self._examples[peer] for peer in averaged_peers]
         for models in product(*(reversed(self._recent[peer]) for peer in averaged_peers)):
             unmixed_count = sum(

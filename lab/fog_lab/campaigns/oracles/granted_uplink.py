@@ -1,4 +1,7 @@
-"""The book of a star on a cell with a scheduler: only granted updates without an error count, and the budgets hold."""
+"""The test oracle of a star in a radio cell whose scheduler grants uplink blocks.
+
+Only updates that had a grant and arrived without errors may count, and the budgets of time and energy must hold.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ ROUNDING_MARGIN: Final = 1 + 1e-9
 
 class GrantedUplinkOracle(StarOracle):
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """A round without an update must leave the weights as they are."""
+        """Verify the job as a star, skipping rounds without updates, which must leave the weights unchanged."""
         return super().verify(
             {**status, "history": [record for record in status["history"] if record["updates"]]}, weights, slots
         )
@@ -24,7 +27,10 @@ class GrantedUplinkOracle(StarOracle):
     def grant_violations(
         self, verdict: Verdict, log: Sequence[GrantUse], rules: SchedulerModel, fault_free: bool
     ) -> list[str]:
-        """calm: there was no fault, so that each granted update without an error must count."""
+        """Check the trainings and counted updates against the grants.
+
+        If the run was `fault_free`, every granted update without an error must have been counted.
+        """
         granted = {(use.grant.slot, use.round) for use in log}
         error_free = {(use.grant.slot, use.round) for use in log if not use.grant.garbled}
         offenders = {
@@ -41,7 +47,10 @@ class GrantedUplinkOracle(StarOracle):
 
 
 def budget_violations(log: Sequence[GrantUse], rules: SchedulerModel) -> list[str]:
-    """Violations by the bytes that the blocks have carried. A training that a fault repeats counts once."""
+    """Check that each grant kept within the budgets, and that no block was granted twice.
+
+    The check uses the bytes that the blocks really carried. A training that a fault repeats counts once.
+    """
     violations = []
     for use in log:
         seconds, joules = use.candidate.down_s + use.candidate.train_s + use.send_s, use.candidate.train_j + use.send_j

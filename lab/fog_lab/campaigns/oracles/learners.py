@@ -1,4 +1,7 @@
-"""The test oracle of jobs with a Learner: the real backend and its process, with a record of the state that each training began with."""
+"""The test oracle of jobs with a Learner.
+
+It uses the real backend and its process, and records the state with which each training began.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +27,10 @@ from fog_sim.replay import replay
 
 
 class LearnerOracle(LearnerBackend):
-    """Runs `TracedLearner`. Tasks outside `Method.learner_roles` get a backend that may not run it, as on a node without the code.
+    """Runs `TracedLearner`.
 
-    In a job that compresses, odd slots make other first weights than even ones, as nodes with other libraries might.
+    Tasks outside `Method.learner_roles` get a backend that refuses to run it, like a node without the code. In a
+    compressed job, odd slots make different initial weights from even ones, as nodes with other libraries might.
     """
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
@@ -34,7 +38,7 @@ class LearnerOracle(LearnerBackend):
         self._backend_without_code = LearnerBackend(job, {}, roster_size, roles=())
         self._roles = method_of(job).learner_roles(job)
         self._prior_trainings: dict[tuple[int, int], list[int]] = {}
-        """(slot, name of a training) -> names of the trainings in the state that it began with."""
+        """Maps (slot, id of a training) to the ids of the trainings in the state with which it began."""
         self.trainings: set[tuple[int, int]] = set()
         """(slot, round) of every training that ran."""
         self.violations: list[str] = []
@@ -70,7 +74,7 @@ class LearnerOracle(LearnerBackend):
         return outputs, metrics
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Check the metrics in the history of a finished job, and that each training in it began with the slot's previous one in its state."""
+        """Check the metrics in the history, and that each counted training built on its slot's previous one."""
         violations, history = list(self.violations), status["history"]
         counted: dict[int, list[tuple[int, int]]] = {slot: [] for slot in slots}
         for record in history:

@@ -1,6 +1,6 @@
-"""Test oracles for jobs behind bad links: by when a job must have ended, and which bytes crossed a link twice.
+"""Test oracles for jobs behind bad links: when a job must have ended, and which bytes crossed a link twice.
 
-Neither knows the transfer protocol. One computes from the link's schedule, and the other looks at the bytes themselves.
+Neither knows the transfer protocol. One works from the link's schedule, and the other looks at the bytes themselves.
 """
 
 from __future__ import annotations
@@ -12,21 +12,23 @@ from fog_lab.testbed.bad_link import BadLink, LinkSchedule
 from fog_sim.network import Packet
 
 MAX_SLOWDOWN: Final = 1.5
-"""A transfer may take so many times as long as its bytes need."""
+"""A transfer may take this many times as long as its bytes need at the link's rate."""
 STEP_OVERHEAD_S: Final = 15.0
-"""Usable time for the offers, acknowledgements and checkpoints of one step of a job."""
+"""The uptime allowed for the offers, acknowledgements and checkpoints of one step of a job."""
 REJOIN_S: Final = 4.0
-"""Time after a handshake in which no progress is expected: the wait for the next attempt, and the coordinator's new table."""
+"""The time after a handshake in which no progress is expected. It covers the retry and the new placement table."""
 BREAK_COST_S: Final = 1.0
 MIN_BREAK_COST_BYTES: Final = 8 * 1024
 """A broken connection may cost what the link carries in BREAK_COST_S, or this much if that is more."""
 ALLOWED_REPEAT_SHARE: Final = 0.005
-"""Share of all bytes that may repeat in any case: after a change of the chunk size, the first new chunk overlaps the last old one."""
+"""The share of all bytes that may always repeat. When the chunk size changes, the first new chunk overlaps the last old
+one.
+"""
 RUN_SEPARATOR: Final = b"\x7b"
 MIN_RUN_BYTES: Final = 48
 """Shorter runs of bytes may be equal by chance."""
 MIN_REPEAT_BYTES: Final = 4096
-"""Half of the smallest chunk. Less may repeat in a message: the header of a model, or the body of an offer."""
+"""Half of the smallest chunk. Smaller repeats, such as a model's header or the body of an offer, are ignored."""
 
 
 def transfer_deadline(schedule: LinkSchedule, start: float, up_bytes: float, down_bytes: float) -> float:
@@ -49,12 +51,13 @@ def transfer_deadline(schedule: LinkSchedule, start: float, up_bytes: float, dow
 class RepeatCounter:
     """Counts the bytes that one direction of a link has delivered more than once to the same address.
 
-    Messages are split wherever they contain MARK, so the same content gives the same runs however it is cut into chunks, and whatever it is
-    named. Runs at the ends of a chunk are missed, which makes the count a few per cent too low. Sealed frames never look alike.
+    Messages are split into runs at each RUN_SEPARATOR, so the same content gives the same runs however it is chunked or
+    named. Runs at the ends of a chunk are missed, which makes the count a few per cent too low. Encrypted frames never
+    look alike.
     """
 
     def __init__(self, by_receiver: bool) -> None:
-        """by_receiver: the same bytes may go once to each node or group, as on an uplink."""
+        """With `by_receiver`, the same bytes may go once to each node or group, as they do on an uplink."""
         self.total_bytes = self.repeated_bytes = 0
         self._by_receiver = by_receiver
         self._seen: dict[str, set[int]] = {}
@@ -74,7 +77,7 @@ class RepeatCounter:
 
 
 class RepeatOracle:
-    """Watches both directions of a node's link. A message that an outage has cut short was not delivered, so it may be sent again."""
+    """Watches both directions of a node's link. A message that an outage has cut short may be sent again."""
 
     def __init__(self, node: str, link: BadLink) -> None:
         self._node, self._link = node, link

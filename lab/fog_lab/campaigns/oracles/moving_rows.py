@@ -1,4 +1,7 @@
-"""The books of moving rows: a model is the list of the rows that it has learned from, so that none can be in it twice, or be lost, unseen."""
+"""The test oracles of jobs in which training rows move between nodes.
+
+A model is the list of the rows that it has learned from, so any duplicated or lost row is visible.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +25,15 @@ from fog_learning.strategies.fedavg import EXAMPLE_COUNT_KEY
 ROWS_PER_INTERVAL = 3
 """Rows that arrive at each slot in an interval."""
 MAX_PROCESSING_ROUNDS = 4
-"""Rounds after which a row that arrived must have been processed, if all trainers took part in them."""
+"""A row must be processed within this many rounds of its arrival, if all trainers took part in them."""
 COUNTS_TENSOR = "rows.weight"
 
 
 class MovingRowsOracle(SharesOracle):
-    """A row is `slot.interval.k`. Each has one way, if there is a plan: kept, sent to another slot, or discarded. Without a plan it is kept."""
+    """Tracks every row, which is named `slot.interval.k`.
+
+    With a plan, each row is kept, sent to another slot or discarded. Without a plan it is kept.
+    """
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
@@ -35,10 +41,11 @@ class MovingRowsOracle(SharesOracle):
         self.destinations = [
             [rng.choice([slot, *others]) for _ in range(ROWS_PER_INTERVAL)] for slot in range(roster_size)
         ]
-        """slot -> k -> the slot that processes such rows; -1: discarded."""
+        """`destinations[slot][k]` is the slot that processes the k-th row of each interval, or -1 if it is discarded.
+        """
         self.intervals = int(job.method["local_steps"])
         self.arrived: set[str] = set()
-        """Without those that were discarded."""
+        """The rows that have arrived and were not discarded."""
         self.processed: set[str] = set()
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
@@ -105,11 +112,11 @@ class MovingRowsOracle(SharesOracle):
         return {}, {"accuracy": 0.5, "loss": 0.5, "examples": 100}
 
     def duplicate_rows(self, weights: Iterable[str]) -> list[str]:
-        """Rows from which the model has learned more than once."""
+        """Return the rows from which the model has learned more than once."""
         return sorted(row for row, times in Counter(weights).items() if times > 1)
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Check the rows of a finished job. status: as fogctl prints it."""
+        """Check the rows of a finished job."""
         violations, learned, history = list(self.violations), self.decode(weights), status["history"]
         if duplicates := self.duplicate_rows(learned):
             violations.append(f"{len(duplicates)} rows are twice in the model: {', '.join(duplicates[:4])}")
@@ -122,8 +129,11 @@ class MovingRowsOracle(SharesOracle):
 
 
 class CodedMovingRowsOracle(MovingRowsOracle):
-    """For a compressed job, with the real codecs. The model has a weight for each row, to which training on the row adds 1, and the server adds
-    the updates up in place of taking their mean. So a weight counts how often its row has entered the model."""
+    """The oracle for a compressed job, with the real codecs.
+
+    The model has one weight per row, and training on the row adds 1 to it. The server sums the updates instead of
+    averaging them, so a weight counts how often its row has entered the model.
+    """
 
     untrained_tensors: frozenset[str] = frozenset()
 

@@ -1,4 +1,7 @@
-"""The book of a star whose updates add up over the air: the history and the channel's draws must give the final weights."""
+"""The test oracle of a star with over-the-air aggregation, in which the radio channel itself sums the updates.
+
+The history and the channel's random draws must reproduce the final weights.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,13 @@ TOLERANCE: Final = 1e-9
 
 
 class OverTheAirOracle(VectorOracle):
-    """For a job in float64 on nodes that stay in their places."""
+    """Checks a job in float64 on nodes that do not move."""
 
     world: Simulation
-    """Set before `verify`."""
+    """The simulation, which the caller must set before `verify`."""
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Make the model again, round by round, of the slots that the history names. status: as fogctl prints it."""
+        """Rebuild the model round by round from the slots that the history names, and compare it with the result."""
         core, station, cell = self.world.coordinator.core, self.world.station, self.world.links.cell
         assert core and station and station.air and cell and cell.air
         air, records = station.air, [item.record for item in core.job_table[status["job"]].history.rounds_after(0)]
@@ -65,7 +68,10 @@ class OverTheAirOracle(VectorOracle):
     def _next_model(
         self, model: Arrays, slots: tuple[int, ...], round_number: int, air: AirUplink, max_power_w: float
     ) -> Arrays:
-        """The weighted mean, plus the round's noise over eta and the examples."""
+        """Return the weighted mean plus the round's noise, which is divided by eta and the number of examples.
+
+        eta is the largest amplitude scale at which every sender stays within the power limit.
+        """
         trained, total = {slot: self.train_step(model, slot, round_number) for slot in slots}, sum(map(examples, slots))
         result = Arrays(
             {

@@ -1,4 +1,7 @@
-"""The books of a star, synchronous or not, whose nodes keep states of their own, and adapt the result."""
+"""The test oracles of stars, synchronous or not, whose nodes keep personalised state and adapt the result.
+
+In ops and in the status, "own" is the personalised state and "rating" is an evaluation.
+"""
 
 from __future__ import annotations
 
@@ -19,17 +22,21 @@ from fog_sim.standins.integers import Value
 
 
 class EvaluationInputs(NamedTuple):
-    """The inputs of a rating."""
+    """The inputs of an evaluation."""
 
     slot: int
     steps: int
     weights: int
     trainings: tuple[tuple[int, int], ...]
-    """(round, weights from which it began) of those in the slot's own state."""
+    """The (round, starting weights) of each training in the slot's personalised state."""
 
 
 class PersonalisedOracle(StarOracle):
-    """A slot's own state is the list of its trainings, and a rating is the place of its inputs in a list."""
+    """The oracle for synchronous rounds.
+
+    A slot's personalised state is the list of its trainings. The n-th evaluation reports the accuracy 1/n, so that its
+    inputs can be looked up from the status.
+    """
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
@@ -68,7 +75,10 @@ class PersonalisedOracle(StarOracle):
         ), metrics
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """As of a star. And the shown ratings are those of the result, with a state that has each counted training of its slot."""
+        """Verify the job as a star, and check the evaluations that the status shows.
+
+        Each must have used the result, and a personalised state that contains every counted training of its slot.
+        """
         verdict = super().verify(status, weights, [slot for slot in slots if slot >= self.job.held_out])
         violations = list(verdict.violations)
         for slot_status in status["slots"]:
@@ -95,20 +105,23 @@ class PersonalisedOracle(StarOracle):
         return verdict._replace(violations=violations)
 
     def adaptation_violations(self, status: Mapping[str, Any]) -> list[str]:
-        """Violations of a job during which all tasks were live."""
+        """Check that every slot has evaluated the result. Call this only if all tasks were live throughout."""
         missing = [slot_status["slot"] for slot_status in status["slots"] if not slot_status["adapted"]]
         return [f"slots {missing} have not evaluated the result"] if missing and self.job.stragglers.quorum >= 1 else []
 
 
 class PersonalisedBufferedOracle(BufferedOracle):
-    """For asynchronous rounds. The shared model is that of `fedavg`, and a slot's own state is the list of its turns."""
+    """The oracle for asynchronous rounds.
+
+    The shared model is that of `fedavg`, and a slot's personalised state is the list of its local rounds.
+    """
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(replace(job, method={"name": "fedavg"}), slots, roster_size)
         self._method, plan = plan_of(job)
         self._keeps_state = self._method.own(plan) == "held"
         self._evaluations: list[tuple[int, int, list[int]]] = []
-        """(slot, steps of adaptation, turns in the state) of each evaluation, whose accuracy names its place here."""
+        """The (slot, adaptation steps, local rounds in the state) of each evaluation. The n-th has the accuracy 1/n."""
 
     def run(
         self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
@@ -134,7 +147,7 @@ class PersonalisedBufferedOracle(BufferedOracle):
         ), metrics
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """As of `fedavg`. And each slot has adapted the result with a state that has all its counted turns."""
+        """Verify the job as `fedavg`, and check that each slot adapted the result with all its counted rounds."""
         verdict = super().verify(status, weights, slots)
         violations = [*verdict.violations, *self.violations]
         for slot_status in status["slots"]:

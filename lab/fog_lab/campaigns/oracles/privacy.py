@@ -1,10 +1,13 @@
-"""The test oracle of private jobs. It records all that any head could have seen, and every training that has read rows.
+"""The test oracle of jobs with secure aggregation or differential privacy.
 
-- No mask hides two inputs, no two sums of one round can be opened, and no node gives both shares of another.
-- A node's answer is on its disk before it leaves, and a masked sum has a replica before shares are given for it.
-- No sum that can be opened has a metric of fewer than 3 nodes.
-- Each sum that is opened is the mean of the updates of the nodes that it names.
-- Each ledger has an entry for every training and evaluation of its node, and stays within the job's ε. No noise is used twice.
+It records everything that an aggregating head could have seen, and every training that has read rows. It checks that:
+
+- no mask is used for two inputs, no two sums of one round can be unmasked, and no node reveals both of its secret
+  shares for another node;
+- a node's answer is on its disk before it is sent, and a masked sum has a replica before shares are revealed for it;
+- no sum that can be unmasked contains a metric from fewer than 3 nodes;
+- each unmasked sum is the mean of the updates of the nodes that it names;
+- each ledger records every training and evaluation of its node and stays within the job's ε, and no noise is reused.
 """
 
 from __future__ import annotations
@@ -39,7 +42,8 @@ from fog_sim.world import Simulation
 
 
 class PrivacyOracle(VectorOracle):
-    """No two of its trainings give the same update, as on a GPU."""
+    """Runs the ops and makes these checks. Its training is not deterministic, as on a GPU, so no two
+    updates are equal."""
 
     world: Simulation | None = None
 
@@ -53,10 +57,10 @@ class PrivacyOracle(VectorOracle):
         self._metrics: dict[bytes, set[str]] = {}
         """A member's mask key -> the metrics to which its masked update adds a value."""
         self._revealed_shares: dict[tuple[int, bytes], bytes] = {}
-        """(holder, the owner's mask key) -> share"""
+        """The share that was revealed for each (holder, owner's mask key)."""
         self._revealing_slots: dict[tuple[Attempt, tuple[int, ...]], set[int]] = defaultdict(set)
         self._unmasked_sums: dict[tuple[int, int], tuple[Attempt, tuple[int, ...]]] = {}
-        """(round, slot) -> the sum with its update for which enough shares were given."""
+        """For each (round, slot), the sum with that update for which enough shares were revealed."""
         self._checkpoints: dict[str, list[tuple[str, bytes]]] = defaultdict(list)
         self._used_noise_keys: set[str] = set()
         self._training_counts: Counter[tuple[int, int]] = Counter()
@@ -210,7 +214,7 @@ class PrivacyOracle(VectorOracle):
         return self.world is None or len({node for node, state in self._checkpoints[head] if key in state}) > 1
 
     def watch_checkpoints(self, world: Simulation) -> None:
-        """Note every checkpoint that reaches a disk."""
+        """Record every checkpoint that reaches a disk."""
         self.world, previous_callback = world, world.on_checkpoint
 
         def on_saved(node: str, record: CheckpointRecord, replica: bool) -> None:
@@ -222,7 +226,10 @@ class PrivacyOracle(VectorOracle):
 
 
 class FewEvaluatorsOracle(PrivacyOracle):
-    """Only three slots hold rows out. In every third round one of them drops out in place of its masked update, which faults rarely achieve."""
+    """A variant in which only three slots have held-out rows.
+
+    In every third round, one of them drops out instead of sending its masked update. Random faults rarely cause that.
+    """
 
     _last_dropout_round = 0
 

@@ -1,4 +1,4 @@
-"""What must hold of a job with `participation`, beside its book: exactly the chosen slots train, and they are counted."""
+"""An additional check for jobs with client sampling: exactly the sampled slots train, and they are counted."""
 
 from __future__ import annotations
 
@@ -12,7 +12,11 @@ from fog_learning.job.sections import JobFile
 def sampling_violations(
     job: JobFile, slots: int, trainings: Collection[tuple[int, int]], rounds: Iterable[Mapping[str, Any]]
 ) -> list[str]:
-    """Violations in rounds during which all tasks were live. trainings: (slot, round) of all that ran; rounds: as fogctl prints them."""
+    """Check rounds during which all tasks were live.
+
+    `trainings` holds the (slot, round) of every training that ran, and `rounds` holds the records as fogctl prints
+    them.
+    """
     assert job.participation is not None
     violations = []
     for record in rounds:

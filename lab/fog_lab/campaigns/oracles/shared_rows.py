@@ -1,4 +1,4 @@
-"""The books of shared rows: which owners' rows each trainer had when it trained."""
+"""The test oracle of jobs in which nodes share samples of their rows through a task called the keeper."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from fog_sim.standins.integers import Value
 
 
 class SharedRowsOracle(StarOracle):
-    """A sample of a slot's rows is the slot's number."""
+    """Records whose rows each trainer used. A sample of a slot's rows is represented by the slot's number."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
         self.used_owners: dict[tuple[int, int], set[int]] = {}
-        """(slot, round) -> owners of the others' rows on which it trained."""
+        """For each (slot, round), the other slots whose rows it trained on."""
 
     def run(
         self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
@@ -46,7 +46,10 @@ class SharedRowsOracle(StarOracle):
         return super().run(op, task, inputs, params)
 
     def sharing_violations(self, status: Mapping[str, Any], policies: Mapping[str, RowPolicies]) -> list[str]:
-        """Trainers that had other rows in the last round than those of all owners that consent. status: as fogctl prints it; rows: policies by node."""
+        """Check that in the last round each trainer had the rows of exactly the owners that consent.
+
+        `policies` holds the sharing policy of each node that has one.
+        """
         slots = {task["node"]: task["slot"] for task in status["tasks"] if task["slot"] >= 0}
         keeper = next(task["node"] for task in status["tasks"] if task["task"] == KEEPER_ROLE)
 

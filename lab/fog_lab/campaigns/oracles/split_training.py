@@ -1,4 +1,8 @@
-"""Stand-in ops of fcddt and centralized, whose weights count their steps: each step is taken once, and each evaluation is of its own round."""
+"""The test oracle of the methods `fcddt` (split training) and `centralized`.
+
+Its stand-in weights are just a count of the steps taken. It checks that each step is taken once, and that each
+evaluation uses the model of its own round.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +20,17 @@ Counts = dict[str, Sequence[int]]
 
 
 class SplitTrainingOracle(StandinBackend):
-    """For U-shaped fcddt with `sync_every: 1`, and for centralized. An accuracy is the number of steps of the evaluated model / 1000."""
+    """The oracle for U-shaped `fcddt` with `sync_every: 1`, and for `centralized`.
+
+    An accuracy is the evaluated model's number of steps divided by 1000.
+    """
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
         self._round_steps = int(job.method["round_steps"])
         self.violations: list[str] = []
         self.trainings: set[tuple[int, int]] = set()
-        """(slot, round) of every forward pass of a front."""
+        """The (slot, round) of every forward pass through a node's front part of the model."""
 
     def run(
         self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
@@ -37,7 +44,7 @@ class SplitTrainingOracle(StandinBackend):
     def _run(
         self, op: str, steps_taken: int, inputs: Mapping[str, Any], params: Mapping[str, Any]
     ) -> tuple[Counts, Metrics]:
-        """done: the steps behind all inputs."""
+        """Compute an op's outputs. `steps_taken` is the step count that its inputs carry."""
 
         def unchanged(*names: str) -> Counts:
             return dict.fromkeys(names, (steps_taken,))
@@ -75,7 +82,7 @@ class SplitTrainingOracle(StandinBackend):
                 }
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Check a finished job. status: as fogctl prints it."""
+        """Check a finished job."""
         violations, history = list(self.violations), status["history"]
         if (steps_taken := self.decode(weights).values[0]) != len(history) * self._round_steps:
             violations.append(f"the result has {steps_taken} steps")

@@ -1,9 +1,12 @@
-"""The book of a team that learns to act: the real ops, on small networks and short episodes of one length.
+"""The test oracle of multi-agent reinforcement learning. It runs the real ops on small networks and short episodes.
 
-- the ids from which a round draws are, in all tasks, the transitions of one and the same playing of each earlier round: none is stored twice;
-- a network has learned of each round at most once, in order, and its optimiser has counted just these updates;
-- the sums in the history are those of its rounds;
-- if no replay and no Save was lost, history and networks are those of an undisturbed run in one process, bit for bit.
+All episodes have the same length. A crash can make a round's episodes be played more than once. The oracle checks that:
+
+- in all tasks, the replay buffer holds the transitions of the same play of each earlier round, and none twice;
+- a network has learned from each round at most once and in order, and its optimiser has counted just those updates;
+- the running totals in the history are the sums of its rounds;
+- if no replay buffer and no checkpoint was lost, the history and the networks equal those of a run in a single process,
+  bit for bit.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ def _tensor_bytes(tensors: Mapping[str, Any]) -> bytes:
 
 
 class MarlTeamOracle:
-    """Stands for the backend of torch."""
+    """Wraps the torch backend, and records what its ops do."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         self._backend = open_backend("torch", job, slots, roster_size, device="cpu", threads=1)
@@ -45,14 +48,15 @@ class MarlTeamOracle:
         self._open_episodes: dict[int, tuple[int, list[Array]]] = {}
         """Identity of an open environment -> (its round, the actions so far)."""
         self._played_episodes: dict[int, list[dict[int, tuple[Array, ...]]]] = defaultdict(list)
-        """Round -> its playings: slot, or -1 for the mixer -> the columns of its transitions."""
+        """The plays of each round. A play maps a slot, or -1 for the mixing network, to the columns of its transitions.
+        """
         self._consistent_episodes: dict[tuple[tuple[int, ...], int], set[int]] = {}
-        """(cursor, round) -> the playings that fit the replays of all tasks."""
+        """For each (cursor, round), the plays that match the replay buffers of all tasks."""
         self._rounds_in_training: WeakKeyDictionary[Any, tuple[int, ...]] = WeakKeyDictionary()
         self._rounds_by_optimizer: dict[bytes, tuple[int, ...]] = {b"": ()}
         """State of an optimiser -> the rounds in it."""
         self._last_checkpoints: dict[str, tuple[bytes, tuple[int, ...]]] = {}
-        """Task -> (network, rounds in it) of its newest Save."""
+        """The network in each task's newest checkpoint, and the rounds that it has learned from."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._backend, name)
@@ -84,7 +88,7 @@ class MarlTeamOracle:
         self._last_checkpoints[task] = (weights, self._rounds_by_optimizer[opt])
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """status: as fogctl prints it."""
+        """Check a finished job, given its status and its final weights."""
         history, reference = status["history"], _undisturbed_run(msgspec.json.encode(self._job))
         violations = [
             f"{total} is not the sum of the rounds' {each}"

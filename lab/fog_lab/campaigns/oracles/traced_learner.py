@@ -1,4 +1,7 @@
-"""The Learner of the fault campaign. Its state lists its trainings, and its metrics name them, so that a job's history can be checked against both."""
+"""The Learner of the fault campaign.
+
+Its state lists its trainings and its metrics identify them, so that a job's history can be checked against both.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ class TracedLearner(Learner):
 
 
 class TracedStrategy(Strategy):
-    """Server momentum, with a config and extras that the Learner uses. It fails if its state has missed a round, or has one twice."""
+    """Server momentum, with a config and extras for the Learner. It fails if its state skips or repeats a round."""
 
     def configure(self, round: int, state: Arrays) -> dict[str, float]:
         return {"pull": 1 / (1 + round)}

@@ -1,4 +1,7 @@
-"""The real plain ops, codecs included, on a tiny model whose training is a formula: the base of the books of compressed jobs."""
+"""The base of the oracles of compressed jobs.
+
+It runs the real NumPy ops, including the codecs, on a tiny model whose training is a formula.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +22,11 @@ from fog_sim.standins.shares_ops import examples
 SHAPES: Final = {"a.weight": (12, 10), "a.bias": (12,)}
 BUFFER_NAME: Final = "a.running_mean"
 TOLERANCE: Final = 1e-6
-"""Relative error of a book."""
+"""The relative error that an oracle accepts."""
 
 
 class VectorOracle(SharesOracle):
-    """A slot's training goes a part of the way to an optimum of its own, with noise that depends on slot and round."""
+    """A backend whose training moves part of the way to the slot's optimum, with noise seeded by slot and round."""
 
     untrained_tensors = frozenset({BUFFER_NAME})
 
