@@ -1,6 +1,7 @@
-"""The public API of foglearn. A name's module is imported when the name is first used, so `import foglearn` loads neither torch nor numpy.
+"""The public API of foglearn.
 
-Start with connection.py (a live fleet) and simulation.py; docs/how-to/python.md is the manual.
+Each module is imported only when one of its names is first used, so `import foglearn` loads neither torch nor numpy.
+Start reading at connection.py (a live fleet) and simulation.py. The manual is docs/how-to/python.md.
 """
 
 from __future__ import annotations

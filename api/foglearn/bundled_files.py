@@ -16,19 +16,18 @@ BUNDLED_PATHS: Final = (
     "deploy/prometheus/prometheus.yml",
     "deploy/prometheus/recording.yml",
 )
-"""Paths in the repository. pyproject.toml puts the same ones into the wheel, below foglearn/share."""
+"""The bundled paths, relative to the repository. pyproject.toml puts them into the wheel, under foglearn/share."""
 Outcome = Literal["written", "unchanged", "kept"]
 
 
 def _bundle_root() -> Path:
     package = Path(__file__).resolve().parent
-    return (
-        package / "share" if (package / "share").is_dir() else package.parents[1]
-    )  # an editable install reads the checkout
+    # An editable install has no share folder, and reads the checkout instead.
+    return package / "share" if (package / "share").is_dir() else package.parents[1]
 
 
 def examples_folder() -> Path:
-    """Return the folder of the examples, which is not to be written to."""
+    """Return the folder of the bundled examples. Callers must not write to it."""
     return _bundle_root() / "examples"
 
 
@@ -38,7 +37,7 @@ def docs_folder() -> Path:
 
 
 def bundled_files() -> dict[Path, Path]:
-    """Return the place of every bundled file, by its path in the repository."""
+    """Return the installed location of every bundled file, keyed by its path in the repository."""
     root = _bundle_root()
     found = (
         file
@@ -84,7 +83,7 @@ def write_examples(folder: str | os.PathLike[str] = ".", *, force: bool = False)
 
 
 def _write_atomically(target: Path, content: bytes) -> None:
-    """Write a file whole or not at all. A link is replaced, not followed."""
+    """Write a file completely or not at all. A symbolic link at the target is replaced, not followed."""
     target.parent.mkdir(parents=True, exist_ok=True)
     temp_path = target.with_name(f".{target.name}.{os.getpid()}")
     try:

@@ -1,7 +1,10 @@
-"""An operator's connection: requests to the coordinator over the same broker as everything else, replies on the user's own inbox.
+"""The operator's request-reply client for the coordinator.
 
-Requests carry an id and are sent again until they are answered; the coordinator answers a repeated one without doing it twice
-(`job.submit` by its token, all others by being idempotent).
+Requests travel through the fleet's MQTT broker, and replies arrive on the user's inbox topic. Each request has an id
+and is resent until it is answered. Resending is safe: `job.submit` is deduplicated by its token, and all other requests
+are idempotent.
+
+An echo is a message that the client publishes to its own inbox. If it comes back, the broker works.
 """
 
 from __future__ import annotations
@@ -36,13 +39,19 @@ from fog_common.wire.versions import MIN_VERSION_FOR_SEALING
 from foglearn.settings import Settings
 
 ECHO_INTERVAL_S: Final = 0.75
-"""Wait for an answer after which an echo is sent, and the time between two echoes."""
+"""Seconds without an answer before the first echo is sent, and between two echoes."""
 SILENCE_THRESHOLD_S: Final = 1.75
-"""Wait after which a party counts as silent. With the pause between two polls a watcher knows within 3 s."""
+"""Seconds after which the broker or the coordinator counts as silent.
+
+Together with the pause between two polls, someone who watches a job learns of an outage within 3 s.
+"""
 
 
 class SilenceDetector(Struct):
-    """One wait. Times are seconds of a monotonic clock."""
+    """Works out whether a long wait is due to the broker or to the coordinator.
+
+    One instance covers one wait. Times are seconds on a monotonic clock.
+    """
 
     started_at: float
     echoed_at: float | None = None
@@ -54,27 +63,37 @@ class SilenceDetector(Struct):
     def silent_party(
         self, now: float, connected: bool, last_event_at: float
     ) -> Literal["broker", "coordinator"] | None:
-        """None while the wait is short. heard_at: time of the last sign of the broker."""
+        """Return who is not answering, or None while the wait is still short.
+
+        `last_event_at` is when the broker last delivered anything, such as an echo.
+        """
         if now < self.started_at + SILENCE_THRESHOLD_S:
             return None
         return "coordinator" if connected and now < last_event_at + SILENCE_THRESHOLD_S else "broker"
 
 
 class Signer:
-    """The operator's identity in one session: it signs requests, and opens replies (ADR 38)."""
+    """Signs the requests of one session with the operator's key, and decrypts and verifies the replies (ADR 38)."""
 
     def __init__(self, keys: IdentityKeys, session: str, insecure: bool) -> None:
-        """insecure: unsigned replies count."""
+        """Create a signer. With `insecure`, it also accepts unsigned replies."""
         self.keys, self._session, self.insecure = keys, session, insecure
         self.coordinator: CertificateHolder | None = None
-        """Known from its first signed reply."""
+        """The coordinator's identity, which is learnt from its first signed reply."""
         self.timestamp = CoordinatorTimestamp()
 
     def sign_request(self, request: Request) -> Request:
         return sign_request(self.keys, self._session, request, self.timestamp)
 
     def open_reply(self, reply: Reply) -> Reply | None:
-        """None: the request is to be signed and sent again. Refused for an answer that may not be the coordinator's."""
+        """Verify and decrypt a reply.
+
+        Returns:
+            The reply, or None if the request has to be signed and sent again.
+
+        Raises:
+            Refused: The reply cannot be shown to come from the coordinator.
+        """
         if reply.envelope is None:
             if self.insecure:
                 return reply
@@ -97,18 +116,26 @@ class Signer:
 
 RESEND_INTERVAL_S = 2.0
 SILENCE_CHECK_INTERVAL_S = 0.125
-"""Time between two checks of a silence."""
+"""Seconds between two checks for a silent broker or coordinator."""
 WATCHDOG_INTERVAL_S = 1.0
 """Longest time between two calls of `watchdog` during a wait."""
 BusFactory = Callable[[Settings, str, OnEvent], Bus]
-"""(settings, name of the connection, on_event) -> a bus that is not started."""
+"""Makes a bus, without starting it, from the settings, the MQTT client id and an event callback."""
 
 
 class Client:
-    """One connection of one invocation. `with Client(settings) as client: client.ask(ListJobs())`.
+    """A blocking connection to the coordinator, used as `with Client(settings) as client: client.ask(ListJobs())`.
 
-    timeout_s: for the connection, and for each answer. connect: makes the bus (tests put another one here). look: called at least every
-    WATCHDOG_INTERVAL_S during a wait, with the seconds since the last event of the connection; it ends the wait by raising an error.
+    Entering the block connects to the broker and subscribes to this session's inbox, and leaving it closes the client
+    for good. The bus only puts events into a queue. They are handled, and all callbacks run, on the caller's thread
+    while it waits. After a lost connection, an unanswered request is resent once the bus has reconnected.
+
+    Args:
+        settings: The broker, the fleet and the user's credentials.
+        timeout_s: How long to wait for the connection, and for each answer.
+        connect: Makes the bus. The default uses MQTT, and tests pass their own.
+        watchdog: Called at least every WATCHDOG_INTERVAL_S during a wait, with the seconds since the connection's last
+            event. It can end the wait by raising an error.
     """
 
     def __init__(
@@ -123,7 +150,7 @@ class Client:
         self.session = secrets.token_hex(6)
         self.user = settings.user
         self.signer = _make_signer(settings, self.session)
-        """None without an identity."""
+        """The signer of requests, or None if the settings have no identity."""
         self._events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
         self._bus = (connect or _make_mqtt_bus)(settings, f"fogctl-{self.user}", self._events.put)
         self._codec = ControlCodec(self.session)
@@ -132,19 +159,20 @@ class Client:
         self._connected = self._closed = False
         self._disconnect_reason = "no answer"
         self.max_payload = 0
-        """Largest payload that the broker takes, in bytes; 0 = unknown."""
+        """The largest payload that the broker accepts, in bytes, or 0 if that is unknown."""
         self.denied_subscriptions: tuple[str, ...] = ()
-        """Subscriptions that the broker refuses us."""
+        """The subscriptions that the broker has refused."""
         self.on_bulk: Callable[[topics.Route, bytes], None] = lambda route, payload: None
-        """Gets the frames of transfers to this session, on the caller's thread, while a request waits or `process_next_event` runs."""
+        """Receives the transfer frames for this session, while a request waits or `process_next_event` runs."""
         self.on_file: Callable[[bytes], None] = lambda payload: None
-        """The same for the coordinator's payloads about stored files."""
+        """Receives the coordinator's file transfer payloads, at the same times as `on_bulk`."""
         self.on_silence: Callable[[str], None] | None = None
-        """Gets a line for a person when broker or coordinator falls silent during a wait, and when answers come again."""
+        """Receives a message for the user when the broker or the coordinator falls silent, and when it answers again.
+        """
         self._silence_detector: SilenceDetector | None = None
-        """The present wait, which outlasts requests that time out."""
+        """Tracks the current wait, which can span several requests that time out."""
         self._silent_party: str | None = None
-        """The party that on_silence was last told of."""
+        """The party that was last reported to `on_silence` as silent."""
 
     def __enter__(self) -> Self:
         kinds = (self._reply_kind, self.bulk_kind, topics.files_kind(self.session))
@@ -172,7 +200,12 @@ class Client:
         self._bus.close()
 
     def ask(self, request: ApiRequest[ReplyBody], timeout_s: float | None = None) -> ReplyBody:
-        """The coordinator's answer. ConfigError, Refused, JobFailed … as it says; Unreachable if it says nothing in time (by default the client's)."""
+        """Send a request and return the coordinator's answer. `timeout_s` defaults to the client's timeout.
+
+        Raises:
+            FogError: The coordinator answered with an error, such as ConfigError, Refused or JobFailed.
+            Unreachable: No answer came in time.
+        """
         try:
             body = self._send_and_wait(request, self.timeout_s if timeout_s is None else timeout_s)
         except ConfigError as error:
@@ -190,8 +223,10 @@ class Client:
             ) from None
 
     def request(self, command: str, **arguments: Any) -> dict[str, Any]:
-        """As `ask`, by the names of the verb and its arguments; the JSON that `--json` prints. None: not given. ConfigError for an
-        unknown verb."""
+        """Send a request by its command name, and return the answer as the JSON that `--json` prints.
+
+        Arguments that are None are left out. An unknown command raises ConfigError.
+        """
         if command not in API_REQUESTS:
             raise ConfigError(
                 f"unknown request {command!r}: {config.unknown_name_message(command, list(API_REQUESTS), 'request')}"
@@ -239,7 +274,7 @@ class Client:
         )
 
     def _check_silence(self) -> float:
-        """Tell on_silence which party is silent, once; returns the time of the next check."""
+        """Report a newly silent party to `on_silence`, and return the time of the next check."""
         if self.on_silence is None:
             return math.inf
         now = time.monotonic()
@@ -250,9 +285,8 @@ class Client:
         party = detector.silent_party(now, self._connected, self._last_event_at) if self._events.empty() else None
         if (self._silent_party, party) == ("broker", "coordinator"):
             self._end_silence()
-            self._silence_detector = SilenceDetector(
-                now + RESEND_INTERVAL_S
-            )  # the request has yet to reach the coordinator
+            # The broker is back, but the request has yet to be resent, so do not blame the coordinator yet.
+            self._silence_detector = SilenceDetector(now + RESEND_INTERVAL_S)
         elif party not in (None, self._silent_party):
             self._silent_party = party
             broker = f"the broker {self.broker_address}"
@@ -270,7 +304,7 @@ class Client:
         self._silence_detector, self._silent_party = None, None
 
     def _encode_request(self, request: Request) -> list[bytes]:
-        """For every try anew: its parts have ids of their own."""
+        """Encode a request. Each attempt is encoded separately, because its parts need fresh ids."""
         try:
             return self._codec.encode(request)
         except TooLarge as error:
@@ -279,19 +313,27 @@ class Client:
             ) from None
 
     def now(self) -> float:
-        """Seconds of the clock of `process_next_event`."""
+        """Return the monotonic time in seconds, on the clock that the deadline of `process_next_event` uses."""
         return time.monotonic()
 
     def process_next_event(self, deadline: float) -> None:
-        """Take in one event, or none until that moment (monotonic)."""
+        """Handle one bus event, waiting for it until the monotonic time `deadline` at the latest."""
         self._handle_event(self._next_event(deadline))
 
     def publish(self, topic: str, payload: bytes | bytearray | memoryview) -> None:
         self._bus.publish(topic, payload)
 
     def send_echo(self, text: str, sender: str | None = None, padding_bytes: int = 0) -> str:
-        """Publish a message to our own inbox, as ourselves or in another's name; its id, for `wait_for_echoes`. filler: bytes that it carries. TooLarge if
-        that is more than the broker says that it takes."""
+        """Publish a message to this client's own inbox, and return its id for `wait_for_echoes`.
+
+        Args:
+            text: The prefix of the id.
+            sender: Another user's name to publish under, to check that the broker refuses that.
+            padding_bytes: The size of the message's body.
+
+        Raises:
+            TooLarge: The message exceeds the limit that the broker has announced.
+        """
         id = f"{text}-{secrets.token_hex(8)}"
         topic = topics.CROSS_SITE.format(
             fleet=self.settings.fleet,
@@ -305,7 +347,11 @@ class Client:
         return id
 
     def wait_for_echoes(self, ids: set[str], required_ids: set[str], timeout_s: float) -> dict[str, float]:
-        """Which echoes came, and when (monotonic): returns once all of `until` have, or the time is over."""
+        """Wait until all echoes in `required_ids` have arrived, or until the timeout.
+
+        Returns:
+            The monotonic arrival time of each echo in `ids` that came.
+        """
         deadline, arrived_at = time.monotonic() + timeout_s, dict[str, float]()
         while not required_ids <= arrived_at.keys() and (event := self._next_event(deadline)) is not None:
             self._handle_event(event)
@@ -381,7 +427,7 @@ class Client:
 
 
 def reply_body(reply: Reply) -> Any:
-    """The body, or the error as the type that has its exit code."""
+    """Return the body of a reply, or raise the type of error that corresponds to its exit code."""
     if not reply.exit_code:
         return reply.body
     error_types: dict[int, type[FogError]] = {1: JobFailed, 2: ConfigError, 3: Unreachable, 4: Refused, 5: TimedOut}

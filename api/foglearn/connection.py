@@ -1,4 +1,4 @@
-"""The connection to a fleet for Python programs: start with `connect`."""
+"""The Python interface to a live fleet. Start with `connect`."""
 
 from __future__ import annotations
 
@@ -40,9 +40,11 @@ _Seconds: Any = Annotated[float, Meta(gt=0, le=86_400)]
 
 
 class Fleet:
-    """An open connection to a fleet, from `connect` or `local_fleet`. Use it in a `with` block or call `close`, and from one thread at a time.
+    """An open connection to a fleet, from `connect` or `local_fleet`. Use it in a `with` block or call `close`, and
+    from one thread at a time.
 
-    Every method raises Unreachable if broker or coordinator does not answer in time, and Refused if your role does not allow the request.
+    Every method raises Unreachable if broker or coordinator does not answer in time, and Refused if your role does not
+    allow the request.
 
     Attributes:
         models: The registry.
@@ -83,7 +85,8 @@ class Fleet:
             job: A job file, or the same keys as a dict. Relative paths in a dict start at the working directory.
             name: Overrides the job's name.
             changes: Values that replace the job's, by dotted key: `{"train.lr": 0.05, "model.hidden": [256]}`.
-            token: An idempotency token of up to 64 characters. Repeating the call with the same token submits no second job.
+            token: An idempotency token of up to 64 characters. Repeating the call with the same token submits no second
+                job.
             key: The private key that signs the project; by default that of the settings.
             unsigned: Do not sign the project. It then runs only on nodes that trust its digest.
 
@@ -102,7 +105,8 @@ class Fleet:
         return Job(self._client, submitted.job, METHODS[spec["method"]["name"]].serves, project)
 
     def plan(self, job: JobSource, *, name: str | None = None, changes: Mapping[str, Any] | None = None) -> DryRun:
-        """Show where a job would run now and what a step would cost, without submitting it. The arguments are those of `submit`.
+        """Show where a job would run now and what a step would cost, without submitting it. The arguments are those of
+        `submit`.
 
         Raises:
             ConfigError: The job is wrong.
@@ -119,7 +123,8 @@ class Fleet:
         parallel: int = 1,
         fresh: bool = False,
     ) -> list[SweepRun]:
-        """Run `foglearn.sweep` as jobs of this fleet, `parallel` at a time, and wait for them. A second call reuses the jobs of the first.
+        """Run `foglearn.sweep` as jobs of this fleet, `parallel` at a time, and wait for them. A second call reuses the
+        jobs of the first.
 
         Raises:
             ConfigError: An argument or one of the jobs is wrong.
@@ -152,7 +157,9 @@ class Fleet:
         ]
 
     def nodes(self) -> list[NodeSummary]:
-        """List the nodes by name, with the fields of `fogctl node list --json`, such as `node`, `state`, `tier` and `datasets`."""
+        """List the nodes by name, with the fields of `fogctl node list --json`, such as `node`, `state`, `tier` and
+        `datasets`.
+        """
         return list(self._client.ask(ListNodes()).nodes)
 
     def data_stats(
@@ -266,14 +273,16 @@ class Fleet:
         return self._client.ask(StopLoop(model))
 
     def infer(self, model: str, rows: Any, *, node: str = "", timeout: float = 10.0) -> Prediction:
-        """Send samples to a served model. The requests go through the broker, so the nodes need not be reachable from here.
+        """Send samples to a served model. The requests go through the broker, so the nodes need not be reachable from
+        here.
 
         Args:
             model: NAME for the version that is served, or NAME:N or NAME:TAG.
-            rows: Raw, unscaled samples along the first axis: an array, a tensor or nested lists. A model of a table also takes a DataFrame or
-                a dict of its columns by name, with words, booleans, times, and None for a missing value. A model with several inputs takes a
-                dict of them by name. One that was trained on image files, or declares an image or a sound, takes a list of the files' paths or
-                contents, and a text model a list of texts.
+            rows: Raw, unscaled samples along the first axis: an array, a tensor or nested lists. A model of a table
+                also takes a DataFrame or a dict of its columns by name, with words, booleans, times, and None for a
+                missing value. A model with several inputs takes a dict of them by name. One that was trained on image
+                files, or declares an image or a sound, takes a list of the files' paths or contents, and a text model a
+                list of texts.
             node: Ask only this node; by default any, and the next if it fails.
             timeout: Seconds for each request including retries. A request has at most 256 samples.
 
@@ -315,7 +324,8 @@ def connect(
         fleet: The fleet's name on that broker, or $FOGLEARN_FLEET.
         user: Your user at the broker, or $FOGLEARN_USER.
         password_file: A file with its password, or $FOGLEARN_PASSWORD_FILE.
-        config: The settings, with TLS and your identity, or $FOGLEARN_CONFIG; by default ~/.config/foglearn/fogctl.yaml.
+        config: The settings, with TLS and your identity, or $FOGLEARN_CONFIG; by default
+            ~/.config/foglearn/fogctl.yaml.
         timeout: Seconds to wait for the connection, and for each answer.
 
     Returns:
@@ -351,13 +361,15 @@ def local_fleet(
     allow_models: Iterable[str] = (),
     broker: Literal["auto", "mosquitto", "embedded"] = "auto",
 ) -> Fleet:
-    """Start a fleet on this machine for trying things, and connect to it. Its processes end when it is closed, or with your program.
+    """Start a fleet on this machine for trying things, and connect to it. Its processes end when it is closed, or with
+    your program.
 
     Args:
         nodes: The number of agents with data, 1 to 64, in addition to a broker, a coordinator and one cloud agent.
         folder: Keeps state and logs there; by default they go into a temporary folder that is deleted at the end.
         datasets: The path of each data set that the agents have, by name.
-        allow_models: Installed modules of your own that jobs may run. Projects that you submit through this fleet are trusted.
+        allow_models: Installed modules of your own that jobs may run. Projects that you submit through this fleet are
+            trusted.
         broker: "auto" takes mosquitto if it is installed, otherwise the embedded broker of `foglearn[demo]`.
 
     Returns:

@@ -1,4 +1,9 @@
-"""Ask the nodes for statistics of a data set, in two rounds, and join their answers."""
+"""Collects statistics of a data set from the nodes that have it.
+
+In the first round, each node returns a summary of its columns. The client derives common histogram bins from these
+summaries, and in the second round each node counts its values into those bins. The coordinator relays the requests and
+answers.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +31,10 @@ from fog_learning.job.table_format import TableFormat
 from foglearn.client import Client
 
 MAX_CONCURRENT_NODES: Final = 32
-"""Nodes that are asked at a time."""
+"""The maximum number of nodes with an outstanding request."""
 POLL_S: Final = 0.2
 READ_TIMEOUT_S: Final = 300.0
-"""Time that a node gets to read its files once."""
+"""Seconds that a node gets for one pass over its files."""
 
 
 def data_stats(
@@ -43,7 +48,7 @@ def data_stats(
     wait_s: float = READ_TIMEOUT_S,
     log: Callable[[str], None] = lambda text: None,
 ) -> DataStats:
-    """See `Fleet.data_stats`. note: gets a line for a person when each round begins."""
+    """Implement `Fleet.data_stats`. `log` receives a progress message at the start of each round."""
     if min_rows < MIN_REPORTED_COUNT:
         raise ConfigError(f"min_rows: expected at least {MIN_REPORTED_COUNT}, got {min_rows}")
     if not wait_s > 0:
@@ -80,7 +85,7 @@ def data_stats(
 
 
 def _nodes_to_ask(client: Client, name: str, requested_nodes: Sequence[str]) -> list[str]:
-    """The nodes to ask."""
+    """Return the requested nodes, or else all that have the data set. Raise ConfigError if one of them lacks it."""
     datasets_by_node = {node.node: node.datasets for node in client.ask(ListNodes()).nodes if not node.revoked}
     holders = [node for node, datasets in datasets_by_node.items() if name in datasets]
     if not holders:
@@ -97,17 +102,17 @@ def _nodes_to_ask(client: Client, name: str, requested_nodes: Sequence[str]) -> 
 
 
 class _StatsCollector:
-    """The newest figures of each node, and why some are lacking."""
+    """Polls the nodes, and keeps each node's latest summary and the reasons for missing answers."""
 
     def __init__(self, client: Client, request: StatsRequest, wait_s: float) -> None:
         self._client, self._base_request, self._wait_s = client, request, wait_s
         self._sealing_nodes: dict[str, CertificateHolder] = {}
-        """The nodes whose answers were sealed."""
+        """The nodes that encrypted their answers. The bin limits for these nodes are encrypted too."""
         self.summaries: dict[str, DatasetSummary] = {}
         self.failures: list[NodeFinding] = []
 
     def run_round(self, limits: Mapping[str, bytes | None]) -> None:
-        """Ask these nodes, each with the limits of its bins, until each has answered or is given up."""
+        """Ask the nodes in `limits`, each with its encoded bin limits, until all have answered or been given up on."""
         unasked, pending = iter(limits), dict[str, tuple[StatsRequest, float]]()
         while True:
             for node in islice(unasked, MAX_CONCURRENT_NODES - len(pending)):

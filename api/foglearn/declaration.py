@@ -1,4 +1,7 @@
-"""What a user says of an ONNX file while pushing it. It is written into the file's metadata, so that it stays with the model."""
+"""The input format and class names that a user declares when pushing an ONNX file.
+
+They are written into the file's metadata, so that they stay with the model.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,10 @@ if TYPE_CHECKING:
 
 
 class Declaration(NamedTuple):
-    """The arguments of `Registry.push`, unchecked. All errors are ConfigError."""
+    """The arguments `image`, `sound` and `classes` of `Registry.push`, not yet validated.
+
+    The methods raise ConfigError for an invalid declaration.
+    """
 
     image: Mapping[str, Any] | None = None
     sound: Mapping[str, Any] | None = None
@@ -35,7 +41,7 @@ class Declaration(NamedTuple):
             )
 
     def apply_to(self, file: Path, source: Path | bytes) -> Path | bytes:
-        """Return what is uploaded for the file. source: what would be without a declaration."""
+        """Return the content to upload for `file`, which is `source` with the declaration added to its metadata."""
         if self.is_empty:
             return source
         if find_spec("onnx") is None:
@@ -58,7 +64,7 @@ class Declaration(NamedTuple):
         return bytes(proto.SerializeToString(deterministic=True))
 
     def note_if_ignored(self, client: Client, pushed: ModelPushed) -> ModelPushed:
-        """Add a note if the coordinator has not understood the image or sound."""
+        """Add a note to the reply if the coordinator is too old to understand the image or sound declaration."""
         if self.image is None and self.sound is None:
             return pushed
         if any(
@@ -70,7 +76,10 @@ class Declaration(NamedTuple):
 
 
 def _checked_classes(classes: Any, proto: Any) -> list[str] | dict[str, list[str]]:
-    """Refuse what the file shows to be wrong. The coordinator would accept the model without its classes."""
+    """Validate the class names against the model's outputs, and return them in the form that is stored.
+
+    The check happens here because the coordinator would accept the model without its classes.
+    """
     from fog_learning.serving.export.class_output import find_class_output
     from fog_learning.serving.export.declarations import tensor_spec
     from fog_learning.serving.inference.declared import to_json_value
@@ -82,9 +91,8 @@ def _checked_classes(classes: Any, proto: Any) -> list[str] | dict[str, list[str
         raise ConfigError(f"classes: {error}") from None
     if not isinstance(names, list) or not names or "" in names or len(set(map(str, names))) < len(names):
         raise ConfigError("classes: expected a list of different names")
-    if len(outputs) > 1 and not isinstance(
-        plain_classes, dict
-    ):  # the coordinator finds the scores of a label, and notes any doubt
+    # With several outputs, the coordinator works out which one has the scores, and adds a note if it is unsure.
+    if len(outputs) > 1 and not isinstance(plain_classes, dict):
         return [*map(str, names)]
     if len(scores.shape) > 1 and scores.shape[-1] not in (-1, len(names)):
         raise ConfigError(

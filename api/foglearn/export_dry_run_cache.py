@@ -1,4 +1,7 @@
-"""Remembers which Learners have passed the dry run of their export, so that repeated simulations of the same code do not wait for it."""
+"""Remembers which Learners have passed the dry run of their export.
+
+Repeated simulations of the same code can then skip that dry run.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,11 @@ from foglearn.projects import project_files
 
 
 class ExportDryRunCache:
-    """The record of one job's Learner: its code, its section and its interpreter."""
+    """The cache entry of one job's Learner.
+
+    It is an empty marker file, named by a hash of the foglearn version, the interpreter, the job's `learner` section
+    and the project's files.
+    """
 
     def __init__(self, job: JobFile) -> None:
         self._marker: Path | None = None
@@ -37,11 +44,11 @@ class ExportDryRunCache:
                 )
 
     def has_passed(self) -> bool:
-        """Return whether an earlier simulation has found nothing to report."""
+        """Return whether the dry run of an earlier simulation found no problem."""
         return self._marker is not None and os.path.exists(self._marker)
 
     def record_pass(self) -> None:
-        """Remember that this one has not."""
+        """Record that the dry run found no problem."""
         if self._marker is not None:
             with contextlib.suppress(OSError):
                 self._marker.parent.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,7 @@
-"""Jobs in which a node writes the ONNX files that need rows or torch."""
+"""Submits export jobs, in which a node converts a model version to ONNX.
+
+A node has to do this when the export needs training data or torch.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,10 @@ def ensure_export(
     log: Callable[[str], None] = lambda text: None,
     timeout_s: float | None = None,
 ) -> str:
-    """Let a node export a version if it has to before the version can be served. Returns NAME:N. Errors as of `export_job` and `run_export`."""
+    """Have a node export a version if it cannot be served otherwise, and return the version as NAME:N.
+
+    Raises the errors of `export_job` and `run_export`.
+    """
     details = client.ask(ReadModel(model))
     version, card = details.version, details.version.card
     if card is None or precision in (*version.exports, *details.pending):
@@ -43,9 +49,8 @@ def ensure_export(
         try:
             run_export(client, job_spec(job_from(export_job(client, version, precision))), log, timeout_s)
         except (ConfigError, JobFailed, Refused) as error:
-            if "fogctl model export" in str(
-                error
-            ):  # the Learner's code has failed, which another node would not change
+            # The Learner's code has failed, so choosing another node would not help.
+            if "fogctl model export" in str(error):
                 raise
             raise type(error)(
                 f"{error}; `fogctl model export {version.ref} --precision {precision}` lets you choose the node and the data"
@@ -56,9 +61,10 @@ def ensure_export(
 def export_job(
     client: Client, version: ModelVersion, precision: Precision, choose_node: bool = True, has_named_data: bool = False
 ) -> dict[str, Any]:
-    """The job file for one precision, with the data of the job that has trained the version. ConfigError if that is needed and unknown.
+    """Return the job file that exports a version at one precision, using the data of the job that trained it.
 
-    choose_node: take one that has trained it. data_named: the caller will name a data set.
+    With `choose_node`, the job is pinned to an online node that trained the version, if there is one. `has_named_data`
+    says that the caller will name a data set. Raises ConfigError if data is needed and none is known.
     """
     file = export_job_spec(version, precision, has_named_data)
     nodes = list(version.card.scales if version.card else ()) or _training_nodes(client, version)
@@ -72,7 +78,7 @@ def export_job(
 
 
 def _training_nodes(client: Client, version: ModelVersion) -> list[str]:
-    """Empty for a pushed version, and once the job is removed."""
+    """Return the nodes that trained a version. There are none if it was pushed, or if its job has been removed."""
     try:
         status = brief_status(client, version.job) if version.job else None
     except ConfigError:
@@ -85,7 +91,13 @@ def _training_nodes(client: Client, version: ModelVersion) -> list[str]:
 
 
 def run_export(client: Client, spec: dict[str, Any], log: Callable[[str], None], timeout_s: float | None) -> None:
-    """Submit the job and wait for its end and for the coordinator's check. JobFailed with its reason, Refused, TimedOut."""
+    """Submit an export job, and wait for it to end and for the coordinator to check its files.
+
+    Raises:
+        JobFailed: The job did not finish.
+        Refused: No node can take the job now, or the coordinator rejects the export.
+        TimedOut: The job has not ended after `timeout_s`.
+    """
     client.ask(PlanJob(spec))  # refused if no node could take it now
     job, started_at, logged = client.ask(SubmitJob(spec, secrets.token_hex(16))).job, time.monotonic(), set()
     still_running_hint = f"{job} keeps running; `fogctl job watch {job}` shows it"

@@ -1,4 +1,4 @@
-"""Upload of a file to the coordinator's store, and download from it. Both go on where an earlier try has stopped."""
+"""Uploads files to the coordinator's store and downloads them. Both resume where an earlier attempt stopped."""
 
 from __future__ import annotations
 
@@ -27,16 +27,19 @@ from fog_common.wire.serving.deployment import StoredFile
 from foglearn.client import Client
 
 STALL_TIMEOUT_S: Final = 60.0
-"""Time without new bytes after which a transfer is given up; the whole transfer has no limit."""
+"""Seconds without new bytes after which a transfer is abandoned. There is no limit on its total duration."""
 MIN_VERIFY_BYTES_PER_S: Final = 10e6
-"""Least rate at which the coordinator reads a whole upload again, to check it."""
+"""The lowest rate at which the coordinator is assumed to re-read a complete upload to verify it."""
 POLL_S: Final = 0.1
 REOPEN_AFTER_S: Final = 3.0
-"""Silence after which a download asks for the file again: a coordinator that has restarted does not know the session."""
+"""Seconds without progress before a download reopens the file, since a restarted coordinator forgets the session."""
 
 
 def check_upload(file: Path, is_served: bool = False) -> None:
-    """ConfigError unless this is a file that the coordinator would take by its size. Nothing is read. served: it is to become an ONNX model."""
+    """Raise ConfigError unless the file exists and is small enough for the coordinator. The file is not read.
+
+    `is_served` selects the size limit for files that become ONNX models.
+    """
     try:
         check_size(file, MAX_ONNX_BYTES if is_served else MAX_FILE_BYTES)
     except FileNotFoundError:
@@ -51,9 +54,14 @@ def check_upload(file: Path, is_served: bool = False) -> None:
 
 
 def upload(client: Client, source: bytes | Path) -> StoredFile:
-    """Hand a file to the coordinator, which keeps it for an hour unless a request claims it. Needs the role submit.
+    """Upload a file, which the coordinator keeps for an hour unless a request refers to it.
 
-    ConfigError if it cannot be read or is too large; FogError if the coordinator cannot store it; TimedOut if the transfer stalls.
+    The user needs the role `submit`.
+
+    Raises:
+        ConfigError: The file cannot be read or is too large.
+        FogError: The coordinator cannot store it.
+        TimedOut: The transfer stalled.
     """
     if isinstance(source, Path):
         check_upload(source)
@@ -65,7 +73,11 @@ def upload(client: Client, source: bytes | Path) -> StoredFile:
 
 
 def download(client: Client, file: StoredFile, destination: Path) -> None:
-    """Write a file of the coordinator, whole or not at all; meanwhile it is DIGEST.part in the same folder. Errors as of `fetch_into`."""
+    """Download a stored file to `destination` atomically.
+
+    Until it is complete, the file is DIGEST.part in the same folder. Raises the errors of `fetch_into`, and ConfigError
+    if the destination cannot be written.
+    """
     folder = FolderFileStore(destination.parent)
     fetch_into(client, file.digest, folder)
     try:
@@ -76,7 +88,12 @@ def download(client: Client, file: StoredFile, destination: Path) -> None:
 
 
 def fetch_into(client: Client, digest: str, store: FileStore) -> None:
-    """FogError if the file is missing or damaged at the coordinator, or cannot be written here; TimedOut if the transfer stalls."""
+    """Download the file with this digest into a local store.
+
+    Raises:
+        FogError: The file is missing or damaged at the coordinator, or cannot be written here.
+        TimedOut: The transfer stalled.
+    """
     request = OpenFile(digest, client.session)
     file = client.ask(request)
     opened_at = client.now()
@@ -118,9 +135,9 @@ def _upload(client: Client, stream: BinaryIO) -> StoredFile:
             if signer is not None and signer.coordinator is not None
             else None
         )
-        if (
-            sealer is not None or signer is None or client.settings.broker.insecure
-        ):  # a broker may ask before the coordinator has answered
+        # A request for chunks can arrive before the coordinator's identity is known. Do not answer it unencrypted,
+        # unless the settings allow that.
+        if sealer is not None or signer is None or client.settings.broker.insecure:
             _publish(client, sender.on_frame(client.now(), None, payload, read, sealer=sealer))
 
     with _receive_file_payloads(client, on_payload):

@@ -1,4 +1,7 @@
-"""The rounds of a job as records, and progress as they arrive."""
+"""Turns a job's rounds into flat records, and reports progress as they arrive.
+
+A round's metrics are in its field `numbers`, and a job's primary metrics are listed in `headline`.
+"""
 
 from __future__ import annotations
 
@@ -20,23 +23,27 @@ COST_FIELDS: Final = ("wall_s", "bytes", "joules", "round_bytes", "round_joules"
 
 
 def round_records(status: JobStatus, costs: bool = True) -> list[Record]:
-    """One flat dict per round, with the keys of `fogctl job history --json`. All have the same keys; a value that a round lacks is None."""
+    """Return one flat dict per round, with the keys of `fogctl job history --json`.
+
+    All dicts have the same keys, and a value that a round lacks is None.
+    """
     empty_metrics = dict.fromkeys(name for entry in status.history for name in entry.numbers)
     return [_round_record(entry, empty_metrics, costs) for entry in status.history]
 
 
 def _round_record(entry: RoundInfo, empty_metrics: dict[str, None], costs: bool) -> Record:
     fields = {name: getattr(entry, name) for name in ("round", *COUNT_FIELDS, *(COST_FIELDS if costs else ()))}
+    # Nodes choose the names of metrics, so the fixed fields come last and cannot be overwritten.
     return {
         "round": entry.round,
         **empty_metrics,
         **entry.numbers,
         **fields,
-    }  # a node names the numbers, so they cannot replace a field
+    }
 
 
 class ProgressReporter:
-    """Reports each round once, in order: to a function, or as a line on standard error."""
+    """Reports each round once and in order, either to a callback or as a line on standard error."""
 
     def __init__(self, progress: Progress, costs: bool = True) -> None:
         if not isinstance(progress, bool) and not callable(progress):
@@ -53,7 +60,10 @@ class ProgressReporter:
             sys.stderr.write(printable(text, 500) + "\n")
 
     def report(self, status: JobStatus, final: bool = False) -> None:
-        """Report the new rounds of a status. Until it is `final`, a round waits for the bytes and joules of all nodes."""
+        """Report the new rounds of a status.
+
+        Unless `final` is set, a round is held back until all nodes have reported its bytes and joules.
+        """
         for warning in self._warnings.new_in_status(status):
             warnings.warn(f"{status.job}: {warning}", stacklevel=3)
         for entry in status.history:

@@ -1,4 +1,7 @@
-"""Requests to the nodes that serve a model, over the broker. The coordinator names the nodes; requests and answers do not pass it."""
+"""Sends inference requests through the broker to the nodes that serve a model.
+
+The coordinator only supplies the route, which lists those nodes. Requests and answers do not pass through it.
+"""
 
 from __future__ import annotations
 
@@ -47,21 +50,21 @@ from fog_learning.serving.inference.messages import (
 from foglearn.client import Client
 
 HEDGE_DELAY_S: Final = 1.0
-"""Silence after which the next node is asked as well; it grows by as much whenever all were asked."""
+"""Seconds of silence before the next node is asked as well. Each pass over all nodes adds this much to the delay."""
 RESEND_AFTER_S: Final = 5.0
-"""Silence after which a worker that has accepted a request gets it again."""
+"""Seconds of silence before a request is resent to a worker that has already accepted it."""
 MAX_COMPUTING_NODES: Final = 2
-"""Nodes that may compute one request at a time, so that slow answers do not load the whole fleet."""
+"""How many nodes may compute the same request at once, so that slow answers do not load the whole fleet."""
 RETRY_DELAY_S: Final = 0.1
-"""Time before the coordinator, or a node that has refused, is asked again."""
+"""Seconds before the coordinator, or a node that has refused, is asked again."""
 FAILURE_PENALTY_S: Final = 10.0
-"""Time for which a node that gave no answer is asked last; then the coordinator says whether it still serves."""
+"""Seconds for which a node that gave no answer is tried last. After that, the route is refreshed."""
 FATAL_REFUSALS: Final[dict[str, type[FogError]]] = {
     "bad_input": ConfigError,
     "too_large": ConfigError,
     "failed": JobFailed,
 }
-"""Refusals that another try would meet, too."""
+"""The refusals that a retry would not cure, and the error that each raises."""
 LIMITS: Final = TransferLimits(peer_bytes=2 * MAX_TENSOR_BYTES, unknown_sender_bytes=0, stall_s=0.5, stall_max_s=2.0)
 KEY_MISMATCH: Final = InferRefusal("not_ready", "its key for the job differs from the one that this fogctl was given")
 
@@ -70,17 +73,34 @@ _attempt_numbers = count(1)
 
 
 class InferenceClient:
-    """One request at a time, on the thread of its Client. A node that stays known is asked also while the coordinator is away."""
+    """Sends one inference request at a time, with hedging and failover, on the thread of its Client.
+
+    For each request, the nodes are ranked by rendezvous hashing of the request's id. If a node refuses or stays silent,
+    the next one is asked while the earlier attempts stay open, and the first answer wins. The route is refreshed after
+    each pass over the nodes. The last route is kept, so requests still work while the coordinator is down.
+    """
 
     def __init__(self, client: Client, model: str, version: int = 0, node: str = "") -> None:
-        """Waits within the client's timeout until a node is ready. model: NAME[:N|:TAG]; a name alone, and version 0, mean the version that
-        answers. node: '' = any. ConfigError if no job serves that; Refused, Unreachable, TimedOut."""
+        """Fetch the route, and wait up to the client's timeout for a node to be ready.
+
+        Args:
+            client: The connection to the fleet.
+            model: NAME, NAME:N or NAME:TAG. A bare name with `version` 0 means whichever version is being served.
+            version: The version's number, or 0 to go by `model`.
+            node: The only node to ask. If it is empty, any node may answer.
+
+        Raises:
+            ConfigError: No job serves the model.
+            Refused: The coordinator refuses the request.
+            Unreachable: The coordinator does not answer.
+            TimedOut: No node became ready.
+        """
         self._client, self._clock = client, client.now
         self._route_request = OpenInference(f"{model}:{version}" if version else model, node)
         self._attempts: dict[str, _Attempt] = {}
         self._failed_at: dict[str, float] = {}
         self._keys: dict[str, FrameKey] = {}
-        """The last one that was unwrapped, by InferenceTarget.key."""
+        """The most recently unwrapped frame key, keyed by `InferenceTarget.key`."""
         deadline = client.now() + client.timeout_s
         while not (route := client.ask(self._route_request)).targets:
             if client.now() >= deadline:
@@ -99,7 +119,7 @@ class InferenceClient:
         return self.route.signatures[self.route.version]
 
     def signature_of(self, version: int) -> Signature:
-        """Of a version that has answered. FogError if the job does not know it any more."""
+        """Return the signature of a version that has answered. Raise FogError if the job no longer knows it."""
         if version not in self.route.signatures:
             self.route = self._client.ask(self._route_request)
         if version not in self.route.signatures:
@@ -111,9 +131,18 @@ class InferenceClient:
     def infer(
         self, inputs: Sequence[InferTensor], id: str = "", deadline_s: float = 10.0, version: int = 0
     ) -> tuple[str, InferAnswer]:
-        """(the node that answered, its answer). All tries have the same id, by default a random one, and an id goes first to the same node.
+        """Send one request, and return the node that answered and its answer.
 
-        version: 0 = as the client was opened. ConfigError for inputs that the model does not take, JobFailed if it fails on them, TimedOut after `deadline_s`.
+        Args:
+            inputs: The input tensors.
+            id: The id that all attempts share, by default a random one. The same id goes to the same node first.
+            deadline_s: Seconds for all attempts together.
+            version: The version that must answer, or 0 for the one that the client was opened with.
+
+        Raises:
+            ConfigError: The model does not take these inputs.
+            JobFailed: The model failed on them.
+            TimedOut: No node answered within `deadline_s`.
         """
         if sum(len(tensor.data) for tensor in inputs) > MAX_TENSOR_BYTES:
             raise ConfigError(f"a request may have {MAX_TENSOR_BYTES} bytes; send fewer samples at a time")
@@ -168,7 +197,10 @@ class InferenceClient:
         )
 
     def _make_sealer(self, route: InferenceRoute, target: InferenceTarget, attempt_number: int) -> Sealer | None:
-        """None for a job that is not sealed. Refused if this fogctl may not ask such a job."""
+        """Return the sealer that encrypts one attempt, or None if it is sent unencrypted.
+
+        Raises Refused if the job is not sealed and the settings do not allow that.
+        """
         client, signer = self._client, self._client.signer
         if signer is None or (not target.key and signer.insecure):
             return None
@@ -191,7 +223,7 @@ class InferenceClient:
         return sealer
 
     def _rank_targets(self, id: str) -> list[InferenceTarget]:
-        """By rendezvous hashing, with nodes that failed lately at the end."""
+        """Order the nodes by rendezvous hashing of the id, with those that failed recently at the end."""
         return sorted(
             self.route.targets,
             key=lambda each: (self._failed_at.get(each.node, -math.inf), blake3(f"{each.node} {id}".encode()).digest()),
@@ -200,7 +232,10 @@ class InferenceClient:
     def _wait_for_answer(
         self, attempt: _Attempt | None, timeout_s: float, deadline: float
     ) -> tuple[str, InferAnswer] | None:
-        """The answer of any node that was asked; None once `call` is refused, or silent for `timeout_s`."""
+        """Wait for an answer from any node that has been asked.
+
+        Returns None once `attempt` is refused or has been silent for `timeout_s`, or at the deadline.
+        """
         started_at = self._clock()
         while True:
             for node, each in self._attempts.items():
@@ -225,7 +260,7 @@ class InferenceClient:
 
 
 class _Attempt:
-    """One request to one node (fog_common.runtime.delivery.ingress_sessions)."""
+    """One request to one node. See fog_common.runtime.delivery.ingress_sessions for the node's side."""
 
     def __init__(
         self,
@@ -236,7 +271,7 @@ class _Attempt:
         number: int,
         sealer: Sealer | None,
     ) -> None:
-        """number: higher than that of any earlier call of this process."""
+        """Send the request. `number` must be higher than that of any earlier attempt of this process."""
         self.target, self.last_activity_at, self._last_frame_at = target, now, now
         self.reply: InferReply | None = None
         self._client, self._number, self._expected_id_and_digest = client, number, (request.id, request.digest())
@@ -262,7 +297,7 @@ class _Attempt:
         self._drain_endpoint()
 
     def is_in_progress(self, now: float) -> bool:
-        """Whether the request is still on its way, which the endpoint sees to, or is probably being computed."""
+        """Whether the endpoint is still delivering the request, or the node is probably computing it."""
         return self.reply is None and (
             self._endpoint.is_pending(self._number) or now < self._last_frame_at + RESEND_AFTER_S
         )
@@ -300,7 +335,7 @@ class _Attempt:
                         )
 
     def _decode_reply(self, body: bytes) -> InferReply | None:
-        """None for the reply to an earlier request, and for nonsense."""
+        """Decode a reply. Return None if it is malformed or belongs to an earlier request."""
         try:
             reply = _REPLY_DECODER.decode(body)
         except (msgspec.MsgspecError, ValueError, RecursionError):

@@ -1,4 +1,7 @@
-"""Following a job: polls the coordinator for its status until it has ended."""
+"""Follows a job by polling the coordinator for its status.
+
+In a status, `line` is a one-line summary and `why` is the reason why the job ended.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,13 @@ from fog_common.wire.text import group_nodes_by_text
 
 POLL_S: Final = 0.5
 COORDINATOR_TIMEOUT_S: Final = 60.0
-"""Longest silence of the coordinator during a watch; it may restart while the job goes on."""
+"""Seconds for which the coordinator may be silent while a job is followed. It can restart while the job runs."""
 STRAGGLER_TIMEOUT_S: Final = 15.0
-"""Longest wait for the other nodes of a serving job, once one answers."""
+"""Seconds to wait for the remaining nodes of a serving job, once the first one answers."""
 
 
 class RequestClient(Protocol):
-    """The part of a client that follow() uses."""
+    """The part of a client that this module uses."""
 
     def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody: ...
 
@@ -38,10 +41,13 @@ def follow_job(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> JobStatus:
-    """Poll a job until it has ended; returns its last status with the whole history.
+    """Poll a job until it has ended, and return its final status with the full history.
 
-    on_status: gets each answer, whose history begins behind the last complete round that it has seen.
-    TimedOut after at_most_s. Unreachable after COORDINATOR_TIMEOUT_S of silence of the coordinator.
+    `on_status` receives each status, whose history starts after the last complete round that it has already seen.
+
+    Raises:
+        TimedOut: The job has not ended after `timeout_s`.
+        Unreachable: The coordinator was silent for COORDINATOR_TIMEOUT_S.
     """
     after_round, deadline = 0, math.inf if timeout_s is None else clock() + timeout_s
     while True:
@@ -65,9 +71,12 @@ def wait_until_serving(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> JobStatus:
-    """The status of a serving job once its nodes answer. note: told what the job waits for.
+    """Wait until the nodes of a serving job answer, and return its status. `log` receives what it is waiting for.
 
-    JobFailed if it ends first, Refused if all nodes that are there refuse it or fail, TimedOut after at_most_s; the last two leave it as it is.
+    Raises:
+        JobFailed: The job ended first.
+        Refused: All available nodes refuse the job or have failed. The job is not stopped.
+        TimedOut: No node answers after `timeout_s`. The job is not stopped.
     """
     deadline, straggler_deadline, last_logged = math.inf if timeout_s is None else clock() + timeout_s, math.inf, ""
     while True:
@@ -97,7 +106,7 @@ def wait_until_serving(
 
 
 def server_notes(serving: ServingInfo) -> list[str]:
-    """'pi-1, pi-2: has no onnxruntime', each text once."""
+    """Return each distinct note with the nodes that report it, such as 'pi-1, pi-2: has no onnxruntime'."""
     return group_nodes_by_text((server.node, server.note) for server in serving.nodes if server.note)
 
 
@@ -108,7 +117,10 @@ def ask_with_retry(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> ReplyBody:
-    """The answer, even if broker or coordinator restarts first. Unreachable after COORDINATOR_TIMEOUT_S, or once the clock is past `deadline`."""
+    """Send a request, and keep retrying while the broker or the coordinator restarts.
+
+    Raises Unreachable after COORDINATOR_TIMEOUT_S, or once the clock has passed `deadline`.
+    """
     deadline = min(deadline, clock() + COORDINATOR_TIMEOUT_S)
     while True:
         try:
@@ -120,19 +132,22 @@ def ask_with_retry(
 
 
 def poll(client: RequestClient, request: ApiRequest[ReplyBody], is_done: Callable[[ReplyBody], bool]) -> ReplyBody:
-    """The first answer that is `is_done`. Errors as of `ask_with_retry`."""
+    """Repeat a request until `is_done` accepts the answer, and return it. Raises the errors of `ask_with_retry`."""
     while not is_done(body := ask_with_retry(client, request)):
         time.sleep(POLL_S)
     return body
 
 
 def brief_status(client: RequestClient, job: str) -> JobStatus:
-    """The job's status without its history."""
+    """Return the job's status without its history."""
     return client.ask(ReadJob(job, after=1 << 30))
 
 
 def wait_until_ended(client: RequestClient, job: str) -> JobStatus:
-    """The last status, without its history, of a job that was told to end; or its present one, if it was paused and waits long for its nodes."""
+    """Wait for a job that was told to end, and return its status without the history.
+
+    If the job was paused and is queued or waits long for its nodes, its current status is returned instead.
+    """
     while (status := brief_status(client, job)).state not in ENDED_STATES:
         if status.state == QUEUED or (
             status.state == PREPARING and any(wait.since_s > COORDINATOR_TIMEOUT_S for wait in status.waits)
@@ -143,7 +158,7 @@ def wait_until_ended(client: RequestClient, job: str) -> JobStatus:
 
 
 def full_status(client: RequestClient, job: str) -> JobStatus:
-    """The job's status with its whole history, which may take several requests."""
+    """Return the job's status with its full history, which may take several requests."""
     status = client.ask(ReadJob(job))
     history = list(status.history)
     while history and (next_page := client.ask(ReadJob(job, history[-1].round)).history):
@@ -152,7 +167,7 @@ def full_status(client: RequestClient, job: str) -> JobStatus:
 
 
 def training_status(client: RequestClient, job: str) -> JobStatus:
-    """As whole_status. Refused for a serving job."""
+    """Return the `full_status` of a training job. Raise Refused for a serving job."""
     status = full_status(client, job)
     if status.serving is not None:
         raise Refused(f"{job} is a serving job and has no rounds; `fogctl job status {job}` counts its requests")
@@ -160,7 +175,10 @@ def training_status(client: RequestClient, job: str) -> JobStatus:
 
 
 def require_finished(status: JobStatus) -> JobStatus:
-    """The status of a finished job. JobFailed if it ended otherwise, ConfigError if the nodes' preflight refused it."""
+    """Return the status if the job has finished.
+
+    Raises ConfigError if the nodes' preflight refused the job, and JobFailed if it ended in any other way.
+    """
     if status.state == FINISHED:
         return status
     if not status.rounds:

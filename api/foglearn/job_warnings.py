@@ -10,17 +10,17 @@ from fog_common.wire.text import mask_paths_and_numbers
 
 
 class WarningDeduplicator:
-    """Gives each warning once, although further nodes may report it later."""
+    """Returns each warning once, even if more nodes report it later."""
 
     def __init__(self) -> None:
         self._seen: set[str] = set()
 
     def new_in_status(self, status: JobStatus) -> list[str]:
-        """Return none during the preflight, whose nodes answer one by one."""
+        """Return the status's new warnings. They are held back during the preflight, while nodes still answer."""
         return [] if status.state == PREPARING else self.new_in_lines(status.warnings)
 
     def new_in_lines(self, lines: Iterable[str]) -> list[str]:
-        """Return the new ones of these lines, which are as in `JobStatus.warnings`."""
+        """Return the lines that have not been seen yet. They have the format of `JobStatus.warnings`."""
         keyed_lines = [(mask_paths_and_numbers(line.partition(": ")[2].partition(" (on ")[0]), line) for line in lines]
         new_lines = [line for key, line in keyed_lines if key not in self._seen]
         self._seen.update(key for key, _ in keyed_lines)

@@ -1,4 +1,4 @@
-"""A job as Python gives it, a file or a dict, checked as far as that is possible without the nodes."""
+"""Reads a job from a file or a dict, and validates it as far as that is possible without the nodes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ JobSource: TypeAlias = str | os.PathLike[str] | Mapping[str, Any]
 
 
 def read_document(path: Path) -> config.Document:
-    """Read a job file. ConfigError if that fails; for an example that is not here, it says how to get it."""
+    """Read a job file, or raise ConfigError. For a missing bundled example, the error says how to get it."""
     if not os.path.lexists(path) and path in bundled_files():
         raise ConfigError(
             f"{path}: cannot read: no such file here; `fogctl examples` writes it and the other examples into this folder"
@@ -46,9 +46,19 @@ def checked_spec(
     is_single_site: bool = False,
     grid: Mapping[str, Any] = {},
 ) -> dict[str, Any]:
-    """Return the job as the coordinator takes it, with a UserWarning for each key without effect. ConfigError names the key, and the line of a file.
+    """Validate a job, and return it in the form that the coordinator takes.
 
-    changes: values by dotted key. flat: the job is to run on nodes of one tier and one site. grid: further changes, of a sweep.
+    Each key that has no effect causes a UserWarning.
+
+    Args:
+        job: A job file, or the same keys as a dict.
+        name: Overrides the job's name.
+        changes: Values that replace the job's, by dotted key.
+        is_single_site: Whether the job will run on nodes of one tier at one site, which affects the warnings.
+        grid: The values of one point of a sweep, which are applied after `changes`.
+
+    Raises:
+        ConfigError: The job is invalid. The message names the key and, for a file, the line.
     """
     document = document_of(job)
     if changes is not None and not isinstance(changes, Mapping):
@@ -66,7 +76,7 @@ def checked_spec(
 
 
 def _caller_stacklevel() -> int:
-    """The `stacklevel` with which the calling function names the user's line: the first outside this package."""
+    """Return the `stacklevel` that attributes the caller's warning to the first frame outside this package."""
     modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(inspect.currentframe()))
     return next((level for level, module in enumerate(modules) if module.partition(".")[0] != __package__), 1)
 
@@ -101,7 +111,10 @@ def to_yaml_types(value: Any, path: config.KeyPath) -> Any:
 
 
 def refuse_registry_models(spec: dict[str, Any], simulated: bool = False) -> None:
-    """ConfigError for a job that needs a registry, in a command that starts a new fleet. simulated: a file stands for `retrain.model`."""
+    """Raise ConfigError if the job needs a model from the registry, which is empty in a newly started fleet.
+
+    With `simulated`, `retrain.model` is allowed, because a local file stands in for that version.
+    """
     if "retrain" in spec and not simulated:
         raise ConfigError(
             "retrain: this command starts a new fleet, which has no version to start from; use `fogctl sim` or `fogctl submit`"
@@ -114,7 +127,10 @@ def refuse_registry_models(spec: dict[str, Any], simulated: bool = False) -> Non
 
 
 def without_labels(spec: dict[str, Any]) -> dict[str, Any]:
-    """The job for a command that starts a new fleet, whose nodes with data stand for the labelled ones."""
+    """Remove the job's label selector, because the nodes of a newly started fleet have no labels.
+
+    The job then selects its nodes by tier.
+    """
     select = dict(spec.get("nodes", {}).get("select", {}))
     if not select.pop("labels", None):
         return spec

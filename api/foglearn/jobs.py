@@ -1,4 +1,4 @@
-"""A job on a fleet, as a Python program sees it."""
+"""The handle through which a Python program follows and controls a job on a fleet."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from foglearn.result import Result, download_result
 
 
 class Job:
-    """A job of a fleet, from `Fleet.submit`, `Fleet.serve` or `Fleet.job`. It lives on the coordinator, and keeps running when your program ends.
+    """A job of a fleet, from `Fleet.submit`, `Fleet.serve` or `Fleet.job`. It lives on the coordinator, and keeps
+    running when your program ends.
 
     Attributes:
         name: Its name on the fleet. If an ended job has the name that was asked for, this is NAME-2, NAME-3 and so on.
@@ -34,7 +35,9 @@ class Job:
         return f"Job({self.name!r})"
 
     def status(self) -> JobStatus:
-        """Return the job's present `state`, `round`, `metrics`, `bytes` and more, with the fields of `fogctl job status --json` but no history."""
+        """Return the job's present `state`, `round`, `metrics`, `bytes` and more, with the fields of
+        `fogctl job status --json` but no history.
+        """
         return brief_status(self._client, self.name)
 
     def history(self) -> list[Record]:
@@ -46,10 +49,12 @@ class Job:
         return round_records(training_status(self._client, self.name))
 
     def wait(self, progress: Progress = False, timeout: float | None = None) -> Self:
-        """Wait until the job has finished, or until a serving job answers. Broker and coordinator may be unreachable for up to a minute.
+        """Wait until the job has finished, or until a serving job answers. Broker and coordinator may be unreachable
+        for up to a minute.
 
         Args:
-            progress: True prints a line per round on standard error. A function is called once with the record of each round.
+            progress: True prints a line per round on standard error. A function is called once with the record of each
+                round.
             timeout: Seconds after which to stop waiting; by default there is no limit.
 
         Returns:

@@ -22,7 +22,10 @@ def key_path(configured_path: Path | str | None) -> Path:
 
 
 def read_key(configured_path: Path | str | None) -> Ed25519PrivateKey:
-    """A passphrase is asked at the terminal. ConfigError if the file has no such key."""
+    """Read the signing key, prompting at the terminal for its passphrase if it has one.
+
+    Raises ConfigError if the file cannot be read or holds no valid key.
+    """
     path = key_path(configured_path)
 
     def passphrase() -> str:
@@ -38,7 +41,7 @@ def read_key(configured_path: Path | str | None) -> Ed25519PrivateKey:
 
 
 def write_new_key(path: Path) -> None:
-    """ConfigError if the file exists or cannot be written."""
+    """Generate a signing key and write it. Raise ConfigError if the file exists or cannot be written."""
     content = code_signing.generate_key_pem()
     try:
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""Read a loop file, and start its loop."""
+"""Reads and submits loop files. A loop retrains a served model as labels arrive."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ from foglearn.projects import Log, ship_projects
 
 
 def read_loop(document: config.Document, warn: Log = warnings.warn) -> LoopFile:
-    """Return the loop with its checked job. ConfigError names the line. warn: is told of each key without effect."""
+    """Validate a loop file and the job in it, or raise ConfigError with the line of the mistake.
+
+    `warn` receives a message for each key that has no effect.
+    """
     if "method" in document.root:
         raise document.error(
             ("method",), "this looks like a job file; a loop file has its keys under `job` (see `fogctl docs loop`)"
@@ -53,11 +56,14 @@ def read_loop(document: config.Document, warn: Log = warnings.warn) -> LoopFile:
 
 
 def _require_captured(section: config.Document) -> None:
-    """Check this first, because the remedy of another error could be to move rows, which a loop must not."""
+    """Raise ConfigError if the job cannot train on the rows that serving nodes have captured.
+
+    This is checked first, because another error's remedy could be to move rows between nodes, which a loop must not do.
+    """
     try:
         job = section.to(JobFile)
         method_of(job)
-    except ConfigError:  # reading the job names these
+    except ConfigError:  # job_from_document reports these errors later
         return
     try:
         check_can_train_on_captured(job)
@@ -68,6 +74,9 @@ def _require_captured(section: config.Document) -> None:
 def submit_loop(
     client: Client, file: LoopFile, key: Path | None = None, unsigned: bool = False, log: Log = warnings.warn
 ) -> LoopStatus:
-    """Ship the project or the pretrained base of a checked loop, and start it. Errors as of `foglearn.submission.submit`."""
+    """Upload the project or pretrained base of a validated loop, and start the loop.
+
+    Raises the errors of `foglearn.submission.submit`.
+    """
     job = ship_projects(client, with_pretrained_base(file.job, client, push=True, log=log), key, unsigned, log)
     return client.ask(StartLoop(file.model, msgspec.to_builtins(replace(file, job=job))))

@@ -29,7 +29,8 @@ def find_page(name: str) -> str:
     """Return the full name of a page.
 
     Args:
-        name: `tls`, `how-to/tls`, or a link to the page, such as `../how-to/tls.md#revoke`. If two sections have the name, the first one is meant.
+        name: `tls`, `how-to/tls`, or a link to the page, such as `../how-to/tls.md#revoke`. If two sections have the
+            name, the first one is meant.
 
     Raises:
         ConfigError: There is no such page.

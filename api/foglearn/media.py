@@ -1,4 +1,4 @@
-"""Image files, recordings and texts on their way to a served model."""
+"""Encodes image files, audio recordings and texts as requests to a served model."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from fog_learning.serving.inference.messages import InferTensor, pack_bytes, pac
 
 MAX_REQUEST_VALUES: Final = 1 << 17
 MAX_REQUEST_TEXTS: Final = 4
-"""Pixel values, samples or texts of one request, so that a board answers it in time."""
+"""These two limit the pixel values, audio samples or texts in one request, so that a small board answers in time."""
 
 
 def media_array(rows: Any, signature: Signature) -> Array | None:
-    """The texts, or the paths or contents of files, that a caller has given, as an array of objects; None for anything else."""
+    """Return the given texts, file paths or file contents as an object array, or None if `rows` is anything else."""
     if not signature.takes_media:
         return None
     if signature.text and hasattr(rows, "keys") and signature.text.column in rows:
@@ -36,7 +36,10 @@ def media_array(rows: Any, signature: Signature) -> Array | None:
 
 
 def media_requests(examples: Array, signature: Signature) -> Iterator[Iterator[list[InferTensor]]]:
-    """For each request, the forms in which it can be sent, the smallest first. ConfigError names a file that cannot be read."""
+    """Split the examples into requests, and yield each request's possible encodings with the smallest first.
+
+    A file that cannot be read raises ConfigError.
+    """
     max_examples = (
         MAX_REQUEST_TEXTS
         if signature.text
@@ -49,7 +52,11 @@ def media_requests(examples: Array, signature: Signature) -> Iterator[Iterator[l
 
 
 def _request_encodings(examples: Array, offset: int, signature: Signature) -> Iterator[list[InferTensor]]:
-    """A file that is larger than the numbers that it becomes, or that the node cannot decode, is decoded here in the same way."""
+    """Yield the encodings of one request.
+
+    Files are offered as they are only if they are smaller than their decoded tensor. The fallback, also for files that
+    the node cannot decode, is to decode them here in the same way as the node would.
+    """
     spec = signature.inputs[0]
     if not signature.takes_files:
         yield [InferTensor(spec.name, "BYTES", (len(examples),), pack_texts(examples))]

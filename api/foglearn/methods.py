@@ -1,7 +1,9 @@
-"""All that a method of your own needs: its descriptor, its state machines and its ops. docs/how-to/write-a-method.md is the manual.
+"""The public names for writing a custom learning method: its descriptor, its state machines and its ops.
 
-The coordinator imports a method too, and has neither torch nor numpy. So `Weights`, `Arrays` and `stream` are imported when they are first used,
-which should be inside an op's function.
+The manual is docs/how-to/write-a-method.md.
+
+The coordinator imports a method too, and has neither torch nor numpy. So `Weights`, `Arrays` and `stream` are imported
+when they are first used, which should be inside an op's function.
 """
 
 from __future__ import annotations

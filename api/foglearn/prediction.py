@@ -1,4 +1,7 @@
-"""Arrays to a served model, and its outputs back, in as many requests as they need. Needs numpy, but no torch."""
+"""Converts a caller's samples into requests to a served model, and joins the answers into a `Prediction`.
+
+Large inputs are split over several requests. This module needs numpy, but not torch.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ class _Route(Protocol):
 
 
 class ServedModel(Protocol):
-    """What answers requests, as `InferenceClient` does."""
+    """The interface that `predict` needs of a served model. `InferenceClient` implements it."""
 
     @property
     def route(self) -> _Route: ...
@@ -58,8 +61,9 @@ class Prediction:
     """What a served model answered.
 
     Attributes:
-        outputs: Each output of the model by name, with the samples in the order in which they were given. An output whose length
-            depends on the sample, such as the boxes that a detector finds, is an array of objects with one array for each sample.
+        outputs: Each output of the model by name, with the samples in the order in which they were given. An output
+            whose length depends on the sample, such as the boxes that a detector finds, is an array of objects with one
+            array for each sample.
         classes: The names of the first output's columns; empty unless the model is a classifier that knows them.
         model: The model's name.
         version: The version that answered. It is the same for all samples, also during a rollout.
@@ -78,12 +82,16 @@ class Prediction:
 
     @property
     def output(self) -> Array:
-        """The first output; for a classifier its scores, which for a model that a job has trained are those before the softmax."""
+        """The first output; for a classifier its scores, which for a model that a job has trained are those before the
+        softmax.
+        """
         return next(iter(self.outputs.values()))
 
     @property
     def labels(self) -> list[str] | None:
-        """The name of each sample's class: the model's own label if it gives one, otherwise the most likely class. None without `classes`."""
+        """The name of each sample's class: the model's own label if it gives one, otherwise the most likely class. None
+        without `classes`.
+        """
         if (scores := self._scores()) is None:
             return None
         if self.signature and (label := self.signature.label):
@@ -92,7 +100,9 @@ class Prediction:
 
     @property
     def probabilities(self) -> Array | None:
-        """For each sample, the probability of each of `classes`: the model's own, or the softmax of its scores. None without `classes`."""
+        """For each sample, the probability of each of `classes`: the model's own, or the softmax of its scores. None
+        without `classes`.
+        """
         scores = self._scores()
         return (
             None
@@ -114,7 +124,10 @@ class Prediction:
 
 
 def input_arrays(rows: Any, signature: Signature) -> list[Array]:
-    """The array of each input, from one array, a dict of them by name, or a DataFrame or dict of columns. ConfigError if they do not fit."""
+    """Convert `rows` into one array for each input of the model, or raise ConfigError if they do not fit.
+
+    `rows` is a single array, a dict of arrays by input name, a DataFrame, or a dict of columns.
+    """
     if (media := media_array(rows, signature)) is not None:
         return [media]
     names = [spec.name for spec in signature.inputs]
@@ -135,9 +148,8 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
     arrays, takes_single_rows = [], signature.takes_single_rows
     for spec in signature.inputs:
         value, argument_name = inputs_by_name[spec.name], f"rows[{spec.name!r}]" if inputs_by_name is rows else "rows"
-        if hasattr(value, "columns") and (
-            columns := dict(column_inputs(signature)).get(spec)
-        ):  # a DataFrame, whose columns may be in any order
+        # A DataFrame's columns may be in any order.
+        if hasattr(value, "columns") and (columns := dict(column_inputs(signature)).get(spec)):
             if missing := [column.name for column in columns if column.name not in value.columns]:
                 raise ConfigError(f"{argument_name} has no column {format_names(missing)}, which the model takes")
             value = _stack_columns(value, spec, columns)
@@ -149,9 +161,8 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
                 f"{argument_name} has shape {x.shape}, the model takes {spec.shape}; -1 stands for any length above 0, such as the number of rows"
             )
         arrays.append(cast_to_input_type(argument_name, x, spec))
-        if signature.columns and (
-            problem := values_problem(signature, spec.name, arrays[-1])
-        ):  # a node would count the rows of one request
+        # Check the values here, because a node's error would number the rows within a single request.
+        if signature.columns and (problem := values_problem(signature, spec.name, arrays[-1])):
             raise ConfigError(f"rows: {problem}")
     if signature.batches and len({len(x) for x in arrays}) > 1:
         raise ConfigError(f"rows: the inputs have different numbers of rows: {', '.join(str(len(x)) for x in arrays)}")
@@ -159,7 +170,7 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
 
 
 def _from_columns(table: Any, signature: Signature) -> dict[str, Any]:
-    """The inputs by name. Columns that the model does not take are left out."""
+    """Build the inputs, by name, from a table's columns. Columns that the model does not take are ignored."""
     given_names = set(table if isinstance(table, Mapping) else table.columns)
     if reason := missing_columns_problem(given_names, signature):
         raise ConfigError(f"rows {reason}")
@@ -183,14 +194,17 @@ def _stack_columns(table: Any, spec: TensorSpec, columns: tuple[ServedColumn, ..
 
 
 def _column_array(values: Any, column: ServedColumn, axes: int, as_strings: bool) -> Array:
-    """(rows, …) without the axis of the columns. axes: of the input. A single value is one row."""
+    """Convert one column into an array whose first axis is the rows, and which has no axis for the columns.
+
+    `axes` is the rank of the model's input. A single value counts as one row.
+    """
     x = np.atleast_1d(np.asarray(values, object) if isinstance(values, list | tuple) else np.asarray(values))
     x = x[:, 0] if x.ndim == axes and x.shape[1:2] == (1,) else x
     if x.dtype.kind == "M":
         x = x.astype("datetime64[us]")  # `tolist` gives these as datetime
     if x.dtype.kind in "biuf" and not as_strings:
         return x
-    if hasattr(values, "isna"):  # pandas has marks of its own
+    if hasattr(values, "isna"):  # pandas has its own markers for missing values
         x = np.where(np.asarray(values.isna()).reshape(x.shape), np.array(None), x.astype(object))
     flat = [
         value.item() if isinstance(value, np.generic) and value.dtype.kind != "M" else value
@@ -224,7 +238,11 @@ def _string_array(argument_name: str, value: Any) -> Array:
 
 
 def predict(model: ServedModel, arrays: list[Array], id: str, deadline_s: float, version: int = 0) -> Prediction:
-    """Ask about the arrays of all inputs. deadline_s: of each request. version: 0 = that which answers. Errors of `InferenceClient.infer`."""
+    """Send the input arrays to the model in as many requests as necessary, and join the answers.
+
+    `deadline_s` applies to each request. If `version` is 0, the version that answers the first request is used for all.
+    Raises the errors of `InferenceClient.infer`.
+    """
     replies, expected = [], model.signature_of(version) if version else model.signature
     is_media = expected.takes_media and arrays[0].dtype == object
     requests = (
@@ -246,9 +264,8 @@ def predict(model: ServedModel, arrays: list[Array], id: str, deadline_s: float,
             and (answering_signature := model.signature_of(version)).declared_input != expected.declared_input
             and answering_signature.takes_files
         ):
-            return predict(
-                model, arrays, id and f"{id}-v{version}", deadline_s, version
-            )  # files may have been decoded for another version
+            # Start again, because the files may have been decoded with another version's preprocessing.
+            return predict(model, arrays, id and f"{id}-v{version}", deadline_s, version)
     signature, nodes = model.signature_of(version), tuple(sorted({node for node, _ in replies}))
     return Prediction(
         _join_outputs(replies, signature),
@@ -262,7 +279,7 @@ def predict(model: ServedModel, arrays: list[Array], id: str, deadline_s: float,
 
 
 def cast_to_input_type(file: str, x: Array, spec: TensorSpec) -> Array:
-    """The array in the input's type. ConfigError, which names `file`, for a value that the type cannot hold."""
+    """Cast an array to the input's data type. Raise ConfigError, naming `file`, if the type cannot hold a value."""
     if spec.datatype == "BYTES":
         return _string_array(file, x)
     with np.errstate(all="ignore"):
@@ -286,7 +303,7 @@ def _split_into_requests(arrays: list[Array], signature: Signature) -> Iterator[
 
 
 def _join_outputs(replies: list[tuple[str, InferAnswer]], signature: Signature) -> dict[str, Array]:
-    """Each output over all requests. WireError for an answer that the model cannot have given."""
+    """Join each output across all answers. Raise WireError if an answer does not match the model's signature."""
     parts: dict[str, list[Array]] = {spec.name: [] for spec in signature.outputs}
     for node, answer in replies:
         tensors = {tensor.name: tensor for tensor in answer.outputs}
@@ -313,14 +330,14 @@ def _join_outputs(replies: list[tuple[str, InferAnswer]], signature: Signature) 
 
 
 def _concatenate_rows(parts: list[Array], supports_batches: bool) -> Array:
-    """The answers to single rows may lack an axis of rows."""
+    """Join the parts of one output. Answers to single rows may lack a batch axis or differ in shape."""
     if not supports_batches and len({part.shape for part in parts}) > 1:
         return _ragged_array([part[0] for part in parts] if all(part.shape[:1] == (1,) for part in parts) else parts)
     return np.concatenate(parts) if supports_batches or parts[0].shape[:1] == (1,) else np.stack(parts)
 
 
 def _ragged_array(rows: list[Array]) -> Array:
-    """An array of arrays, also if they happen to have the same shape."""
+    """Return an object array of arrays, even if they happen to have the same shape."""
     joined = np.empty(len(rows), object)
     for index, row in enumerate(rows):
         joined[index] = row

@@ -1,4 +1,7 @@
-"""Turn the `model.source` of a job into a base: download it once, and put it into the registry (ADR 64)."""
+"""Resolves a job's `model.source` into a base, a single file with the pretrained model (ADR 64).
+
+The base is downloaded once, cached on this machine, and put into the registry.
+"""
 
 from __future__ import annotations
 
@@ -31,13 +34,15 @@ def with_pretrained_base(
     push: bool = False,
     log: Callable[[str], None] = lambda text: None,
 ) -> dict[str, Any]:
-    """Return a checked job with `model.base`, whose file is then in this machine's cache. A job with another model is returned as it is.
+    """Return the job with `model.base` filled in, and make sure that this machine's cache has the base's file.
+
+    A job without a pretrained model is returned unchanged.
 
     Args:
-        spec: The job.
-        client: Of the fleet whose registry `NAME:N` refers to.
-        push: Put the base into that registry, and name it in `model.source`.
-        note: Is told of downloads and uploads.
+        spec: A validated job.
+        client: The connection to the fleet whose registry a source `NAME:N` refers to.
+        push: Whether to put the base into that registry, and name the new version in `model.source`.
+        log: Receives messages about downloads and uploads.
 
     Raises:
         ConfigError: The source does not exist, or cannot be used.
@@ -73,7 +78,7 @@ def with_pretrained_base(
 
 
 def _pack_from_source(source: str, for_registry: bool, log: Callable[[str], None]) -> tuple[str, StoredFile]:
-    """(the source without any path of this machine, its base)."""
+    """Pack a model from the hub or a folder. Return its name, without any local path, and the base's file."""
     if not all(map(find_spec, ("torch", "transformers"))):
         raise ConfigError(
             f"to fetch {source}, this machine needs transformers and torch: pip install 'foglearn[models]'"
@@ -100,7 +105,10 @@ def _pull_from_registry(source: str, client: Client | None) -> tuple[str, Stored
 
 
 def _apply_image_overrides(model_image: ImageInput, overrides: ImageSection) -> ImageInput:
-    """Another size keeps the model's margin, and a `fit` does without it."""
+    """Apply the job's `data.image` to the model's preprocessing.
+
+    A new size keeps the model's ratio of resize to crop, whereas an explicit `fit` drops the separate resize.
+    """
     size = overrides.height_and_width or model_image.size
     if overrides.fit or model_image.resize is None:
         return replace(model_image, size=size, fit=overrides.fit or model_image.fit, resize=None)

@@ -1,4 +1,7 @@
-"""Ship the project folder of a Learner or a Strategy: choose its files, check them, and sign and upload their archive (ADR 31). Nothing here runs them."""
+"""Ships the project folder of a Learner or a Strategy to the coordinator (ADR 31).
+
+This module selects the files, checks them, and signs and uploads their archive. It never runs them.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +36,9 @@ DEFAULT_IGNORE_PATTERNS: Final = (
     *(".*", "__pycache__/", "*.pyc", "*.egg-info/", "*~", "*.ipynb", "*.log"),
     *("*.safetensors", "*.onnx", "*.pt", "*.pth", "*.ckpt", "/outputs/", "/runs/", "/mlruns/", "/wandb/"),
 )
-"""Patterns that come before those of the ignore file, which can take them back with `!`."""
+"""The patterns that apply before those of the ignore file, which can override them with `!`."""
 SECRET_FILE_PATTERNS: Final = ("*.key", "*.p12", "*.pfx", "fogctl.yaml", ".env")
-"""Files that never travel, and neither does any file with a private key in PEM."""
+"""Files that are never shipped. Nor is any file that contains a private key in PEM format."""
 LARGEST_FILES_SHOWN: Final = 3
 _PRIVATE_KEY: Final = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY[A-Z ]*-----(\s|\\n)+[A-Za-z0-9]")
 _JOB_KEYS: Final = [re.compile(rb"^(%s)\s*:" % key, re.MULTILINE) for key in (b"method", b"learner|strategy")]
@@ -49,11 +52,11 @@ def ship_projects(
     """Upload the project folders of a job, unless the coordinator has these files already.
 
     Args:
-        client: Of an operator with the role `submit`.
+        client: The connection of an operator with the role `submit`.
         spec: A checked job. One without `learner.project` and `strategy.project` is returned as it is.
         key: File of the private key that signs the project; by default that of the client's settings.
         unsigned: Do not sign: the project then runs only on nodes that list its digest.
-        note: Is told of each link and key file that is left out.
+        log: Receives a message for each symbolic link and key file that is left out.
 
     Returns:
         The job to submit, with the key `shipped` in place of each folder.
@@ -88,11 +91,11 @@ def ship_projects(
 
 
 def project_files(folder: Path, log: Log = lambda text: None, section: str = "learner") -> dict[str, bytes]:
-    """Read the files of a project that travel to the nodes.
+    """Read the files of a project that are shipped to the nodes.
 
     Args:
         folder: The project.
-        note: Is told of each link and key file that is left out.
+        log: Receives a message for each symbolic link and key file that is left out.
         section: The job's section that names the folder, for errors.
 
     Returns:
@@ -119,13 +122,13 @@ def project_files(folder: Path, log: Log = lambda text: None, section: str = "le
             _check_syntax(folder / name, content)
         elif name.endswith((".yaml", ".yml")) and all(
             key.search(content) for key in _JOB_KEYS
-        ):  # so a sweep over job files is one project
+        ):  # job files are left out, so that variants of a job share one project
             del files[name]
     return files
 
 
 def _file_sizes(folder: Path, log: Log, section: str) -> dict[str, int]:
-    """Path -> bytes, without opening any of these files. ConfigError as soon as there are too many."""
+    """Return the size of each file to ship, by path, without opening them. Raise ConfigError if a limit is exceeded."""
     ignore = folder / IGNORE_FILE
     lines = ignore.read_text(encoding="utf-8-sig", errors="replace").splitlines() if ignore.is_file() else []
     patterns = [
@@ -180,7 +183,10 @@ def _walk(root: Path, folder: Path, patterns: list[str], log: Log) -> Iterator[t
 
 
 def _is_ignored(name: str, is_folder: bool, patterns: list[str], default: bool) -> bool:
-    """The last pattern that matches decides. One with a slash before its end matches the whole path, any other the last part."""
+    """Whether a path is ignored. The last matching pattern decides, and `default` applies if none matches.
+
+    A pattern with a slash before its end is matched against the full path, and any other against the last component.
+    """
     for line in reversed(patterns):
         pattern = line.removeprefix("!").removesuffix("/")
         subject = name if "/" in pattern else name.rpartition("/")[2]

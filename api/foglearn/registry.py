@@ -1,4 +1,7 @@
-"""The coordinator's registry of models: push, pull and tag versions."""
+"""The client side of the coordinator's model registry, which pushes, pulls and tags versions.
+
+A model card is the description of a model that is stored in the metadata of its weights file.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,7 @@ if TYPE_CHECKING:
 
 
 def read_source(path: Path, factory: str) -> bytes:
-    """ConfigError unless the file is Python that defines `factory` and has no relative import."""
+    """Read a module's source. Raise ConfigError unless it is Python, defines `factory` and has no relative import."""
     if not re.fullmatch(FACTORY_PATTERN, factory):
         raise ConfigError(f"--factory: name the class or function in {path.name} that builds the model")
     try:
@@ -82,7 +85,10 @@ def read_source(path: Path, factory: str) -> bytes:
 
 
 class Registry:
-    """The versions of a fleet's models, as `Fleet.models`. A version is named NAME:N, NAME:TAG, or NAME for the newest."""
+    """The versions of a fleet's models, as `Fleet.models`.
+
+    A version is named NAME:N, NAME:TAG, or NAME for the newest.
+    """
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -116,10 +122,12 @@ class Registry:
         """Add a file as the next version of a model, and wait for the coordinator's check.
 
         Args:
-            file: A .onnx file, or a .safetensors file: a result, or pretrained weights that jobs name as `weights: NAME:N`.
+            file: A .onnx file, or a .safetensors file: a result, or pretrained weights that jobs name as `weights:
+                NAME:N`.
             name: The model's name; by default that of the file.
             weights: Take it as pretrained weights even if it looks like a result.
-            image: How a photo becomes the input of an ONNX model, such as `{"scale": (0, 1), "fit": "stretch"}`. It then takes JPEG and PNG files.
+            image: How a photo becomes the input of an ONNX model, such as `{"scale": (0, 1), "fit": "stretch"}`. It
+                then takes JPEG and PNG files.
             sound: The same for WAV files, such as `{"rate": 16000}`.
             classes: The names of an ONNX model's classes; if it has several outputs, as `{OUTPUT: names}`.
 
@@ -200,7 +208,8 @@ class Registry:
         return pull(self._client, model, out, onnx, precision, blocks, node)[1]
 
     def pull_project(self, model: str, folder: str | os.PathLike[str] = ".") -> Path:
-        """Download the code with which a Learner's result was trained, for `foglearn.load(project=)`. None of it runs here.
+        """Download the code with which a Learner's result was trained, for `foglearn.load(project=)`. None of it runs
+        here.
 
         Args:
             model: The version.
@@ -242,13 +251,12 @@ class Registry:
 
 
 def set_tag(client: Client, model: str, tag: str, remove: bool) -> ModelTagged:
-    return client.ask(
-        TagModel(client.ask(ReadModel(model)).version.ref, tag, remove)
-    )  # by number, a repeated request means the same
+    # Resolve the version to its number first, so that a resent request refers to the same version.
+    return client.ask(TagModel(client.ask(ReadModel(model)).version.ref, tag, remove))
 
 
 def model_name(file: Path, requested_name: str) -> str:
-    """The given name, or that of the file. ConfigError if it cannot name a model."""
+    """Return the requested name, or else one derived from the file's. Raise ConfigError if it is not a valid id."""
     stem = file.name.partition(".")[0].replace("_", "-")
     if not requested_name and not is_id(stem):
         raise ConfigError(f"{stem!r} cannot be the name of a model; pass --name with 1 to 32 of a-z, 0-9 and '-'")
@@ -258,10 +266,14 @@ def model_name(file: Path, requested_name: str) -> str:
 def model_source(
     file: Path, supplied: SuppliedDetails | None = None, log: Callable[[str], None] | None = None
 ) -> Path | bytes:
-    """What is uploaded for a file: the file itself if it describes its model, otherwise its weights with the card that they lack.
+    """Return what to upload for a model file.
 
-    An ONNX file is joined with its external data. note: is told of that, and of what had to be assumed for the card, which is a warning otherwise.
-    ConfigError for another suffix; errors as of `check_upload`, `inline_external_data` and `read_result_card`.
+    A file that describes its model is uploaded as it is. Otherwise the missing model card is added to the weights. An
+    ONNX file is merged with its external data.
+
+    `log` receives a message about such a merge, and about anything that had to be assumed for the card. Without `log`,
+    the assumptions become warnings. Raises ConfigError for an unknown suffix, and the errors of `check_upload`,
+    `inline_external_data` and `read_result_card`.
     """
     if file.suffix not in (".onnx", ".safetensors"):
         raise ConfigError(f"{file}: expected a .onnx or .safetensors file")
@@ -283,7 +295,10 @@ def model_source(
 
 
 def _self_contained_onnx(file: Path, log: Callable[[str], None] | None) -> Path | bytes:
-    """Without the package onnx, the coordinator refuses a file with external data and names the remedy."""
+    """Merge an ONNX file with its external data, if it has any.
+
+    Without the package onnx, the file is returned unchanged. The coordinator then refuses it and names the remedy.
+    """
     try:
         with file.open("rb") as stream, mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ) as content:
             if content.find(b"\n\x08location") < 0 or not find_spec("onnx"):  # the key by which a tensor names its file
@@ -304,7 +319,7 @@ def _self_contained_onnx(file: Path, log: Callable[[str], None] | None) -> Path 
 def push_model(
     client: Client, name: str, source: Path | bytes, on_check: Callable[[], None] = lambda: None
 ) -> ModelPushed:
-    """Upload a model and wait for its version. on_check: called if the coordinator's check takes a while."""
+    """Upload a model and wait until it has a version. `on_check` is called if the coordinator's check takes a while."""
     stored = upload(client, source)
     if (body := client.ask(PushModel(name, stored))).model:
         return body
@@ -313,7 +328,10 @@ def push_model(
 
 
 def is_plain_weights(file: Path) -> bool:
-    """Tell whether a file is plain safetensors: neither it, its tensors nor a JSON file of its name describe a model. FormatError for a newer result."""
+    """Whether a file is bare safetensors, whose model cannot be told from a card, its shapes or a JSON file beside it.
+
+    Raises FormatError for a result in a newer format.
+    """
     if file.suffix != ".safetensors" or file.with_suffix(".json").exists():
         return False
     from fog_learning.core.model_card import stored_card, tensor_shapes
@@ -324,14 +342,14 @@ def is_plain_weights(file: Path) -> bool:
         content = map_result_file(file)
         tensors.unpack(content)
     except TooLarge:
-        return True  # so that check_base names the limit
+        return True  # so that check_weights_file names the limit
     except (OSError, WireError):
         return False
     return stored_card(str(file), content) is None and infer_card_from_shapes("", tensor_shapes(content)) is None
 
 
 def check_weights_file(file: Path) -> None:
-    """Raise ConfigError unless the file is whole safetensors within the limits. Only its header is read."""
+    """Raise ConfigError unless this is a complete safetensors file within the limits. Only its header is read."""
     from fog_learning.serving.results.result_file import map_result_file
 
     check_upload(file)
@@ -345,7 +363,7 @@ def check_weights_file(file: Path) -> None:
 
 
 def push_weights(client: Client, name: str, file: Path) -> ModelPushed:
-    """Upload weights as the next version of `name`. A pretrained base takes its provenance along."""
+    """Upload weights as the next version of `name`, together with their provenance if they are a pretrained base."""
     from fog_learning.models.pretrained.base_file import read_description
 
     request = PushWeights(name, upload(client, file))
@@ -356,7 +374,10 @@ def push_weights(client: Client, name: str, file: Path) -> ModelPushed:
 
 
 def signed_module(file: Path, name: str, factory: str, key: Path | None, unsigned: bool) -> tuple[ShippedModule, bytes]:
-    """The description of a module, and its source. ConfigError if file or key is wrong."""
+    """Return a module's description, signed unless `unsigned`, and its source.
+
+    Raises ConfigError if the file or the key is invalid.
+    """
     if key and unsigned:
         raise ConfigError("--unsigned and --key exclude each other")
     source = read_source(file, factory)
@@ -372,7 +393,7 @@ def push_module(client: Client, module: ShippedModule, source: bytes) -> ModelPu
 def pull(
     client: Client, model: str, out: Path, onnx: bool, precision: str, blocks: bool, node: str
 ) -> tuple[str, list[Path]]:
-    """Download a version; returns NAME:N and the files. Arguments as of `Registry.pull`."""
+    """Download a version, and return its NAME:N and the written files. See `Registry.pull` for the arguments."""
     export_precision: Precision = config.convert(precision or "float32", Precision, key="--precision")  # type: ignore[arg-type]
     version = client.ask(ReadModel(model)).version
     stem = f"{version.name}.v{version.number}"
@@ -390,7 +411,10 @@ def pull(
 
 
 def pull_project(client: Client, model: str, out: Path) -> Path:
-    """Download the project with which a Learner's result was trained, and return its new folder. None of it runs. Errors as of `Registry.pull_project`."""
+    """Download the project with which a Learner's result was trained, and return its new folder.
+
+    None of its code runs. Raises the errors of `Registry.pull_project`.
+    """
     version = client.ask(ReadModel(model)).version
     section = version.card.learner if version.card is not None else None
     if not section or (project := pinned_project(section)) is None:
@@ -404,7 +428,10 @@ def pull_project(client: Client, model: str, out: Path) -> Path:
 
 
 def _node_scale(version: ModelVersion, node: str) -> Scale | None:
-    """None if the export has its scale inside, as that of a model over several sources always has."""
+    """Return the node's input scaling, which has to be embedded in the downloaded export.
+
+    Returns None if the export already contains its scaling, as it always does for a model over several sources.
+    """
 
     card = version.card
     if card is None or card.scale != "per_node" or card.sources:
@@ -427,7 +454,7 @@ def _node_scale(version: ModelVersion, node: str) -> Scale | None:
 
 
 def _pull_source(client: Client, version: ModelVersion, path: Path) -> Path:
-    """The weights of a job get their card; a pushed file stays as it is."""
+    """Download a version's original file. A job's weights get their model card, and a pushed file is unchanged."""
     from fog_learning.serving.results.result_file import check_replaceable, map_result_file
 
     check_replaceable(path)
@@ -442,7 +469,7 @@ def _pull_export(client: Client, export: Export, stem: Path, blocks: bool, scale
     if blocks and not export.blocks:
         raise ConfigError("--blocks: this model is one file without blocks; leave the option out")
     files = {Path(f"{stem}.onnx"): export.whole}
-    if blocks:  # a node may have chosen their names
+    if blocks:  # block names may come from a node, so they are sanitised
         files = {
             Path(f"{stem}.{position:02}-{re.sub(r'[^A-Za-z0-9_-]', '_', name)}.onnx"): file
             for position, (name, file) in enumerate(export.blocks.items(), 1)

@@ -1,4 +1,8 @@
-"""Fetch of a job's result: the weights come as a stored file, the figures with the reply."""
+"""Downloads a job's result and writes it to disk.
+
+The coordinator's reply has the metrics (`numbers`) and the digests of the weights, which are fetched as stored files.
+`own_models` lists the nodes' personalised models.
+"""
 
 from __future__ import annotations
 
@@ -37,14 +41,14 @@ class Result:
         metrics: The metrics of this model.
         digest: The digest of the weights; '' if the nodes share none.
         version: NAME:N of the job's last model in the registry; '' if it is not there.
-        privacy: The job's defences, with `epsilon_spent` and `delta`; None if it had neither. If the job started from another
-            model, `privacy.lineage` has the guarantee of both together.
+        privacy: The job's defences, with `epsilon_spent` and `delta`; None if it had neither. If the job started from
+            another model, `privacy.lineage` has the guarantee of both together.
         problems: What went wrong although the job has a model, each as a sentence with its remedy.
         warnings: What the nodes have found wrong with the job's code, in the same form.
     """
 
     def __init__(self, body: JobResult, read: Callable[[str], memoryview], project: str = "") -> None:
-        """read: digest -> the bytes of a stored file. project: the folder that the caller has given the job as its Learner's code."""
+        """Load the result's files with `read`, by digest. `project` is the local folder of the job's Learner."""
         digests = [body.digest, *(model.digest for model in body.status.own_models if not body.round)]
         self._body, self._project, self._files = (
             body,
@@ -59,7 +63,8 @@ class Result:
         return f"Result({self.job!r}, metrics={self.metrics})"
 
     def save(self, folder: str | os.PathLike[str] = ".") -> Path:
-        """Write the files of `fogctl job result`: JOB.safetensors, JOB.json, and JOB.nodes/ if the nodes have personalised models.
+        """Write the files of `fogctl job result`: JOB.safetensors, JOB.json, and JOB.nodes/ if the nodes have
+        personalised models.
 
         Args:
             folder: It is made if it is missing. An earlier result of the same name is replaced.
@@ -79,11 +84,13 @@ class Result:
 
         Args:
             node: The node whose personalised model or whose input scaling is wanted.
-            **options: Further arguments of `foglearn.load`, such as `allow_models`. If this program has submitted or simulated the job,
-                `project` is by default the folder of its Learner; `project=None` gives the arrays without running any code.
+            **options: Further arguments of `foglearn.load`, such as `allow_models`. If this program has submitted or
+                simulated the job, `project` is by default the folder of its Learner; `project=None` gives the arrays
+                without running any code.
 
         Returns:
-            A torch module that takes raw samples. For a Learner's job, what its `module` method returns, or else the arrays.
+            A torch module that takes raw samples. For a Learner's job, what its `module` method returns, or else the
+                arrays.
 
         Raises:
             ConfigError: The result has no such model.
@@ -95,27 +102,29 @@ class Result:
 
 
 def download_result(client: Client, job: str, round_: str = "", project: str = "") -> Result:
-    """Errors as of `fetch_result`."""
+    """Download a job's result as a `Result`. Raises the errors of `fetch_result`."""
     return Result(client.ask(FetchResult(job, round_)), partial(_download_temporarily, client), project)
 
 
 def fetch_result(client: Client, job: str, folder: Path, round_: str = "") -> dict[str, Any]:
-    """Write JOB.json, and JOB.safetensors and JOB.nodes/ if the job has them; returns the data of --json. round_: see FetchResult; its number is in the names.
+    """Download a job's result into a folder, and return the data that `--json` prints.
 
-    Errors of the coordinator (JobFailed, ConfigError …); TimedOut if the weights stop coming.
+    This writes JOB.json, and JOB.safetensors and JOB.nodes/ if the job has them. `round_` selects a kept round as in
+    `FetchResult`, whose number then appears in the file names. Raises the coordinator's errors, such as JobFailed and
+    ConfigError, and TimedOut if the download stalls.
     """
     check_folder(folder)
     created_folders = [directory for directory in (folder, *folder.parents) if not directory.exists()]
     try:
         return write_result(client.ask(FetchResult(job, round_)), partial(_download_to_folder, client, folder), folder)
     finally:
-        with suppress(OSError):  # unless something has come
+        with suppress(OSError):  # only folders that are still empty are removed
             for directory in created_folders:
                 directory.rmdir()
 
 
 def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Path) -> dict[str, Any]:
-    """As `fetch_result`. read: digest -> the bytes of a stored file."""
+    """Write the files of `fetch_result` for a reply. `read` returns the content of a stored file, given its digest."""
     from fog_learning.core.model_card import personalised_model_path
     from fog_learning.serving.results.result_file import check_replaceable
 
@@ -158,7 +167,10 @@ def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Pat
 def _write_personalised_models(
     body: JobResult, read: Callable[[str], memoryview], shared_weights: memoryview | None, weights: Path
 ) -> dict[str, Any]:
-    """Write the whole model of each node, and remove an older file of a node without one; returns their part of --json."""
+    """Write each node's full personalised model, and return the corresponding part of the `--json` data.
+
+    If a node has no model, its file from an earlier result is removed.
+    """
     if body.model is None or not body.status.own_models:
         return {}
     from fog_learning.core.model_card import pack_personalised_model, personalised_model_path
@@ -189,9 +201,12 @@ def _write_personalised_models(
 
 
 def _download_to_folder(client: Client, folder: Path, digest: str) -> memoryview:
-    """Download a stored file into the folder, where a later try finds what has come, and map it. The whole file keeps no name."""
+    """Download a stored file and return its content, which is memory-mapped if it is large.
+
+    A partial download stays in the folder so that a later attempt can resume it. The complete file is unlinked.
+    """
     folder.mkdir(parents=True, exist_ok=True)
-    tempfile.TemporaryFile(dir=folder).close()  # a folder that takes no file is named in the error
+    tempfile.TemporaryFile(dir=folder).close()  # fail early if the folder is not writable
     store = FolderFileStore(folder)
     fetch_into(client, digest, store)
     with store.path(digest).open("rb") as file:
@@ -222,7 +237,10 @@ def check_folder(folder: Path) -> None:
 
 
 def with_model_card(content: memoryview, card: ModelCard | None) -> tuple[bytes | memoryview, ...]:
-    """The weights with the description of their model; as they are if they hold no tensors (a backend that stands in for torch)."""
+    """Return the parts of a weights file with the model card in its metadata.
+
+    Content that holds no tensors, such as that of a stand-in backend, is returned unchanged.
+    """
     from fog_learning.core.model_card import result_metadata
 
     try:
@@ -232,7 +250,7 @@ def with_model_card(content: memoryview, card: ModelCard | None) -> tuple[bytes 
 
 
 def write_atomically(path: Path, *parts: bytes | memoryview) -> None:
-    """Write a file, whole or not at all."""
+    """Write the parts to a file, either completely or not at all."""
     temp_path = path.with_name(path.name + ".part")
     try:
         with open(temp_path, "wb") as file:
@@ -242,6 +260,6 @@ def write_atomically(path: Path, *parts: bytes | memoryview) -> None:
             os.fsync(file.fileno())
     except OSError:
         with suppress(OSError):
-            temp_path.unlink()  # it would keep the last room of a full disk
+            temp_path.unlink()  # free the space, in case the disk is full
         raise
     temp_path.replace(path)

@@ -1,4 +1,7 @@
-"""Settings of fogctl's connection: options over environment over `fogctl.yaml` over defaults."""
+"""The connection settings of fogctl and the Python API.
+
+Options override the environment, which overrides `fogctl.yaml`, which overrides the defaults.
+"""
 
 from __future__ import annotations
 
@@ -24,17 +27,22 @@ class Settings(Struct, frozen=True, forbid_unknown_fields=True):
     fleet: Id = "main"
     """The name of the fleet. `--fleet` and `$FOGLEARN_FLEET` override it."""
     user: Id = "operator"
-    """Your name as an operator, which is also your user name at the broker. `--user` and `$FOGLEARN_USER` override it."""
+    """Your name as an operator, which is also your user name at the broker. `--user` and `$FOGLEARN_USER` override it.
+    """
     broker: BrokerConfig = BrokerConfig()
     """How fogctl connects to the MQTT broker. `--broker` and `$FOGLEARN_BROKER` override the host and port."""
     methods: tuple[str, ...] = ()
-    """Learning methods from installed packages that a job file may use (entry points in the group `foglearn.methods`). The built-in methods are
-    always allowed."""
+    """Learning methods from installed packages that a job file may use (entry points in the group `foglearn.methods`).
+    The built-in methods are always allowed.
+    """
     identity: IdentityConfig | None = None
-    """Your certificate and key as an operator. In a sealed fleet you need them to transfer models and to send inference requests."""
+    """Your certificate and key as an operator. In a sealed fleet you need them to transfer models and to send inference
+    requests.
+    """
     signing_key: str = ""
-    """A file with the private key that signs your projects and modules. If it is empty, fogctl uses `~/.config/foglearn/signing.pem`.
-    `$FOGLEARN_SIGNING_KEY` overrides it."""
+    """A file with the private key that signs your projects and modules. If it is empty, fogctl uses
+    `~/.config/foglearn/signing.pem`. `$FOGLEARN_SIGNING_KEY` overrides it.
+    """
 
 
 def load_settings(
@@ -45,7 +53,10 @@ def load_settings(
     user: str | None = None,
     password_file: str | None = None,
 ) -> Settings:
-    """Settings from options over the configuration file over the defaults. ConfigError if a named file is missing or invalid."""
+    """Load the configuration file, and apply the given options on top of it.
+
+    Raises ConfigError if a file that was named is missing or invalid.
+    """
     file = Path(path).expanduser() if path else config_home() / "fogctl.yaml"
     base = resolve_pem_paths(config.load(file, Settings), file) if path or file.exists() else Settings()
     broker_config = base.broker

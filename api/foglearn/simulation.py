@@ -1,4 +1,7 @@
-"""Running a job on a simulated fleet, in virtual time. Protocols, transfer and coordinator are the real ones, and the training is real."""
+"""Runs a job on a simulated fleet in virtual time.
+
+The protocols, the transfers, the coordinator and the training are real. Only machines and links are modelled.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,10 @@ CHUNK_BYTES: Final = {"chunk": 256 * 1024, "message": 1 << 31}
 
 
 class SimSetting(Struct, frozen=True):
-    """All that a simulation depends on. nodes: None as the job says. topology, faults: paths of files; '' without one."""
+    """All inputs of a simulation, which `simulate` explains.
+
+    If `nodes` is None, the job decides their number. `topology` and `faults` are file paths, and are empty if unused.
+    """
 
     spec: dict[str, Any]
     nodes: Annotated[int, Meta(ge=1, le=MAX_NODES)] | None
@@ -109,7 +115,8 @@ def simulate(
 
     Args:
         job: A job file, or the same keys as a dict. A Learner's project folder is run on this machine.
-        nodes: The number of nodes with data, in addition to one cloud node; by default as many as the job names, otherwise 4.
+        nodes: The number of nodes with data, in addition to one cloud node; by default as many as the job names,
+            otherwise 4.
         name: Overrides the job's name.
         changes: Values that replace the job's, by dotted key: `{"train.lr": 0.05}`.
         links: lan, wifi, lte, lte-cell, fog, sites, mobile, or a YAML file of links and node models.
@@ -117,8 +124,8 @@ def simulate(
         faults: A file with a fault schedule.
         level: "chunk" sends frames as a live fleet does; "message" is faster for large models on many nodes.
         seed: The seed for the differences between nodes, jitter and packet loss. The job has its own seed.
-        local: Only train, without simulating links, times, bytes and energy. This is faster, and learns the same unless timing matters,
-            as with deadlines or asynchronous rounds.
+        local: Only train, without simulating links, times, bytes and energy. This is faster, and learns the same unless
+            timing matters, as with deadlines or asynchronous rounds.
         limit_s: Give up after this many simulated seconds.
         allow_models: Installed modules of your own that the job may run.
         progress: As for `Job.wait`. With `local=True` the rounds are reported at the end.
@@ -174,10 +181,17 @@ def run_simulation(
     on_start: Callable[[], None] = lambda: None,
     try_export: bool = True,
 ) -> tuple[Simulation, JobStatus, float]:
-    """Run the job; returns the fleet, the job's whole status and the real seconds. on_progress: gets (fleet, closed rounds, all rounds).
+    """Run a job in the simulator. Raises the errors of `simulate`.
 
-    on_start: called once the setting is checked. try_export: the preflight exports a Learner, unless that code has passed before.
-    Errors as of `simulate`.
+    Args:
+        setting: The job and the simulated fleet.
+        on_progress: Called with the simulation, the number of closed rounds and the total number of rounds.
+        trace: Receives the event log as JSON lines.
+        on_start: Called once the setting has been validated.
+        try_export: Whether the preflight dry-runs a Learner's export. Code that has passed before is skipped.
+
+    Returns:
+        The simulation, the job's full status, and the real seconds that the run took.
     """
     refuse_registry_models(setting.spec, simulated=True)
     spec = with_pretrained_base(with_local_weights(without_labels(setting.spec)))
@@ -217,9 +231,8 @@ def run_simulation(
                 and not getattr(backend_and_costs[0], "warnings", True)
             ):
                 dry_run_cache.record_pass()
-            exit_stack.callback(
-                getattr(backend_and_costs[0], "close", lambda: None)
-            )  # a Learner's process must not wait for the garbage collector
+            # End a Learner's process with the run, instead of leaving that to the garbage collector.
+            exit_stack.callback(getattr(backend_and_costs[0], "close", lambda: None))
             return backend_and_costs
 
         if setting.local:
@@ -249,14 +262,14 @@ def run_simulation(
 
 
 def _check_packages(job: JobFile) -> None:
-    """ConfigError if the simulated nodes could not train here. What a Learner imports is checked by its preflight."""
+    """Raise ConfigError if torch or numpy is needed and missing. A Learner's imports are checked by its preflight."""
     package, install = ("torch", "'foglearn[torch]'") if job.learner is UNSET else ("numpy", "numpy")
     if find_spec(package) is None:
         raise ConfigError(f"simulating this job needs {package}, which is not installed: pip install {install}")
 
 
 def _check_code(job: JobFile, allowed: Sequence[str]) -> None:
-    """Refused for code that the caller has not allowed; ConfigError for code that only a registry has."""
+    """Raise Refused for code that the caller has not allowed, and ConfigError for code that only a registry has."""
     factories = {}
     for key, model in model_sections(job).items():
         if "module" in model:
@@ -277,7 +290,10 @@ def _check_code(job: JobFile, allowed: Sequence[str]) -> None:
 
 
 def simulated_results(world: Simulation, job: str) -> tuple[dict[str, JobResult], Callable[[str], memoryview]]:
-    """The results of a finished job by round ('' for the last, a number, or 'best'), and the function that reads their files by digest."""
+    """Return the results of a finished job, and a function that reads their files by digest.
+
+    The key of a result is a round's number, "best", or an empty string for the last round.
+    """
     assert world.coordinator.core is not None
     files, entry = world.coordinator.files.contents, world.coordinator.core.job_table[job]
     results = {

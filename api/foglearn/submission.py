@@ -1,4 +1,4 @@
-"""The one way by which a job reaches the coordinator, for fogctl and for Python."""
+"""Submits jobs to the coordinator. Both fogctl and the Python API go through this module."""
 
 from __future__ import annotations
 
@@ -26,9 +26,10 @@ def submit(
     log: Log = warnings.warn,
     warn: Log = warnings.warn,
 ) -> JobSubmitted:
-    """Ship the project or the pretrained base of a checked job, and submit the job.
+    """Upload the project or pretrained base of a validated job, and submit the job.
 
-    token: one token submits one job. warn: is told of each key that has no effect on this fleet. The rest, and the errors, are as in `ship_projects`.
+    `token` is an idempotency token, so repeating it submits no second job. `warn` receives a message for each key that
+    has no effect on this fleet. The other arguments and the errors are those of `ship_projects`.
     """
     spec = _with_pretrained_base(client, spec, push=True, log=log)
     submitted = client.ask(SubmitJob(ship_projects(client, spec, key, unsigned, log), token or secrets.token_hex(16)))
@@ -44,7 +45,7 @@ def _with_pretrained_base(client: Client, spec: dict[str, Any], **options: Any) 
 
 
 def _ineffective_key_warnings(client: Client, spec: dict[str, Any], name: str) -> list[str]:
-    """Warnings that only the job's placement can give; none for a job that waits for nodes."""
+    """Return the warnings that depend on the job's placement. A job that still waits for nodes has none."""
     from fog_learning.validation.job_reader import job_from
     from fog_learning.validation.job_warnings import flat_tree_warnings, has_cluster_head_keys
 
@@ -60,14 +61,17 @@ def _ineffective_key_warnings(client: Client, spec: dict[str, Any], name: str) -
 
 
 def plan(client: Client, spec: dict[str, Any]) -> DryRun:
-    """Ask where a checked job would run now. Errors of the coordinator."""
+    """Ask the coordinator where a validated job would run now, without submitting it."""
     return client.ask(PlanJob(_with_pretrained_base(client, spec)))
 
 
 def start_serving(
     client: Client, spec: dict[str, Any], log: Log = lambda text: None, timeout_s: float | None = None
 ) -> JobSubmitted:
-    """Submit a checked job that serves, whose version a node exports first if it has to. Refused if no node could take it now."""
+    """Submit a validated serving job, after having a node export the version if that is necessary.
+
+    Raises Refused if no node could take the job now.
+    """
     from foglearn.exporting import ensure_export
 
     model = spec["model"]
@@ -78,7 +82,7 @@ def start_serving(
 
 
 def serving_job(model: str) -> dict[str, Any]:
-    """The least job that serves a version of the registry. ConfigError if the text cannot name one."""
+    """Return the minimal job that serves a registry version. Raise ConfigError if `model` is not a valid reference."""
     return {
         "name": f"serve-{split_reference(model)[0]}"[:32],
         "method": {"name": "serve"},

@@ -1,4 +1,4 @@
-"""A job for every combination of some values and for several seeds, simulated or on a fleet."""
+"""Runs a job for every combination of a grid of values and for several seeds, in the simulator or on a fleet."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ from foglearn.simulation import SimSetting, run_simulation
 
 MAX_RUNS: Final = 10_000
 _simulation_lock: Final = threading.Lock()
-"""Threads share torch's random numbers."""
+"""Allows one simulation at a time in a process, because threads share torch's random number generator."""
 OnProgress = Callable[[int, int], None]
 GridPoint = tuple[dict[str, Any], dict[str, Any]]
-"""(the grid's values, the job) of one run."""
+"""The grid's values for one run, and the job that results from them."""
 
 
 class SweepRun(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,9 +80,8 @@ class SweepRun(msgspec.Struct, frozen=True, kw_only=True):
         """Return the run as a flat dict, a row for `pandas.DataFrame`."""
         fields = {name: getattr(self, name) for name in ("rounds", "wall_s", "sent_bytes", "digest", "job", "error")}
         leading_columns = {**self.values, "seed": self.seed}
-        return (
-            leading_columns | self.metrics | leading_columns | fields
-        )  # a node names the metrics, so they cannot replace a field
+        # Nodes choose the names of metrics, so the fixed fields come last and cannot be overwritten.
+        return leading_columns | self.metrics | leading_columns | fields
 
 
 def sweep(
@@ -102,7 +101,8 @@ def sweep(
     methods: Sequence[str] | None = None,
     progress: OnProgress | None = None,
 ) -> list[SweepRun]:
-    """Simulate a job for every combination of the grid's values. Finished runs are kept, so a second call makes only the missing ones.
+    """Simulate a job for every combination of the grid's values. Finished runs are kept, so a second call makes only
+    the missing ones.
 
     Args:
         job: A job file, or the same keys as a dict.
@@ -110,7 +110,8 @@ def sweep(
         seeds: Runs for each combination. The seeds of the job and of the simulated fleet rise by one each time.
         changes: Values that replace the job's in all runs.
         parallel: The number of processes. They import the calling script, so it needs `if __name__ == "__main__":`.
-        executor: Makes the runs instead, and stays open. Its workers need the same foglearn, and the project and the data at the same paths.
+        executor: Makes the runs instead, and stays open. Its workers need the same foglearn, and the project and the
+            data at the same paths.
         fresh: Make all runs again.
         nodes: As for `simulate`.
         links: As for `simulate`.
@@ -170,7 +171,10 @@ def sweep_on_fleet(
     fresh: bool = False,
     progress: OnProgress | None = None,
 ) -> list[SweepRun]:
-    """Run the points as jobs, `parallel` at a time. A job's name follows from its content, so a second call finds the jobs of the first."""
+    """Run the points as jobs, `parallel` at a time.
+
+    A job's name is derived from its content, so a second call finds and reuses the jobs of the first.
+    """
     if parallel < 1:
         raise ConfigError("parallel: expected 1 or more jobs")
     states = {job.name: job for job in reversed(ask_with_retry(client, ListJobs()).jobs)}
@@ -209,7 +213,10 @@ def grid_points(
     changes: Mapping[str, Any] | None,
     is_single_site: bool = False,
 ) -> list[GridPoint]:
-    """All runs, checked before any begins, with the seeds of a combination side by side. ConfigError."""
+    """Return all runs of a sweep, with the seeds of one combination next to each other.
+
+    Every job is validated here, so a ConfigError is raised before any run begins.
+    """
     axes = {}
     for key, values in (grid or {}).items():
         is_iterable = isinstance(values, Iterable) and not isinstance(values, str | Mapping)
@@ -229,7 +236,7 @@ def grid_points(
 
 
 def _simulate(setting: SimSetting, methods: tuple[str, ...], expected_digest: str) -> SweepRun:
-    """One run, in whichever process or on whichever machine."""
+    """Perform one run. This may execute in another process or on another machine."""
     if _code_digest(_project_folders(setting.spec)) != expected_digest:
         raise Refused(
             f"the worker on {os.uname().nodename} has other source code; give it the same foglearn and project, and change neither during a sweep"
@@ -275,7 +282,7 @@ def _code_digest(projects: tuple[str, ...]) -> str:
 
 
 def _input_files(setting: SimSetting, points: Sequence[GridPoint]) -> list[Path]:
-    """Files whose change outdates the kept runs: the data, allowed modules, and every file that the jobs name."""
+    """Return the files whose change invalidates cached runs: data, allowed modules and any file that a job names."""
     modules = (
         find_spec(name.partition(".")[0]) for name in setting.allow_models if name.partition(".")[0].isidentifier()
     )

@@ -1,4 +1,7 @@
-"""The simulator: the real coordinator, agents and workers on modelled machines and links, in virtual time. Read `world.py` first."""
+"""The simulator, which runs the real coordinator, agents and workers on modelled machines and links in virtual time.
+
+Read `world.py` first.
+"""
 
 from fog_common.compat import deprecation
 

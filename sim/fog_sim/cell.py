@@ -1,10 +1,11 @@
-"""An LTE cell in virtual time: places and ways of its nodes, and the resource blocks that they share.
+"""An LTE cell in virtual time, with the movement of its nodes and the resource blocks that they share.
 
     cell = Cell(CellModel(), seed=0)                                            # one per simulation
     Stage(…, links=lambda task: (WIRED if task.tier == "cloud" else cell.terminal(task.name), None))
 
-Proportional fairness maximises the sum of the logarithms of the nodes' mean rates. With r blocks of rate c each, log(r c) = log r + log c: the
-best shares do not depend on c, and are equal among the nodes that have data to send.
+The blocks are shared by proportional fairness, which maximises the sum of the logarithms of the nodes' mean rates. For
+r blocks of rate c each, log(r c) = log r + log c. So the best shares do not depend on c, and are equal among the nodes
+that have data to send.
 """
 
 from __future__ import annotations
@@ -24,26 +25,30 @@ from fog_sim.virtual_time import Kernel, Timer
 
 
 class Band:
-    """The resource blocks of one direction, shared equally at any time by the n flows that have frames to carry: 100 / n blocks each, in
-    the mean over a frame.
+    """The resource blocks of one direction, modelled as a processor-sharing queue.
 
-    A frame that takes s seconds with all blocks ends once its flow has had s such seconds. All flows get them at the same pace, 1 / n, so
-    that a flow that begins or ends re-times all others through one number.
+    The n flows that have frames to send share the blocks equally at all times. A frame that would take s seconds with
+    all blocks ends once its flow has received s seconds of service. Every active flow receives service at the rate 1 /
+    n, so a single counter, `_service_s`, tracks them all. No frame's end has to be recomputed when a flow starts or
+    stops.
     """
 
     def __init__(self) -> None:
         self._queues: dict[object, deque[tuple[Callable[[], float], Callable[[], object]]]] = {}
-        """Flow -> its frames, the one on air first; a flow without frames is not in it."""
+        """The frames of each active flow, with the one being transmitted first. Idle flows are removed."""
         self._frame_ends: list[tuple[float, int, object]] = []
-        """Heap of (value of `_service_s` at which the flow's first frame ends, order, flow)."""
+        """A heap of (the value of `_service_s` at which a flow's first frame ends, a tie-breaker, the flow)."""
         self._service_s = 0.0
-        """Seconds of all blocks that a flow active since the start has had."""
+        """The service, in seconds of the full band, that a flow would have received if it had always been active."""
         self._updated_at = 0.0
         self._order = 0
         self._timer: Timer | None = None
 
     def carry(self, kernel: Kernel, flow: object, seconds: Callable[[], float], done: Callable[[], object]) -> None:
-        """Carry a frame after the earlier ones of its flow. seconds: asked when the frame begins, its duration with all blocks."""
+        """Queue a frame behind the earlier ones of its flow, and call `done` when it has been transmitted.
+
+        `seconds` is called when the frame begins, and returns how long it would take with all blocks.
+        """
         if flow in self._queues:
             self._queues[flow].append((seconds, done))
             return
@@ -84,14 +89,14 @@ class Band:
 
 
 class BlockAllowance(Struct):
-    """Bytes that a node may send on a resource block of its own, and their rate."""
+    """The bytes that a node may still send on a dedicated resource block, and the rate on that block."""
 
     remaining_bytes: int = field(name="left")
     bytes_s: float
     carried_bytes: int = field(default=0, name="carried")
 
     def take(self, size: int) -> int:
-        """Use it for a frame; returns the bytes that fit."""
+        """Charge a frame to the allowance, and return how many of its bytes fit."""
         size = min(size, self.remaining_bytes)
         self.remaining_bytes -= size
         self.carried_bytes += size
@@ -99,7 +104,7 @@ class BlockAllowance(Struct):
 
 
 class Cell:
-    """What the nodes of a cell share."""
+    """The model and the uplink and downlink bands that the nodes of a cell share."""
 
     def __init__(self, model: CellModel, seed: int) -> None:
         self.model = model
@@ -108,12 +113,15 @@ class Cell:
         self.down = Band()
 
     def terminal(self, name: str, track: Track | None = None) -> Terminal:
-        """A node; without a track, its places follow from the seed and its name."""
+        """Create a node in the cell. Without a track, its positions are drawn from the seed and its name."""
         return Terminal(self, name, track)
 
 
 class Terminal:
-    """A node in a cell. Times that it is asked for never fall."""
+    """A node in a cell, which follows a track or moves between random waypoints.
+
+    The times passed to its methods must never decrease.
+    """
 
     def __init__(self, cell: Cell, name: str, track: Track | None = None) -> None:
         self.cell, self._track = cell, track
@@ -122,13 +130,13 @@ class Terminal:
         self._departed_at = self._arrives_at = 0.0
 
     def _random_point(self) -> complex:
-        """Uniform in the disc's area: a radius r encloses the fraction (r / radius_m)^2 of it."""
+        """Draw a point uniformly from the cell's disc, in which radius r encloses (r / radius_m)^2 of the area."""
         return cmath.rect(
             self.cell.model.radius_m * math.sqrt(self._random.random()), self._random.uniform(0.0, math.tau)
         )
 
     def position(self, now: float) -> complex:
-        """Metres from the eNB to the east, and to the north as the imaginary part."""
+        """Return the metres from the base station, with east as the real part and north as the imaginary part."""
         if self._track is not None:
             return self._track.position(now)
         speed = self.cell.model.speed_m_s
@@ -140,12 +148,12 @@ class Terminal:
         return self._from + (self._to - self._from) * (now - self._departed_at) / (self._arrives_at - self._departed_at)
 
     def velocity(self, now: float) -> complex:
-        """In metres per second."""
+        """Return the velocity in metres per second, as a complex number like the position."""
         if self._track is not None:
             return self._track.velocity(now)
         self.position(now)
         return (self._to - self._from) / (self._arrives_at - self._departed_at) if self._arrives_at else 0j
 
     def uncontended_link(self, now: float) -> LinkModel:
-        """Its link at this time if it had all resource blocks."""
+        """Return the link that the node would have at this time if it had all resource blocks."""
         return self.cell.model.link(abs(self.position(now)))

@@ -1,4 +1,7 @@
-"""The coordinator's process in virtual time: the real core and exchange; the journal is kept in memory as the rows that SQLite would hold."""
+"""The coordinator's process in virtual time.
+
+It runs the real core and message exchange. The journal is kept in memory, as the rows that SQLite would hold.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +51,7 @@ USER: Final = "operator"
 
 
 class CoordinatorWorld(Protocol):
-    """The simulation, as the coordinator needs it."""
+    """The part of the simulation that the coordinator uses."""
 
     kernel: Kernel
     broker: SimBroker
@@ -58,7 +61,11 @@ class CoordinatorWorld(Protocol):
 
 
 class SimCoordinator:
-    """Rows, results and files survive kill()."""
+    """Feeds bus events, timers and requests to the real coordinator core, and carries out its effects.
+
+    `rows`, `results`, `kept_models` and `files` stand for the disk, and survive `kill`. Each `boot` builds a new core
+    from them, as a real restart does.
+    """
 
     def __init__(
         self, world: CoordinatorWorld, rules: Rules = Rules(), credentials: Credentials = Credentials()
@@ -69,7 +76,7 @@ class SimCoordinator:
         self.rows: dict[str, dict[tuple[str | int, ...], bytes]] = {}
         self.results: dict[str, bytes] = {}
         self.kept_models: dict[str, dict[int, bytes]] = {}
-        """Job -> models of earlier rounds."""
+        """The kept models of earlier rounds, by job and round."""
         self.files = MemoryFileStore()
         self.replies: dict[str, Reply] = {}
         self.alive = False
@@ -99,21 +106,24 @@ class SimCoordinator:
             self.connection.kill()
 
     def request(self, command: str, **arguments: Any) -> Reply:
-        """As fogctl would, without the wire: the answer comes at once, its body as the JSON that fogctl prints."""
+        """Handle an operator's request at once, bypassing the network. The body is the JSON that fogctl prints."""
         reply = self.reply(command, arguments)
         return Reply(
             reply.id, reply_to_json(reply.body) if reply.body is not None else {}, reply.exit_code, reply.error
         )
 
     def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody:
-        """As `request`, for a question that the coordinator does not refuse."""
+        """Handle a typed request at once, and return the reply's body. The caller must know that it is not refused."""
         body: ReplyBody = self.reply(request.command, msgspec.to_builtins(request)).body
         return body
 
     def add_model(
         self, name: str, content: bytes = STANDIN_PREFIX, signature: Signature = STANDIN_SIGNATURE, **fields: Any
     ) -> ModelVersion:
-        """Put a version into the registry, unchecked, with `content` as its float32 export. fields: of ModelVersion."""
+        """Put a version into the registry without checking it, with `content` as its float32 export.
+
+        `fields` sets further fields of the ModelVersion.
+        """
         assert self.core is not None
         file = self.files.put(content)
         fields = {"user": USER, "exports": {"float32": Export("float32", file, signature)}, **fields}
@@ -122,7 +132,7 @@ class SimCoordinator:
         return version
 
     def add_export(self, name: str, export: Export, contents: Iterable[bytes], **fields: Any) -> ModelVersion:
-        """The same for an export with blocks. contents: of all its files, the whole model first."""
+        """Add a version whose export is split into blocks. `contents` has all its files, with the full model first."""
         full_model, *others = contents
         for content in others:
             self.files.put(content)

@@ -1,4 +1,7 @@
-"""FLOPs of ops, from which the simulator derives their durations. Ops themselves run for real."""
+"""Estimates the FLOPs of ops, from which the simulator derives their durations, and opens the backends that run them.
+
+The ops really compute their values. Only their time is modelled.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +25,11 @@ from fog_learning.models.groups import MODEL_GROUP_PARAM, job_for_group
 from fog_learning.validation.job_reader import resolve_method
 
 HOST_FLOPS: Final = 50e9
-"""The machine that simulates counts as a cloud node when a Learner's seconds on it become FLOPs."""
+"""The assumed speed of this machine, that of a cloud node. It converts a Learner's measured seconds into FLOPs."""
 
 
 class NodeRoundCost(Struct, frozen=True):
-    """The work of one node with data in a round, as placement estimates it."""
+    """The work and traffic of one data node in one round, as placement estimates them."""
 
     flops: float
     ops: float
@@ -35,23 +38,26 @@ class NodeRoundCost(Struct, frozen=True):
 
 
 class OpCosts(Struct, frozen=True):
-    """FLOPs of one job's ops."""
+    """The cost model of one job's ops."""
 
     method: Method
     workload: Workload
     spec: ModelSpec | None = None
-    """None: a job without tensors."""
+    """The model, or None for a job without tensors."""
     group_workloads: dict[str, Workload] = {}
-    """Of the tasks that have another model than the job's."""
+    """The workload of each group of tasks that uses a different model from the job's main one."""
     steps_of: Callable[[int], int] | None = None
-    """Slot -> its steps in a round, for a job with `train.local_epochs`."""
+    """Returns a slot's steps per round. It is set only for a job with `train.local_epochs`."""
     measured_flops: dict[str, float] = {}
-    """Op -> its FLOPs, of the ops that a Learner runs; for `train` of one example."""
+    """The measured FLOPs of each op that a Learner runs. The value for `train` is per example."""
     rows: dict[int, int] = {}
-    """Slot -> training examples of its Learner."""
+    """The number of training examples of each slot's Learner."""
 
     def node_round_cost(self, job: JobFile) -> NodeRoundCost:
-        """By the method's demands; without them one batch, and the whole model each way."""
+        """Estimate a data node's round from the method's resource requirements (`demands`).
+
+        A method that declares none is assumed to train one batch, and to send the full model in each direction.
+        """
         workload, method = self.workload, self.method
         if self.measured_flops:
             return NodeRoundCost(self.flops("train", {}), 1, 4 * workload.parameters, 4 * workload.parameters)
@@ -69,7 +75,7 @@ class OpCosts(Struct, frozen=True):
         )
 
     def flops(self, op: str, params: Mapping[str, float | int | str]) -> float:
-        """FLOPs of one run of an op; 0.0 for an op that the method does not name, which fails before it computes."""
+        """Return the FLOPs of one run of an op. An op that the method lacks costs nothing, since it fails at once."""
         if op in self.measured_flops:
             return self.measured_flops[op] * (
                 self.rows.get(int(params.get("slot", -1)), fmean(self.rows.values())) if op == "train" else 1
@@ -81,7 +87,7 @@ class OpCosts(Struct, frozen=True):
 
 
 def model_costs(job: JobFile, spec: ModelSpec, test_examples: int, slots: int = 1) -> OpCosts:
-    """Costs of a job with this model. slots: of the whole job."""
+    """Return the op costs of a job with this model. `slots` is the number of slots in the whole job."""
     method, plan = resolve_method(job)
     segments = method.segments.flops(job, plan, spec, slots) if method.segments is not None else ()
     workload = Workload(float(spec.flops), spec.parameters, job.train.batch_size, test_examples, slots, segments)
@@ -101,12 +107,15 @@ def model_costs(job: JobFile, spec: ModelSpec, test_examples: int, slots: int = 
 
 
 def nominal_costs(job: JobFile, values: int) -> OpCosts:
-    """Costs of a job without tensors. values: number of values of its model."""
+    """Return nominal op costs for a job without tensors, whose model has `values` parameters."""
     return OpCosts(method_of(job), Workload(1e6, values, job.train.batch_size, 100))
 
 
 OpenBackend = Callable[[JobFile, dict[str, int], int], tuple[Backend, OpCosts]]
-"""(job, slots by task, slots of the whole job) -> the backend that all nodes of a simulated job share, and the costs of its ops."""
+"""Opens the backend that all nodes of a simulated job share, and returns it with the costs of its ops.
+
+Its arguments are the job, the slot of each task, and the number of slots in the whole job.
+"""
 
 
 def torch_backend(
@@ -118,10 +127,16 @@ def torch_backend(
     inherited: Inputs | None = None,
     try_export: bool = False,
 ) -> tuple[Backend, OpCosts]:
-    """The real ops and their costs.
+    """Open the backend with the job's real ops, and return it with their costs.
 
-    allow_models: modules and factories that `model.import` may name. weights: as an agent's `weights:`. inherited: those of `retrain.model`.
-    try_export: as of LearnerBackend.
+    Args:
+        job: The job.
+        slots: The slot of each data task.
+        roster_size: The number of slots in the whole job.
+        allow_models: The modules and factories that `model.import` may name.
+        weights: Weight files by name, like an agent's `weights:` section.
+        inherited: The inputs of the version that `retrain.model` names.
+        try_export: Whether a Learner's preflight includes a dry run of its export.
     """
     if method_of(job).serves:
         backend, costs = open_backend("onnx", job, slots, roster_size, simulated=True), nominal_costs(job, 0)
@@ -166,7 +181,7 @@ def _learner_backend(
     weights: Mapping[str, str] | None,
     try_export: bool,
 ) -> tuple[Backend, OpCosts]:
-    """The job's Learner, whose costs are the times of its trial on this machine. Arguments as of `torch_backend`."""
+    """Open the job's Learner, and derive the op costs from the times of its dry run on this machine."""
     from fog_learning.training.backends.learner import LearnerBackend
 
     folder = job.learner.project if job.learner is not UNSET else ""
@@ -182,12 +197,12 @@ def _learner_backend(
         {op: seconds * HOST_FLOPS for op, seconds in backend.dry_run_seconds.items()},
     )
     dry_run_rows = next((rows[slot] for slot in sorted(rows) if rows[slot]), 1)
-    flops["train"] = flops.get("train", 0.0) / dry_run_rows  # a trial that misses a strategy's extras has no time
+    flops["train"] = flops.get("train", 0.0) / dry_run_rows  # no time if the dry run lacked a strategy's extras
     return backend, replace(nominal_costs(job, backend.shared.size_bytes // 4), measured_flops=flops, rows=rows)
 
 
 def standin_backend(job: JobFile, slots: dict[str, int], roster_size: int, **options: Any) -> tuple[Backend, OpCosts]:
-    """Ops on exact integers instead of tensors, for fault schedules. options: of StandinBackend."""
+    """Open a backend that computes on exact integers, for fault schedules. `options` go to StandinBackend."""
     if method_of(job).serves:
         return open_backend("standin_sessions", job, slots, roster_size), nominal_costs(job, 0)
     from fog_sim.standins.integers import StandinBackend

@@ -1,7 +1,8 @@
-"""The machines and ops of one job, called directly: one queue of events and ops, first in, first out.
+"""Runs the state machines and ops of one job by direct calls, without hosts or a network.
 
-Messages are handed over as they are. Only a tensor that is sent is copied, once, since its sender may change it later. Job time stands still unless
-all tasks wait; then it jumps to the next alarm. Nothing is lost, so that no Save is kept.
+All events and ops go through a single FIFO queue. Messages are passed as objects. Only a tensor that is sent is copied,
+once, because its sender may change it later. Job time stands still until all tasks are waiting, and then jumps to the
+next timer. Nothing can be lost, so no checkpoints are kept.
 """
 
 from __future__ import annotations
@@ -49,15 +50,24 @@ from fog_learning.privacy.secrets import NodeSecrets
 from fog_learning.validation.job_reader import resolve_method
 
 OP_S: Final = 0.001
-"""Seconds that every op is said to have taken, so that no run depends on this machine's speed."""
+"""The duration that is reported for every op, so that no run depends on this machine's speed."""
 MAX_IDLE_TIMERS: Final = 10_000
-"""Alarms without a closed round, per task, after which the job counts as stuck."""
+"""How many timers per task may fire without a round closing before the job counts as stuck."""
 MAX_NAMED_TASKS: Final = 8
-"""Waiting tasks that an error names."""
+"""The maximum number of waiting tasks that an error names."""
 
 
 class DirectTasks:
-    """peers: all tasks. root: the id of one. backend: has the slots of all. on_close: gets the number of each closed round."""
+    """Drives all tasks of a job in this thread until the root finishes.
+
+    Args:
+        job: The job.
+        backend: A backend that has the data of all slots.
+        peers: All tasks of the job.
+        root: The id of the root task.
+        row_permissions: Which nodes may share training rows with each other.
+        on_close: Called with the number of each closed round.
+    """
 
     def __init__(
         self,
@@ -102,10 +112,13 @@ class DirectTasks:
         self._now = 0.0
         self._idle_timers = 0
         self._failure: str | None = None
-        """Of the last op that failed in the present round."""
+        """The error of the last op that failed in the current round."""
 
     def run(self) -> Finish:
-        """The root's Finish. JobFailed if a task fails or goes back, or if all wait for ever."""
+        """Run the job, and return the root's Finish command.
+
+        Raises JobFailed if a task fails or asks for a rollback, or if the tasks are deadlocked.
+        """
         queue, machines, finished = self._queue, self.machines, self._finished
         while self._root not in finished:
             task, item = queue.popleft() if queue else self._fire_next_timer()

@@ -15,7 +15,10 @@ from fog_common.wire.control.retained_jobs import JobEnd
 
 
 class SimDisk:
-    """Content of one node's disk by job. full: the disk refuses Saves, files, assignments and entries of logs."""
+    """The contents of one node's disk, mostly keyed by job.
+
+    While `full` is set, writes of checkpoints, files, assignments and log entries fail.
+    """
 
     def __init__(self) -> None:
         self.incarnations: dict[str, int] = {}
@@ -25,11 +28,11 @@ class SimDisk:
         self.blobs: dict[str, dict[str, memoryview]] = {}
         self.records: dict[str, list[tuple[CheckpointRecord, bool]]] = {}
         self.logs: dict[str, dict[str, MemoryLog]] = {}
-        """By job and task."""
+        """The task logs, by job and task."""
         self.ledgers = MemoryLedgerStore()
         self.files = MemoryFileStore()
         self.models: dict[str, bytes] = {}
-        """Job -> the file of the model that stays here."""
+        """For each job, the file of the personalised model that stays on this node."""
 
     @property
     def full(self) -> bool:
@@ -40,7 +43,7 @@ class SimDisk:
         self.files.capacity_bytes = 0 if full else MemoryFileStore().capacity_bytes
 
     def write_table(self, job: str, table: DesiredJob | None) -> bool:
-        """None deletes it. Returns whether the disk has taken that."""
+        """Store a job's placement table, or delete it if `table` is None. Return whether that succeeded."""
         if table is None:
             self.tables.pop(job, None)
         elif self.full:
@@ -50,7 +53,7 @@ class SimDisk:
         return True
 
     def write_ends(self, ends: tuple[JobEnd, ...]) -> bool:
-        """Returns as `write_table`."""
+        """Store the records of ended jobs, and return whether that succeeded."""
         if not self.full:
             self.job_ends = ends
         return not self.full
@@ -63,7 +66,7 @@ class SimDisk:
 
 
 class JobDisk:
-    """One job's blobs and Saves. Blobs never change, so that the disk shares their bytes with the worker."""
+    """One job's blobs and checkpoints. Blobs are immutable, so the disk shares their memory with the worker."""
 
     def __init__(self, blobs: dict[str, memoryview], records: list[tuple[CheckpointRecord, bool]]) -> None:
         self.blobs = blobs
@@ -79,7 +82,7 @@ class JobDisk:
         return index
 
     def write(self, record: CheckpointRecord, replica: bool, read_blob: Callable[[str], memoryview | None]) -> None:
-        """As CheckpointStore.write; WireError if a blob is missing."""
+        """Store a checkpoint and prune old ones, like `CheckpointStore.write`. Raise WireError if a blob is missing."""
         for blob in record.blobs:
             if blob.digest not in self.blobs:
                 data = read_blob(blob.digest)

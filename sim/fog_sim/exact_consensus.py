@@ -1,4 +1,8 @@
-"""Exact consensus errors in the simulator: sketches travel as usual, but errors are computed from the values behind them."""
+"""Makes the consensus error exact in the simulator.
+
+On a real fleet, peers estimate how far their models differ from small sketches of them. Here the sketches are sent as
+usual, but the error is computed from the full values that they summarise.
+"""
 
 from __future__ import annotations
 
@@ -12,19 +16,21 @@ from fog_learning.core.backend import OpResult
 from fog_learning.training.backends.torch import TorchBackend
 
 MEASURED_BYTES: Final = 1 << 28
-"""Limit of the kept values whose error was measured: a root that goes on from its Save measures again."""
+"""The memory limit for values that are kept after measuring, since a root restored from a checkpoint measures again."""
 
 
 class ExactBackend(TorchBackend):
-    """The ops of a job, for all its nodes in one process."""
+    """A torch backend, shared by all nodes of a job, that remembers the full value behind each sketch."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self._unmeasured: dict[bytes, Any] = {}
-        """Name of a sketch -> the value behind it, until its error is measured. Members with equal values share an entry; a consensus
-        that begins again leaves its values here."""
+        """The full value behind each sketch whose error has not been measured yet, keyed by the sketch's digest.
+
+        Members with equal values share an entry. A consensus that restarts leaves its values here.
+        """
         self._measured: dict[bytes, Any] = {}
-        """The same afterwards, the oldest first."""
+        """The values whose error has been measured, with the oldest first."""
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         match op:
@@ -45,7 +51,10 @@ class ExactBackend(TorchBackend):
         return super().run(op, task, inputs, params)
 
     def _full_value(self, digest: bytes) -> Any:
-        """The value behind a sketch. OpError if it is gone: a bound in its place would look like an exact error."""
+        """Return the value behind a sketch.
+
+        Raises OpError if it has been evicted, because falling back to a bound would pass that off as an exact error.
+        """
         full_value = self._unmeasured.pop(digest, None) or self._measured.pop(digest, None)
         if full_value is None:
             raise OpError(

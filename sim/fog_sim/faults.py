@@ -21,7 +21,7 @@ FaultKind = Literal[
     "kill_agent",  # kill -9 of the daemon (its workers end with it); started again after `seconds`
     "power_loss",  # all processes of the node end at once, without notice to the broker; back after `seconds`
     "lose_disk",  # as power_loss, and the node comes back with an empty disk; in the simulator only
-    "stop",  # SIGTERM: the node's tasks move in order; started again after `seconds`
+    "stop",  # SIGTERM: the node's tasks are handed over cleanly; started again after `seconds`
     "leave",  # SIGTERM, for good
     "join",  # a new edge node of the site `home` starts
     "freeze",  # SIGSTOP for `seconds`
@@ -31,10 +31,10 @@ FaultKind = Literal[
     "reset",  # the node's connections are reset, once
     "slow",  # SLOW_LATENCY_S and SLOW_RATE_BYTES_S for `seconds`
     "drain",  # fogctl node drain; undone after `seconds`
-    "disk_full",  # Saves fail, and in the simulator fetches of files, for `seconds`
+    "disk_full",  # checkpoints fail, and in the simulator so do file fetches, for `seconds`
     "cut_site",  # the site `node` has no way to the cloud for `seconds`; needs links with `d2d`
-    "clock_ahead",  # the wall clock of the node ("": of the coordinator) is CLOCK_S ahead for `seconds`
-    "clock_behind",  # the same clock is CLOCK_SKEW_S behind; both have no effect in virtual time, which has no wall clock
+    "clock_ahead",  # the wall clock of the node ("": of the coordinator) is CLOCK_SKEW_S ahead for `seconds`
+    "clock_behind",  # the same clock is CLOCK_SKEW_S behind; neither has an effect in the simulator
     "kill_coordinator",  # started again after `seconds`
     "restart_broker",  # away for `seconds`
     "pause",  # fogctl job pause; resumed after `seconds`
@@ -69,12 +69,14 @@ class Fault(Struct, frozen=True, forbid_unknown_fields=True):
     at: Annotated[float, Meta(ge=0)]
     """When the fault happens, in seconds after the job was submitted."""
     kind: FaultKind
-    """What happens. `kill_worker` and `kill_agent` kill those processes. `power_loss` ends all of a node's processes, and `lose_disk` also empties
-    its disk. `stop` shuts a node down cleanly, `leave` does so for good, `join` adds a node, `freeze` suspends one, and `drain` drains one. `cut`
-    takes a node's link down, `black_hole` does so without either end noticing, and `half_open` so that only the broker notices. `reset` resets the
-    node's connections, `slow` slows its link, and `cut_site` cuts a site off from the cloud. `disk_full` makes writes fail. `clock_ahead` and
-    `clock_behind` shift the wall clock, which has no effect in the simulator. `kill_coordinator`, `restart_broker` and `pause` affect the
-    coordinator, the broker and the job."""
+    """What happens. `kill_worker` and `kill_agent` kill those processes. `power_loss` ends all of a node's processes,
+    and `lose_disk` also empties its disk. `stop` shuts a node down cleanly, `leave` does so for good, `join` adds a
+    node, `freeze` suspends one, and `drain` drains one. `cut` takes a node's link down, `black_hole` does so without
+    either end noticing, and `half_open` so that only the broker notices. `reset` resets the node's connections, `slow`
+    slows its link, and `cut_site` cuts a site off from the cloud. `disk_full` makes writes fail. `clock_ahead` and
+    `clock_behind` shift the wall clock, which has no effect in the simulator. `kill_coordinator`, `restart_broker` and
+    `pause` affect the coordinator, the broker and the job.
+    """
     node: str = ""
     """The name of the affected node, or of the site for `cut_site`."""
     seconds: Annotated[float, Meta(ge=0)] = 0.0
@@ -89,7 +91,7 @@ class Schedule(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def load_schedule(path: Path) -> Schedule:
-    """The schedule in a file. ConfigError names file, line and key."""
+    """Read a fault schedule, or raise ConfigError with the file, line and key of the mistake."""
     return load(path, Schedule)
 
 
@@ -103,7 +105,10 @@ def random_schedule(
     kinds: tuple[FaultKind, ...] = (),
     sites: Sequence[str] = (),
 ) -> Schedule:
-    """A reproducible schedule of `faults` faults within horizon_s, each at most longest_s long. sites: those that `cut_site` may cut."""
+    """Draw a reproducible schedule of `faults` faults that start within `horizon_s`.
+
+    Each lasts at most `max_duration_s`. `sites` lists the sites that `cut_site` may cut off.
+    """
     rng = random.Random(f"faults-{seed}")
     allowed = kinds or (*NODE_FAULTS, *FLEET_FAULTS)
     drawn_faults = []

@@ -1,4 +1,4 @@
-"""Python's garbage collector in a process that holds a whole fleet."""
+"""Tunes Python's garbage collector for a process that simulates a whole fleet."""
 
 from __future__ import annotations
 
@@ -8,13 +8,16 @@ from contextlib import contextmanager
 from typing import Final
 
 OBJECTS_PER_NODE: Final = 700
-"""New objects after which CPython 3.11 collects, and so every process of a live fleet."""
+"""The number of new objects that triggers a collection in CPython 3.11, and so in each process of a live fleet."""
 
 
 @contextmanager
 def scaled_gc_threshold(nodes: int) -> Iterator[None]:
-    """Collect as often per node as a live process does. With the usual threshold the collector walks over all nodes again and again, and
-    finds nothing: events leave no cycles behind."""
+    """Raise the collection threshold in proportion to the number of nodes.
+
+    With the default threshold, the collector keeps traversing all nodes and finds nothing, because events leave no
+    reference cycles behind.
+    """
     old_threshold = gc.get_threshold()
     gc.set_threshold(max(old_threshold[0], OBJECTS_PER_NODE * nodes), *old_threshold[1:])
     try:

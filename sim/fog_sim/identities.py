@@ -1,5 +1,8 @@
-"""Identities of a simulated fleet. Frames are sealed with the real ciphers; certificates, signatures and random bytes are stand-ins
-of about the real sizes, which follow from the seed, so that a run can be repeated. They protect nothing."""
+"""Fake identities for a simulated fleet. They provide no security.
+
+Frames are encrypted with the real ciphers. Certificates, signatures and random bytes are stand-ins of about the real
+sizes, and are deterministic so that a run can be repeated.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +23,8 @@ WRAPPING_BYTES: Final = 49
 
 
 class SeededPrimitives:
+    """The real cryptographic primitives, but with seeded random bytes."""
+
     def __init__(self, seed: str) -> None:
         self._random = random.Random(seed)
 
@@ -34,7 +39,7 @@ class SeededPrimitives:
 
 
 class SimKeys:
-    """See fog_common.identity.interfaces.IdentityKeys."""
+    """A stand-in for fog_common.identity.interfaces.IdentityKeys that uses plain hashes as signatures."""
 
     def __init__(self, name: str, kind: HolderKind, seed: int) -> None:
         self.certificate = f"{kind} {name}".encode().ljust(CERTIFICATE_BYTES)

@@ -1,4 +1,8 @@
-"""Network interfaces in virtual time: their queues, their bytes and the joules of their radios."""
+"""Network interfaces in virtual time, with their queues, byte counts and radio energy.
+
+A radio's tail is the time for which it stays in a high-power state after a transfer. A promotion is its switch from
+idle to that state.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +18,11 @@ from fog_sim.virtual_time import Action, Kernel
 
 
 class NetworkInterface:
-    """One interface, full duplex: each direction is a queue, first in, first out. In a cell, `link` is that of a node with all blocks, and
-    the radio counts as in its tail while other nodes have them."""
+    """A full-duplex interface with a FIFO queue in each direction.
+
+    In a cell, `link` has the rates that the node would get with all resource blocks. While other nodes use the blocks,
+    the radio is charged as if it were in its tail.
+    """
 
     def __init__(self, link: LinkModel | Terminal) -> None:
         self.terminal = link if isinstance(link, Terminal) else None
@@ -26,10 +33,10 @@ class NetworkInterface:
         self.sent_bytes = 0
         self.received_bytes = 0
         self.transfer_j = 0.0
-        """Joules of all bytes and of their time on air."""
+        """The joules spent on sending and receiving, both per byte and per second on air."""
         self.tail = RadioTail(self.radio)
         self.allowance: BlockAllowance | None = None
-        """Of the terminal's last grant."""
+        """What remains of the base station's last grant to this node."""
         self._block_free_at = 0.0
 
     def send(
@@ -40,9 +47,10 @@ class NetworkInterface:
         energy_account: EnergyBreakdown | None = None,
         is_task_data: bool = False,
     ) -> None:
-        """Send bytes; `on_arrival` runs when the last one is at the other end. payer: joules of the sending process.
+        """Send `size` bytes, and run `on_arrival` when the last one reaches the other end.
 
-        of_task: the bytes take the terminal's own block as far as its allowance goes; later frames wait behind them.
+        The energy is added to `energy_account`, which belongs to the sending process. With `is_task_data`, the bytes
+        use the node's dedicated block as far as its allowance goes, and later frames wait behind them.
         """
         shared_bytes, block_s = size, 0.0
         if is_task_data and self.allowance is not None:
@@ -80,7 +88,7 @@ class NetworkInterface:
     def receive(
         self, kernel: Kernel, size: int, on_arrival: Action, energy_account: EnergyBreakdown | None = None
     ) -> None:
-        """Receive bytes, as of `send`."""
+        """Receive `size` bytes, and run `on_arrival` when the last one has arrived."""
         seconds = size / self.link.down_bytes_s
         joules = self.radio.receive_joules(size, seconds)
         self.received_bytes += size
@@ -104,14 +112,17 @@ class NetworkInterface:
         band.carry(kernel, self, lambda: seconds(self._current_link(kernel.now)), on_carried)
 
     def _current_link(self, now: float) -> LinkModel:
-        """The link where the terminal is now, unless a fault slows it."""
+        """Return the link for the node's current position, unless a fault is slowing it."""
         if self.terminal is not None and self.link is self.normal_link:
             self.link = self.normal_link = self.terminal.uncontended_link(now)
         return self.link
 
 
 class Port(NetworkInterface):
-    """A node's network interface, shared by all its connections; with `local`, a second one to the broker of its site."""
+    """A node's uplink interface, which all its connections share.
+
+    If `local` is given, the node has a second interface that leads to the broker of its site.
+    """
 
     def __init__(self, link: LinkModel | Terminal, local: LinkModel | None = None, site: str = "") -> None:
         super().__init__(link)
@@ -122,5 +133,5 @@ class Port(NetworkInterface):
         """Time until which frames are held back without notice to either end."""
 
     def tail_j(self, now: float) -> float:
-        """Joules of the tails and promotions of both radios so far."""
+        """Return the joules that both radios have spent on tails and promotions so far."""
         return self.tail.joules(now) + (self.local.tail.joules(now) if self.local is not None else 0.0)

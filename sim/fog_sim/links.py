@@ -1,4 +1,8 @@
-"""Models of links and nodes. Figures are defaults that measured ones may replace (`--links FILE`); every result is labelled simulated."""
+"""The models of links, cells and nodes that make up a `--links` file, and their presets.
+
+The built-in values are defaults, which a user can replace with measured ones. Every result is labelled as simulated.
+eNB is LTE's name for the base station.
+"""
 
 from __future__ import annotations
 
@@ -27,12 +31,16 @@ class LinkModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     latency_s: NonNegative
     """The one-way latency, in seconds."""
     loss: Annotated[float, Meta(ge=0, lt=1)] = 0.0
-    """The fraction of QoS 0 messages that are lost, for example through overload or reconnects. This is not packet loss, which TCP hides."""
+    """The fraction of QoS 0 messages that are lost, for example through overload or reconnects. This is not packet
+    loss, which TCP hides.
+    """
     radio: RadioName | Radio = "lan"
-    """The energy model of the node's network interface: `lan`, `wifi`, `old_wifi`, `lte`, or a section with your own figures."""
+    """The energy model of the node's network interface: `lan`, `wifi`, `old_wifi`, `lte`, or a section with your own
+    figures.
+    """
 
     def facts(self) -> NodeLink:
-        """The link as an agent measures and configures it."""
+        """Return the link as an agent would measure and report it."""
         return NodeLink(
             rtt_s=2 * self.latency_s,
             bandwidth_bytes_s=self.up_bytes_s,
@@ -42,8 +50,11 @@ class LinkModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 Dbm = Annotated[float, Meta(ge=-200, le=100)]
 RAYLEIGH_QUADRATURE: Final = [(math.exp(t / 4), math.exp(t / 4 - math.exp(t / 4)) / 4) for t in range(-160, 17)]
-"""(power gain, weight) of a quadrature over Rayleigh fading: the amplitude is Rayleigh, so its square is exponential, here with mean 1.
-Trapezoids over the gain's logarithm."""
+"""The (power gain, weight) pairs of a quadrature over Rayleigh fading.
+
+The amplitude is Rayleigh distributed, so the power gain is exponential, here with mean 1. The pairs apply the
+trapezoidal rule to the logarithm of the gain.
+"""
 
 
 BlockRule = Literal["random", "random_blocks", "proportional_fair", "fastest", "joint"]
@@ -55,18 +66,24 @@ class SchedulerModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """The eNB gives each round's updates a resource block each."""
 
     by: BlockRule = "joint"
-    """How nodes and blocks are chosen. `joint` chooses both so that as few examples as possible are expected to miss the round. `random_blocks` takes
-    the nodes that `joint` would, on random blocks. `random` chooses both at random. `proportional_fair` maximises the sum of the nodes' rates, each
-    relative to its recent mean. `fastest` takes as many nodes as can send, such that the slowest finishes soonest."""
+    """How nodes and blocks are chosen. `joint` chooses both so that as few examples as possible are expected to miss
+    the round. `random_blocks` takes the nodes that `joint` would, on random blocks. `random` chooses both at random.
+    `proportional_fair` maximises the sum of the nodes' rates, each relative to its recent mean. `fastest` takes as many
+    nodes as can send, such that the slowest finishes soonest.
+    """
     blocks: Annotated[int, Meta(ge=1, le=1000)] = 6
     """How many of the cell's resource blocks carry updates. This is the largest number of updates in a round."""
     interference_w: tuple[Interference, ...] = ()
-    """The interference on each of these blocks, in watts. If it is left out, the values are evenly spaced between 0 and twice the cell's
-    `up_interference_w`."""
+    """The interference on each of these blocks, in watts. If it is left out, the values are evenly spaced between 0 and
+    twice the cell's `up_interference_w`.
+    """
     time_s: Positive | None = None
-    """The seconds that a node may spend in a round on receiving, training and sending. If it is left out, there is no limit."""
+    """The seconds that a node may spend in a round on receiving, training and sending. If it is left out, there is no
+    limit.
+    """
     energy_j: Positive | None = None
-    """The joules that a node may spend in a round on training and transmit power. If it is left out, there is no limit."""
+    """The joules that a node may spend in a round on training and transmit power. If it is left out, there is no limit.
+    """
     waterfall_db: Annotated[float, Meta(ge=-100, le=100)] | None = 0.023
     """The SINR, in dB, below which an update is lost. With `null`, no update is lost."""
 
@@ -84,8 +101,9 @@ class AirModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The nodes send their updates at once, as analog values that add up on the way."""
 
     cutoff: Annotated[float, Meta(ge=0, le=1e6)] = 0.1
-    """A node stays silent in a round if its channel's power gain is below this fraction of the mean gain at the edge of the cell. With 0, all nodes
-    send."""
+    """A node stays silent in a round if its channel's power gain is below this fraction of the mean gain at the edge of
+    the cell. With 0, all nodes send.
+    """
 
 
 class CellModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -94,8 +112,9 @@ class CellModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     radius_m: Annotated[float, Meta(gt=0, le=100_000)] = 500.0
     """The radius of the cell, in metres. The nodes start at uniformly random positions in it."""
     speed_m_s: Annotated[float, Meta(ge=0, le=1e3)] = 0.0
-    """The speed of the nodes, in metres per second. Each moves straight to one random point after another, without pausing. With 0, they stand
-    still."""
+    """The speed of the nodes, in metres per second. Each moves straight to one random point after another, without
+    pausing. With 0, they stand still.
+    """
     bandwidth_hz: Annotated[float, Meta(ge=1, le=1e12)] = 20e6
     """The bandwidth in each direction, in Hz."""
     blocks: Annotated[int, Meta(ge=1, le=10_000)] = 100
@@ -113,20 +132,25 @@ class CellModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     down_interference_w: Interference = 1.8e-7
     """The interference from other cells on one resource block at a node, in watts."""
     expectation: Literal["inside", "outside"] = "inside"
-    """Where the mean over fading is taken in the formula for the rate. `inside` uses `log2 E(1 + SINR)`. `outside` uses `E log2(1 + SINR)`, the
-    ergodic rate, which is lower."""
+    """Where the mean over fading is taken in the formula for the rate. `inside` uses `log2 E(1 + SINR)`. `outside` uses
+    `E log2(1 + SINR)`, the ergodic rate, which is lower.
+    """
     latency_s: NonNegative = 0.005
     """The one-way latency, in seconds."""
     loss: Annotated[float, Meta(ge=0, lt=1)] = 0.0
     """The fraction of QoS 0 messages that are lost."""
     radio: RadioName | Radio = "lte"
-    """The energy model of the nodes' network interfaces: `lan`, `wifi`, `old_wifi`, `lte`, or a section with your own figures."""
+    """The energy model of the nodes' network interfaces: `lan`, `wifi`, `old_wifi`, `lte`, or a section with your own
+    figures.
+    """
     scheduler: SchedulerModel | None = None
-    """Makes the base station choose in each round which nodes send an update, and give each of them one resource block. If it is left out, all nodes
-    that have data to send share all blocks."""
+    """Makes the base station choose in each round which nodes send an update, and give each of them one resource block.
+    If it is left out, all nodes that have data to send share all blocks.
+    """
     air: AirModel | None = None
-    """Turns on over-the-air aggregation: the nodes send their updates at the same time, as analogue signals that add up in the channel. It cannot be
-    combined with `scheduler`."""
+    """Turns on over-the-air aggregation: the nodes send their updates at the same time, as analogue signals that add up
+    in the channel. It cannot be combined with `scheduler`.
+    """
 
     def __post_init__(self) -> None:
         if self.scheduler is not None and self.air is not None:
@@ -139,7 +163,7 @@ class CellModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
             )
 
     def link(self, distance_m: float) -> LinkModel:
-        """Link of a node at this distance from the eNB while it has all resource blocks."""
+        """Return the link of a node at this distance from the base station, if it has all resource blocks."""
         return LinkModel(
             up_bytes_s=self._bytes_s(self.up_dbm, self.up_interference_w, distance_m),
             down_bytes_s=self._bytes_s(self.down_dbm, self.down_interference_w, distance_m),
@@ -174,11 +198,15 @@ class NodeModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     save_s: NonNegative = 0.01
     """The seconds that writing a checkpoint takes, in addition to the time for its bytes."""
     board: BoardName | None = None
-    """The board whose power figures are used. If it is left out, the board depends on the tier, as it does for a real agent."""
+    """The board whose power figures are used. If it is left out, the board depends on the tier, as it does for a real
+    agent.
+    """
     idle_w: NonNegative | None = None
     """The power at rest, in watts. If it is left out, the board's figure is used."""
     core_w: NonNegative | None = None
-    """The additional power of one busy core, in watts. A computation keeps one core busy. If it is left out, the board's figure is used."""
+    """The additional power of one busy core, in watts. A computation keeps one core busy. If it is left out, the
+    board's figure is used.
+    """
     op_overhead_s: NonNegative = 1e-3
     """The seconds that each op takes, in addition to the time for its FLOPs."""
 
@@ -189,10 +217,13 @@ class MobilityModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     range_m: Annotated[float, Meta(gt=0, le=1e7)]
     """Two nodes have a direct link while they are at most this many metres apart."""
     trace: str | None = None
-    """A CSV file with the columns `time_s`, `node`, `x_m` and `y_m`, relative to the folder of this file. If it is left out, the nodes move as the
-    `cell` says."""
+    """A CSV file with the columns `time_s`, `node`, `x_m` and `y_m`, relative to the folder of this file. If it is left
+    out, the nodes move as the `cell` says.
+    """
     report_s: Annotated[float, Meta(ge=0.1, le=86_400)] = 5.0
-    """How often a node tells the coordinator of changed links, in seconds. It names those that it expects to last at least as long."""
+    """How often a node tells the coordinator of changed links, in seconds. It names those that it expects to last at
+    least as long.
+    """
 
 
 class TierModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -210,29 +241,39 @@ class Fleet(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The content of a `--links` file."""
 
     link: LinkModel | None = None
-    """Each node's link to the broker. With `d2d`, it carries only the messages that leave the node's site. Set either `link` or `cell`."""
+    """Each node's link to the broker. With `d2d`, it carries only the messages that leave the node's site. Set either
+    `link` or `cell`.
+    """
     cell: CellModel | None = None
-    """An LTE cell that the nodes share, instead of a `link` each. The broker is at the base station. Tiers that have their own `link` are not in the
-    cell."""
+    """An LTE cell that the nodes share, instead of a `link` each. The broker is at the base station. Tiers that have
+    their own `link` are not in the cell.
+    """
     d2d: LinkModel | None = None
-    """Each node's link to a broker at its own site, which carries the messages within the site. If it is left out, one broker serves all sites."""
+    """Each node's link to a broker at its own site, which carries the messages within the site. If it is left out, one
+    broker serves all sites.
+    """
     bridge: LinkModel | None = None
-    """The link between a site's broker and the cloud's, which the whole site shares. It needs `d2d`. Messages that leave the site then travel over
-    `d2d` and this link instead of the node's own `link`."""
+    """The link between a site's broker and the cloud's, which the whole site shares. It needs `d2d`. Messages that
+    leave the site then travel over `d2d` and this link instead of the node's own `link`.
+    """
     tiers: dict[Literal["thing", "edge", "fog", "cloud"], TierModel] = {}
     """Different links or hardware for the nodes of single tiers."""
     cloud_link: LinkModel | None = None
-    """The link from the cloud node and the coordinator to the broker. If it is left out, it carries 1 GB/s with a latency of 0.1 ms."""
+    """The link from the cloud node and the coordinator to the broker. If it is left out, it carries 1 GB/s with a
+    latency of 0.1 ms.
+    """
     node: NodeModel = NodeModel()
     """The speed and power of the nodes."""
     cloud: NodeModel = NodeModel(flops=50e9, disk_bytes_s=200e6)
     """The speed and power of the cloud node."""
     spread: Annotated[float, Meta(ge=0, lt=1)] = 0.0
-    """Makes the nodes differ: their speeds and link rates are multiplied by random factors between 1 - `spread` and 1 + `spread`, drawn with the
-    seed. In a cell, the rates depend on the nodes' positions instead."""
+    """Makes the nodes differ: their speeds and link rates are multiplied by random factors between 1 - `spread` and 1 +
+    `spread`, drawn with the seed. In a cell, the rates depend on the nodes' positions instead.
+    """
     mobility: MobilityModel | None = None
-    """Makes `d2d` a direct link between nodes that are in range of each other, in place of a broker at each site. All other messages take the nodes'
-    own links."""
+    """Makes `d2d` a direct link between nodes that are in range of each other, in place of a broker at each site. All
+    other messages take the nodes' own links.
+    """
 
     def __post_init__(self) -> None:
         if (self.link is None) == (self.cell is None):
@@ -279,7 +320,7 @@ WIRED = LinkModel(up_bytes_s=1e9, down_bytes_s=1e9, latency_s=0.0001)
 
 
 def fleet(name: str) -> Fleet:
-    """A preset by name, or the content of a YAML file. ConfigError for neither."""
+    """Return the preset with this name, or load the YAML file at this path. Raise ConfigError if it is neither."""
     if name in PRESETS:
         return PRESETS[name]
     if Path(name).is_file():

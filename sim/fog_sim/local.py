@@ -1,6 +1,7 @@
-"""A training job in one process, as fast as its ops compute: no hosts, frames, links or costs (docs/how-to/simulate.md).
+"""Runs a training job in one process, as fast as its ops compute (docs/how-to/simulate.md).
 
-A simulated fleet takes the job up to its beginning, so that placement, preflight and the inputs' scale are the simulator's. Then `DirectTasks` runs it.
+A simulated fleet takes the job up to its start, so placement, preflight and input scaling are the same as in the
+simulator. From there `DirectTasks` runs it, without hosts, frames, links or costs.
 """
 
 from __future__ import annotations
@@ -32,25 +33,31 @@ from fog_sim.shape import NodeSpec, shape_for
 from fog_sim.world import Simulation
 
 DEFAULT_NODES: Final = 4
-"""Nodes with data of a job that does not say how many."""
+"""The number of data nodes for a job that does not specify one."""
 START_TIMEOUT_S: Final = 600.0
-"""Virtual seconds in which a job must begin."""
+"""The virtual seconds within which a job must start."""
 
 
 class LocalRun(Struct, frozen=True):
-    """The result of a finished job. Models are values of the backend: for torch, name -> tensor, read-only."""
+    """The result of a local run, with its final metrics in `numbers`.
+
+    Models are values of the backend. For torch, they are read-only mappings from names to tensors.
+    """
 
     history: tuple[RoundRecord, ...]
-    """Its times mean nothing."""
+    """The closed rounds. The times in these records are meaningless."""
     numbers: dict[str, float]
     weights: Any
-    """None if the job's result has none."""
+    """The final shared model, or None if the job has none."""
     kept: dict[int, Any]
-    """Round -> its model, of those that go with the result."""
+    """The models of earlier rounds that the job keeps, by round."""
     own: dict[int, Any]
-    """Slot -> its own model, whole or the blocks that replace those of `weights`; also one that would stay on its node."""
+    """The personalised model of each slot, including those that would stay on their nodes.
+
+    Each is either a full model or only the blocks that replace those of `weights`.
+    """
     logs: Mapping[str, TaskLog]
-    """By task."""
+    """The log of each task."""
     backend: Backend
 
 
@@ -60,16 +67,26 @@ def run_local(
     backend: OpenBackend = torch_backend,
     on_round: Callable[[int, int], None] = lambda closed, rounds: None,
 ) -> LocalRun:
-    """Run the job to its end. nodes: with data, or all as in Simulation; None: as the job says. on_round: gets (closed rounds, all rounds).
+    """Run a job to its end.
 
-    The bits are those of the simulator, unless times decide them there: deadlines, asynchronous rounds, choices by measured speeds.
-    ConfigError for a job that cannot begin, does not train, or has budgets. JobFailed if it fails, or if its tasks wait for each other.
+    The result matches the simulator's bit for bit, unless timing affects it there, as with deadlines, asynchronous
+    rounds or choices based on measured speed.
+
+    Args:
+        job: The job.
+        nodes: The number of data nodes, or all nodes as for `Simulation`. With None, the job decides.
+        backend: Opens the backend that runs the ops.
+        on_round: Called with the number of closed rounds and the total number of rounds.
+
+    Raises:
+        ConfigError: The job cannot start, does not train, or has budgets.
+        JobFailed: The job failed, or its tasks are deadlocked.
     """
     return run_on(fleet_for(job, nodes, backend), job, on_round)
 
 
 def fleet_for(job: JobFile, nodes: int | Sequence[NodeSpec] | None, backend: OpenBackend) -> Simulation:
-    """A fleet for `run_on`; arguments as of `run_local`."""
+    """Create a simulated fleet for `run_on`. The arguments are those of `run_local`."""
     node_specs = (
         shape_for(job, nodes or job.nodes.count or DEFAULT_NODES) if nodes is None or isinstance(nodes, int) else nodes
     )
@@ -77,7 +94,7 @@ def fleet_for(job: JobFile, nodes: int | Sequence[NodeSpec] | None, backend: Ope
 
 
 def run_on(world: Simulation, job: JobFile, on_round: Callable[[int, int], None]) -> LocalRun:
-    """As `run_local`, for a new fleet, whose clock must not go on afterwards."""
+    """Run a job like `run_local`, on a newly created fleet. The fleet's clock must not be advanced afterwards."""
     job_record = _start_job(world, job)
     shared, peers = world.shared_backend(job_record.id), [assignment.peer() for assignment in job_record.assignments]
     data_peers = [peer for peer in peers if peer.slot >= 0]
@@ -148,7 +165,7 @@ def submit_result(world: Simulation, job: JobFile, run: LocalRun) -> None:
 
 
 def _start_job(world: Simulation, job: JobFile) -> Job:
-    """The job as the coordinator has it when it begins; no node has heard of that yet."""
+    """Submit the job, and return the coordinator's record at the moment it starts, before any node learns of that."""
     method = method_of(job)
     if method.serves or method.registered:
         raise ConfigError(f"method {method.name} works on a model of the registry; a local run is for jobs that train")

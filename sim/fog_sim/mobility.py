@@ -16,11 +16,11 @@ from fog_sim.position_traces import Track, load_tracks
 
 FOREVER_S: Final = 86_400.0
 SENSING_INTERVAL_S: Final = 0.1
-"""A task knows its node's contacts as they were at most so long ago."""
+"""The maximum age, in seconds, of a task's knowledge of which nodes are in range."""
 
 
 def contact_duration_s(offset: complex, relative_velocity: complex, range_m: float) -> float:
-    """Return the seconds until a node in range, at this offset and relative velocity, is out of it if neither changes its course."""
+    """Return the seconds until a node at this offset and relative velocity leaves the range, if neither turns."""
     speed_squared, dot_product = abs(relative_velocity) ** 2, (offset * relative_velocity.conjugate()).real
     if speed_squared < 1e-18:
         return FOREVER_S
@@ -32,8 +32,10 @@ def contact_duration_s(offset: complex, relative_velocity: complex, range_m: flo
 
 
 class Mobility:
+    """Tracks the positions of moving nodes, and the direct links between those in range of each other."""
+
     def __init__(self, model: MobilityModel, nodes: Collection[str]) -> None:
-        """nodes: those that need a position. ConfigError for a trace that is broken or lacks one of them."""
+        """Load the position trace, if any. Raise ConfigError if it is invalid or lacks one of `nodes`."""
         self.model = model
         self.tracks = load_tracks(Path(model.trace)) if model.trace is not None else {}
         if self.tracks and (missing := [name for name in nodes if name not in self.tracks]):
@@ -44,15 +46,15 @@ class Mobility:
         self._movers: dict[str, Terminal | Track] = {}
         self._radios: dict[str, LinkModel] = {}
         self.detour_bytes = 0
-        """Between nodes with positions that were out of each other's range, and so over their uplinks."""
+        """The bytes that took the uplinks because their sender and receiver were out of each other's range."""
 
     def add(self, name: str, terminal: Terminal | None, radio: LinkModel) -> None:
-        """A node that is neither in the cell nor in the trace is in nobody's range."""
+        """Register a node. One that is neither in the cell nor in the trace is in nobody's range."""
         if (mover := terminal or self.tracks.get(name)) is not None:
             self._movers[name], self._radios[name] = mover, radio
 
     def takes_direct_link(self, sender: str, receiver: str, size_bytes: int, now: float) -> bool:
-        """Whether a frame takes the direct link."""
+        """Whether a frame takes the direct link. If the nodes are out of range, it is counted in `detour_bytes`."""
         if sender == receiver or sender not in self._movers or receiver not in self._movers:
             return False
         direct = abs(self._movers[sender].position(now) - self._movers[receiver].position(now)) <= self.model.range_m
@@ -60,7 +62,7 @@ class Mobility:
         return direct
 
     def contacts(self, name: str, now: float) -> dict[str, float]:
-        """Return node in range -> expected seconds, with the node itself."""
+        """Return the expected contact time in seconds for each node in range, including the node itself."""
         if (node_mover := self._movers.get(name)) is None:
             return {name: FOREVER_S}
         position, velocity, range_m = node_mover.position(now), node_mover.velocity(now), self.model.range_m

@@ -1,4 +1,7 @@
-"""The coordinator's child process in the simulator: the same export, in this process. The file of a stand-in backend gets a stand-in export."""
+"""Simulates the child process in which the coordinator checks and exports a model.
+
+The real export code runs in this process. A file from a stand-in backend gets a stand-in export.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +18,14 @@ from fog_learning.core.model_card import read_card
 CHECK_S: Final = 0.5
 """Virtual seconds that a check takes."""
 STANDIN_PREFIX: Final = b"standin"
-"""Beginning of a file that stands in for an ONNX model."""
+"""The first bytes of a file that stands in for an ONNX model."""
 STANDIN_SIGNATURE: Final = Signature(
     (TensorSpec("input", "FP32", (-1, 4)),), (TensorSpec("output", "FP32", (-1, 3)),), ("a", "b", "c")
 )
 
 
 def run_check(check: CheckModel, store: FileStore) -> CheckOutcome:
-    """Put the export's files into the store. There are no limits of memory and time."""
+    """Check a model, and put the files of its export into the store. No memory or time limit applies."""
     try:
         content = load_file(store, check.source)
         if content.startswith(STANDIN_PREFIX) or (check.card is not None and not _has_tensors(content)):

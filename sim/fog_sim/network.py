@@ -1,8 +1,11 @@
-"""Brokers and connections in virtual time: rates, latency, loss, freezes, restarts. Topics, filters and payloads are the real ones.
+"""MQTT brokers and connections in virtual time, with rates, latency, loss, outages and restarts.
 
-Without site brokers every message goes through its sender's uplink, one broker, its receivers' downlinks. A node with a `local` lane is
-at a site with a broker of its own: messages inside the site (`d2d`, casts of the site) go through local lanes only. Messages that leave
-the site go through the node's own uplink, or, if the site has a bridge, through the local lane and once through the bridge.
+Topics, filters and payloads are the real ones. Without site brokers, every message passes through its sender's uplink,
+the single broker, and each receiver's downlink.
+
+A node with a `local` interface is at a site that has its own broker. Messages within the site (`d2d` and the site's
+broadcasts) use only local interfaces. A message that leaves the site takes the node's own uplink or, if the site has a
+bridge, the local interface and then the bridge, which it crosses once.
 """
 
 from __future__ import annotations
@@ -26,12 +29,12 @@ from fog_sim.virtual_time import Action, Kernel
 
 
 class FilterTable:
-    """MQTT topic filters with '+' and their subscribers ('#' is not used)."""
+    """Finds the subscribers of a topic. Filters may use the wildcard '+', but not '#'."""
 
     def __init__(self) -> None:
         self._subscribers: dict[str, dict[Connection, None]] = {}
         self._wildcards: dict[int, list[tuple[int, ...]]] = {}
-        """Number of levels -> the few sets of places at which such filters have '+'."""
+        """For each number of topic levels, the few combinations of positions at which some filter has a '+'."""
 
     def add(self, filter_: str, connection: Connection) -> None:
         self._subscribers.setdefault(filter_, {})[connection] = None
@@ -47,7 +50,7 @@ class FilterTable:
         self._subscribers.get(filter_, {}).pop(connection, None)
 
     def match(self, topic: str) -> list[Connection]:
-        """Connections with a matching filter, each once; those of one filter in the order of subscription."""
+        """Return each connection with a matching filter once. Those of one filter are in order of subscription."""
         subscribers: dict[Connection, None] = {}
         levels = topic.split("/")
         for wildcard_levels in self._wildcards.get(len(levels), ()):
@@ -60,13 +63,13 @@ class FilterTable:
 
 
 class Packet(Struct, frozen=True, gc=False):
-    """A message on its way, shared by all its receivers."""
+    """A message in transit, which all its receivers share."""
 
     event: Received
     size_bytes: int
-    """On a link, with topic and header."""
+    """The size on a link, including the topic and the header."""
     plane: str
-    """d2d, to, cast, node or ctl."""
+    """The topic level that gives the kind of traffic: d2d, to, cast (broadcast), node or ctl."""
     stays_in_site: bool = field(name="stays")
     """The message does not leave the sender's site."""
 
@@ -79,7 +82,7 @@ def _make_packet(topic: str, payload: bytes, retained: bool = False) -> Packet:
 
 
 class Carrier(Protocol):
-    """Takes the place of a port's own lane, and follows each connection on it (fog_lab.testbed.bad_link)."""
+    """A custom link model that replaces a port's uplink and tracks each connection (see fog_lab.testbed.bad_link)."""
 
     def can_connect(self) -> bool: ...
 
@@ -95,7 +98,12 @@ class Carrier(Protocol):
 
 
 class Connection:
-    """One client of the simulated broker; the simulator's `Bus`."""
+    """One client's connection to the simulated broker. It is the simulator's implementation of `Bus`.
+
+    `open` means that the client wants to be connected, and `online` means that the broker has it connected. A
+    connection that is open but not online reconnects by itself. Each time it comes online a new session begins, and
+    messages that were in transit to an earlier session are dropped.
+    """
 
     def __init__(
         self,
@@ -105,7 +113,7 @@ class Connection:
         will: Will | None = None,
         energy_account: EnergyBreakdown | None = None,
     ) -> None:
-        """payer: joules of the process, to which those of its frames are added."""
+        """Create a closed connection. The radio energy of its frames is added to `energy_account`."""
         self.energy_account = energy_account
         self.broker = broker
         self.port = port
@@ -119,7 +127,7 @@ class Connection:
 
     @property
     def stats(self) -> LinkStats | None:
-        """What the connection has measured of its link; None unless a carrier has the link."""
+        """The connection's measurements of its link, or None unless a `Carrier` models that link."""
         carrier = self.broker.carriers.get(self.port)
         return None if carrier is None else carrier.stats(self)
 
@@ -150,12 +158,12 @@ class Connection:
         self.broker.drop(self, "closed", with_will=False)
 
     def kill(self) -> None:
-        """The process dies: the broker notices at once (RST) and publishes the will."""
+        """Simulate the death of the process. The broker gets a RST at once, and publishes the will."""
         self.open = False
         self.broker.drop(self, "killed", with_will=True)
 
     def vanish(self) -> None:
-        """The machine loses power: the broker notices by the keepalive, or when the machine is back."""
+        """Simulate a power loss. The broker notices when the keepalive expires, or when the machine is back."""
         self.open = False
         self.on_event = lambda event: None
         session = self.session
@@ -163,7 +171,7 @@ class Connection:
 
 
 class SimBroker:
-    """The cloud's broker and those of the sites."""
+    """Models the cloud's broker and all site brokers, and injects network faults."""
 
     def __init__(self, kernel: Kernel, seed: int) -> None:
         self.kernel = kernel
@@ -171,24 +179,27 @@ class SimBroker:
         self.up = True
         self.connections: dict[Connection, None] = {}
         self.retained: dict[int, dict[str, bytes]] = {}
-        """Slashes of a topic -> topic -> payload, so that the filter of an inbox is not compared with every presence."""
+        """The retained payloads, by the number of slashes in the topic and then by topic.
+
+        The grouping avoids comparing each inbox filter with every node's presence topic.
+        """
         self.mobility: Mobility | None = None
-        """With it there are no brokers at sites, and the local lanes carry the frames between nodes in range."""
+        """If this is set, sites have no brokers, and the local interfaces carry frames between nodes in range."""
         self.frames = 0
         self.lost_frames = 0
         self.bridges: dict[str, NetworkInterface] = {}
-        """site -> lane between its broker and the cloud's. Nodes of a site without one have uplinks of their own."""
+        """The link between each site's broker and the cloud's. Nodes at a site without one use their own uplinks."""
         self.carriers: dict[Port, Carrier] = {}
         self.severed_sites: set[str] = set()
-        """Sites that are cut off from the cloud, and go on inside."""
+        """The sites that are cut off from the cloud. Traffic within them continues."""
         self.bytes: dict[str, dict[str, int]] = {}
-        """broker (a site, or `cloud`) -> plane -> payload bytes received."""
+        """The payload bytes received, by broker (a site or `cloud`) and by plane."""
         self.on_message: Callable[[str, bytes], None] = lambda topic, payload: None
         """Called with every message that a broker receives."""
         self._random = random.Random(f"broker-{seed}")
 
     def connect(self, connection: Connection, delay: float | None = None) -> None:
-        """Bring a connection online after a round trip; it tries again with jitter while the broker is away or the link is cut."""
+        """Bring a connection online after a round trip, retrying with jitter while the broker or the link is down."""
         link = connection.port.link
         wait = 2 * link.latency_s if delay is None else delay
 
@@ -228,7 +239,9 @@ class SimBroker:
                     self._deliver(connection, packet)
 
     def publish(self, sender: Connection, topic: str, payload: bytes, qos: int, retain: bool) -> None:
-        """Send a message through the sender's link, one or two brokers, and each subscriber's link, in order per connection."""
+        """Send a message through the sender's link, one or two brokers, and each subscriber's link, in order per
+        connection.
+        """
         port, packet = sender.port, _make_packet(topic, payload)
         if self.mobility is not None:
             endpoints = topic.split("/")[5:7] if packet.plane in ("d2d", "to") else None
@@ -258,11 +271,10 @@ class SimBroker:
     def _accept(
         self, sender: Connection, session: int, packet: Packet, retain: bool, is_retransmission: bool = False
     ) -> None:
-        """A message has passed its sender's link."""
+        """Hand a message that has crossed its sender's link to a broker, unless a fault delays or drops it."""
         port = sender.port
-        if is_retransmission and not (
-            sender.online and sender.session == session
-        ):  # TCP repeats the message on its own connection only
+        # TCP retransmits a message only within the connection that sent it.
+        if is_retransmission and not (sender.online and sender.session == session):
             return
         if self.kernel.now < port.black_hole_until:
             self.kernel.at(
@@ -287,7 +299,10 @@ class SimBroker:
             )
 
     def _route(self, packet: Packet, retain: bool, origin: str = "") -> None:
-        """Route a message at the cloud's broker. origin: site whose bridge it came through, and whose nodes have it already."""
+        """Route a message at the cloud's broker.
+
+        `origin` is the site whose bridge it came through, and whose nodes have therefore received it already.
+        """
         if retain:
             self.retained.setdefault(packet.event.topic.count("/"), {})[packet.event.topic] = packet.event.payload
         bridged_subscribers: dict[str, list[Connection]] = {}
@@ -303,7 +318,7 @@ class SimBroker:
                 self._send_over_bridge(site, connections, packet)
 
     def _receive_and_match(self, broker: str, packet: Packet) -> list[Connection]:
-        """Note that the broker has received a message; returns its subscribers at all brokers."""
+        """Record that a broker has received a message, and return its subscribers at all brokers."""
         self.frames += 1
         self.on_message(packet.event.topic, packet.event.payload)
         self._count_bytes(broker, packet)
@@ -328,7 +343,7 @@ class SimBroker:
             interface.receive(self.kernel, packet.size_bytes, on_arrival, connection.energy_account)
 
     def _on_delivered(self, connection: Connection, session: int, event: Received) -> None:
-        """A message has passed its receiver's link."""
+        """Hand a message that has crossed its receiver's link to the client, unless a fault delays or drops it."""
         port = connection.port
         if self.kernel.now < port.black_hole_until:
             self.kernel.at(port.black_hole_until, partial(self._on_delivered, connection, session, event))
@@ -340,7 +355,7 @@ class SimBroker:
         planes[packet.plane] = planes.get(packet.plane, 0) + len(packet.event.payload)
 
     def drop(self, connection: Connection, reason: str, with_will: bool) -> None:
-        """End a connection for both sides; an open one connects again."""
+        """End a connection on both sides. If it is still open, it reconnects."""
         self._close_on_broker(connection, with_will)
         if connection.open:
             connection.on_event(Disconnected(reason))
@@ -362,7 +377,7 @@ class SimBroker:
             self.kernel.after(0.0, lambda: self._route(_make_packet(will.topic, will.payload), will.retain))
 
     def restart(self, downtime_s: float) -> None:
-        """Take the cloud's broker down for `downtime_s`; it forgets all, including retained messages. Brokers of sites stay up."""
+        """Take the cloud's broker down for `downtime_s`, losing its retained messages. Site brokers stay up."""
         self.up = False
         self.retained.clear()
         for connection in [each for each in self.connections if each.port.site not in self.bridges]:
@@ -374,7 +389,7 @@ class SimBroker:
         self.kernel.after(downtime_s, restore)
 
     def sever(self, site: str, seconds: float) -> None:
-        """Cut a site off from the cloud for a while; messages that would cross are lost, and its own broker goes on."""
+        """Cut a site off from the cloud for a while. Messages that would cross are lost, but its broker stays up."""
         self.severed_sites.add(site)
         self.kernel.after(seconds, lambda: self.severed_sites.discard(site))
 
@@ -401,7 +416,10 @@ class SimBroker:
             self.drop(connection, "keepalive", with_will=True)
 
     def half_open(self, port: Port, seconds: float) -> None:
-        """The broker loses a node's connections and publishes their wills; the node notices later, at the latest by its keepalive."""
+        """Close the broker's end of a node's connections, and publish their wills.
+
+        The node notices after `seconds`, or when its keepalive expires if that is sooner.
+        """
         for connection, session in [(c, c.session) for c in self.connections if c.port is port]:
             self._close_on_broker(connection, with_will=True)
             notice_drop = lambda c=connection, s=session: (  # noqa: E731

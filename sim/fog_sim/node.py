@@ -1,4 +1,7 @@
-"""A node in virtual time: the real AgentCore and its workers' cores; processes, disk and ops are modelled (ops compute for real)."""
+"""A node in virtual time, which runs the real AgentCore and the real cores of its workers.
+
+Processes, the disk and the duration of ops are modelled, but the ops really compute their values.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,17 @@ TODAY: Final = Date(2000, 1, 1)
 
 
 class SimNode:
-    """An agent daemon and its workers on one machine."""
+    """One machine with its agent and workers.
+
+    The node feeds bus events and timers to the agent's core, and carries out the effects that the core returns. It is
+    in one of three states:
+
+    - Down: nothing runs. `boot` builds a new core from what is on `disk`, so the agent recovers as after a real
+      restart.
+    - Alive: events are handled at once. This ends with `power_loss`, or when the agent exits after `stop`. The workers
+      end with the agent.
+    - Frozen: the node is alive, but `when_awake` queues its events and replays them in order after `frozen_until`.
+    """
 
     def __init__(
         self,
@@ -66,43 +79,43 @@ class SimNode:
         self.port = port
         self.disk = SimDisk()
         self.on_table: Callable[[Placement], None] = lambda table: None
-        """Called for every table that a worker of the node gets."""
+        """Called with every placement table that a worker of this node receives."""
         self.workers: dict[str, SimWorker] = {}
         self.alive = False
         self.frozen_until = 0.0
         self._postponed: list[tuple[SimWorker | None, Callable[[], None]]] = []
         """Actions that wait for the end of a freeze, oldest first."""
         self.battery: float | None = None
-        """Charge that the agent reports, 0 to 1; nothing uses it up."""
+        """The charge that the agent reports, from 0 to 1. The simulation does not drain it."""
         self.slowness = 1.0
         self.op_joules = 0.0
         self.chunk_bytes = chunk_bytes
         self.keys: IdentityKeys | None = None
-        """Of a node of a sealed fleet."""
+        """The node's identity, which it has only in a sealed (end-to-end encrypted) fleet."""
         self.core: AgentCore | None = None
         self.connection: Connection | None = None
         self._boots = 0
         self._boot_baseline = (0.0, 0.0)
-        """(time, joules of the radios' tails) at the agent's start."""
+        """The time, and the radios' tail energy in joules, when the agent started."""
         self._agent_joules = EnergyBreakdown()
         """Joules of the agent's messages."""
         self._worker_joules: dict[tuple[str, int], EnergyBreakdown] = {}
-        """(job, incarnation) -> joules of a worker of this agent at its last report."""
+        """The last reported energy of each worker since the agent started, by job and incarnation."""
         self._exchange: AgentMessaging | None = None
         self._vanished: list[Connection] = []
-        """Connections that the broker may still believe in."""
+        """Connections that were lost in a power cut, and that the broker may still consider open."""
         self._limits = limits
         self._wakeup = Wakeup(world.kernel, partial(self.when_awake, None, self._on_timer))
         self._seed = f"{name}-{seed}"
 
     def _measured_profile(self) -> Profile:
-        """The profile of a node on which workers ran before."""
+        """Return the profile with the speed and power filled in, as if workers had already measured them."""
         speed, board = self.speed_gauges(), self.board
         watts = {"idle_w": board.idle_w, "core_w": board.core_w, "byte_j": self.port.link.facts().byte_j}
         return replace(self.profile, step_s=0.0, **speed_facts(speed), **watts)
 
     def speed_gauges(self) -> dict[str, float]:
-        """Speed that a worker on this node would measure, as gauges. A simulated message costs its link's time only."""
+        """Return the speed gauges that a worker would measure here. A simulated message costs no CPU time."""
         return (
             NodeSpeed(self.model.flops, self.model.op_overhead_s, message_s=0.0, save_s=self.model.save_s)
             .with_cpu_share(1 / self.slowness)
@@ -124,7 +137,11 @@ class SimNode:
         self._perform_effects()
 
     def send_request(self, job: str, request: InferRequest, on_reply: Callable[[InferReply | None], None]) -> None:
-        """A request as over HTTP on this node. on_reply: is called once, by a later event of the kernel; with None for a closed connection."""
+        """Deliver an inference request to a job's worker, as if it came over HTTP.
+
+        `on_reply` is called exactly once, from a later kernel event. It receives None if the connection would have been
+        closed.
+        """
         worker = self.workers.get(job)
         if worker is None or not worker.alive:
             self.world.kernel.after(0.0, partial(on_reply, None))
@@ -174,12 +191,16 @@ class SimNode:
         self._perform_effects()
 
     def _boot_seed(self) -> int:
-        """The next number of this node's stream, whose generator is too large to be kept."""
+        """Return the seed for this boot. The generator is recreated each time, because it is too large to keep."""
         stream = random.Random(self._seed)
         return [stream.randrange(1 << 30) for _ in range(self._boots)][-1]
 
     def power_loss(self, silent: bool = True) -> None:
-        """All processes gone at once; the disk stays. Not silent: the machine goes on, and its kernel tells the broker."""
+        """End all processes at once, and keep the disk.
+
+        If `silent` is False, the machine stays up, so its operating system closes the connections and the broker
+        notices at once.
+        """
         if not self.alive:
             return
         self.alive = False
@@ -211,20 +232,23 @@ class SimNode:
                 )
 
     def stop(self) -> None:
-        """SIGTERM."""
+        """Ask the agent to shut down cleanly, as SIGTERM does."""
         if self.alive and self.core is not None:
             self.core.on_stop(self.world.kernel.now)
             self._perform_effects()
 
     def restart(self) -> None:
-        """Its service starts again; what still runs is ended first."""
+        """Restart the agent's service, killing whatever is still running first."""
         self.power_loss(silent=False)
         self.boot()
 
     # -- time ------------------------------------------------------------------------------
 
     def when_awake(self, worker: SimWorker | None, action: Callable[..., None], *arguments: Any) -> None:
-        """Let a living worker act, or the agent (None): now, or if the node is frozen, when it wakes."""
+        """Run an action of a worker, or of the agent if `worker` is None.
+
+        The action is postponed while the node is frozen, and dropped if its process has ended.
+        """
         if not (worker or self).alive:
             return
         if self.world.kernel.now >= self.frozen_until:
@@ -265,7 +289,7 @@ class SimNode:
             self.core.on_link_stats(stats, TODAY, self.world.kernel.now)
 
     def _sample(self) -> NodeSample:
-        """Joules since the agent began, by use; those of workers as far as they have reported."""
+        """Sample the energy used since the agent started, by category. Workers count as of their last report."""
         now, (booted_at, tail_j) = self.world.kernel.now, self._boot_baseline
         agent_joules = EnergyBreakdown(
             idle=self.board.idle_w * (now - booted_at) + self._agent_joules.work, tail=self.port.tail_j(now) - tail_j

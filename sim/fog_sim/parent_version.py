@@ -1,4 +1,7 @@
-"""The version from which a simulated job starts. A simulated fleet has an empty registry, so a file stands for it."""
+"""The model version from which a simulated retraining job starts.
+
+A simulated fleet has an empty registry, so a local file stands in for that version.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,9 @@ class ParentVersion(Struct, frozen=True):
 
     @classmethod
     def find(cls, reference: str) -> ParentVersion:
-        """Read $FOGLEARN_DATA/NAME.safetensors for `NAME:N`. Raises ConfigError if it is missing, or is not the result of a job."""
+        """Read $FOGLEARN_DATA/NAME.safetensors for `NAME:N`. Raises ConfigError if it is missing, or is not the result
+        of a job.
+        """
         name = local_name(reference)
         if (file := next((path for path in candidate_paths(name, {}, os.environ) if path.is_file()), None)) is None:
             raise ConfigError(
@@ -35,7 +40,7 @@ class ParentVersion(Struct, frozen=True):
 
     @property
     def weight_files(self) -> dict[str, str]:
-        """Return what an agent's `weights:` would say."""
+        """The file by its name, in the form of an agent's `weights:` section."""
         return {self.name: str(self.file)}
 
     @property

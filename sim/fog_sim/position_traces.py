@@ -1,4 +1,4 @@
-"""The ways of simulated nodes, from a CSV trace of their positions."""
+"""Reads the paths of simulated nodes from a CSV trace of their positions."""
 
 from __future__ import annotations
 
@@ -18,11 +18,14 @@ from fog_common.errors import ConfigError
 COLUMNS: Final = ("time_s", "node", "x_m", "y_m")
 MAX_TRACE_BYTES: Final = 64_000_000
 MAX_MAGNITUDE: Final = 1e12
-"""Of a time or a coordinate."""
+"""The largest absolute value of a time or a coordinate."""
 
 
 class Track(Struct, frozen=True):
-    """A node goes straight from each point to the next, and stands still before the first and after the last. East is real, and north imaginary."""
+    """The path of one node, as points in the complex plane with east as the real axis and north as the imaginary one.
+
+    The node moves in a straight line from each point to the next, and stands still before the first and after the last.
+    """
 
     times: list[float]
     points: list[complex]
@@ -41,7 +44,10 @@ class Track(Struct, frozen=True):
 
 
 def load_tracks(path: Path) -> dict[str, Track]:
-    """Return the track of each node, with the earliest time of the file as 0. ConfigError names the file and the line."""
+    """Return the track of each node, with times shifted so that the file's earliest is 0.
+
+    Raises ConfigError with the file and the line of a mistake.
+    """
     text = re.sub(r"(?m)^(#|sep=)[^\r\n]*", "", _read_text(path)).replace("\N{MINUS SIGN}", "-")
     separator = max(",;\t", key=text.lstrip().partition("\n")[0].count)
     reader = csv.reader(io.StringIO(text, newline=""), delimiter=separator, skipinitialspace=True, strict=True)
@@ -82,9 +88,8 @@ def _read_text(path: Path) -> str:
             f"{path}: a trace may have at most {MAX_TRACE_BYTES // 10**6} MB; keep fewer positions, since the ways between them are filled in"
         )
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return content.decode(
-        "utf-16" if is_utf16 else "utf-8-sig", errors="replace"
-    )  # the columns that are read are ASCII
+    # Invalid bytes can be replaced, because the columns that are read are ASCII.
+    return content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
 
 
 def _parse_number(column: str, cell: str, separator: str) -> float:

@@ -1,4 +1,7 @@
-"""The model of an asynchronous job, made again in one process from the order that its history keeps (docs/methods/async.md)."""
+"""Recomputes the model of an asynchronous job in one process, from the order of updates in its history.
+
+See docs/methods/async.md.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +22,19 @@ from fog_learning.strategies.commands import ServerStrategy
 
 
 def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[int]]]) -> Any:
-    """The weights after these rounds. orders: RoundRecord.order of round 1, 2 …; backend: one that has the rows of all slots.
+    """Return the weights after the given rounds.
 
-    The bits are the job's if each training gives the same bits here as on its node: the same torch, kind of processor and number of threads.
-    ConfigError for a tree, for a job that compresses, and for a Learner's state or a head that holds a training which no round has counted.
+    They match the job's bit for bit if each training does, which needs the same torch, kind of processor and number of
+    threads as on the node.
+
+    Args:
+        job: The job.
+        backend: A backend that has the rows of all slots.
+        orders: The `RoundRecord.order` of each round, starting with round 1.
+
+    Raises:
+        ConfigError: The job is a tree or uses compression, or a node's local state (a Learner's state or a personalised
+            head) includes a training that no round counted.
     """
     if job.compression is not None:
         raise ConfigError(
@@ -36,13 +48,14 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
     assert job.rounds is not None
     trainer = method.build(job, plan, Peer("trainer", "trainer", 0, "", "", ""))
     assert isinstance(trainer, BufferTrainer)
+    # Ditto does not count as stateful, because its shared model does not depend on the personalised ones.
     ops, stateful = (
         trainer.ops or FEDAVG_OPS,
         bool(job.learner or plan.layers),
-    )  # the shared model of ditto does not depend on the nodes' own
+    )
     needed_until = {base: version for version, order in enumerate(orders) for _, _, base in order}
     models = {0: backend.run("init", "", {}, ops.numbers)[0]["weights"]}
-    states: dict[int, tuple[int, Any]] = {}  # slot -> (its last turn, its state after it)
+    states: dict[int, tuple[int, Any]] = {}  # slot -> (its last local round, its state after it)
     strategy = ServerStrategy.for_job(job, plan)
     values: dict[Ref, Any] = {}
 

@@ -1,4 +1,6 @@
-"""Nodes of a simulated fleet, from a file (`fogctl sim --topology FILE`) or from a job's own `topology`. Pure.
+"""Derives the nodes of a simulated fleet from a file (`fogctl sim --topology FILE`) or from a job's `topology`.
+
+A topology file looks like this:
 
 groups:                                   # names: thing-001 …, edge-01 …, fog-1 …
   - {tier: thing, sites: 50, per_site: 9}     # site-1 … site-50
@@ -51,12 +53,12 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def load_shape(path: Path) -> list[NodeSpec]:
-    """The nodes of a `--topology` file. ConfigError names file, line and key."""
+    """Read the nodes of a `--topology` file, or raise ConfigError with the file, line and key of the mistake."""
     return nodes_of_groups(load(path, Shape).groups)
 
 
 def nodes_of_groups(groups: Iterable[Group]) -> list[NodeSpec]:
-    """The nodes of these groups, lowest tier first."""
+    """Return the nodes of these groups, with the lowest tier first."""
     sites: dict[str, list[str]] = {}
     for group in groups:
         names = (
@@ -67,13 +69,16 @@ def nodes_of_groups(groups: Iterable[Group]) -> list[NodeSpec]:
 
 
 def flat_fleet(nodes: int, tier: str = "edge", site: str = "home") -> list[NodeSpec]:
-    """A flat fleet: node-1, node-2 …"""
+    """Return nodes of one tier at one site, named node-1, node-2 and so on."""
     return [NodeSpec(f"node-{index:0{len(str(nodes))}d}", tier, site) for index in range(1, nodes + 1)]
 
 
 def shape_for(job: JobFile, nodes: int) -> list[NodeSpec]:
-    """`nodes` nodes with data, and the inner nodes of the job's topology; without a topology a flat fleet. ConfigError for `parents` that name
-    only cloud-1."""
+    """Return `nodes` data nodes and the inner nodes that the job's topology needs.
+
+    A job without a topology gets a flat fleet. If the topology lists `parents`, those determine all nodes, and
+    ConfigError is raised if they name only cloud-1.
+    """
     topology = job.given_topology
     if topology.parents:
         return _from_parents(topology.parents, _leaf_tier(job))
@@ -107,7 +112,11 @@ def _from_layers(layers: list[Layer], leaf_tier: str, nodes: int) -> list[NodeSp
 
 
 def _from_parents(parents: dict[str, str], leaf_tier: str) -> list[NodeSpec]:
-    """Nodes that are no parent have data; the tier of each parent follows its height. A lowest cluster is a site."""
+    """Derive the nodes from a mapping of children to parents.
+
+    The leaves hold the data, a parent's tier follows from its height in the tree, and each bottom-level cluster is a
+    site.
+    """
     inner_nodes = set(parents.values())
     height = dict.fromkeys(parents.keys() - inner_nodes, 0)
     while unresolved := (parents.keys() | inner_nodes) - height.keys():

@@ -1,4 +1,7 @@
-"""Virtual time: a heap of (time, order, action). Deterministic: actions at the same time run in the order in which they were scheduled."""
+"""The discrete-event kernel that provides virtual time.
+
+It is deterministic, because actions that are due at the same time run in the order in which they were scheduled.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ class Timer(Struct):
 
 
 class Kernel:
-    """Clock and queue of the simulation; times are virtual seconds."""
+    """The clock and the event queue of a simulation. Times are virtual seconds."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -58,7 +61,7 @@ class Kernel:
 
 
 class Wakeup:
-    """One timer that moves, for sans-IO parts whose `next_timer()` may change after every call."""
+    """A single timer that can be rescheduled, for sans-IO cores whose `next_timer()` may change after every call."""
 
     def __init__(self, kernel: Kernel, action: Action) -> None:
         self._kernel = kernel

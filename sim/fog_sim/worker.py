@@ -1,4 +1,7 @@
-"""A worker process in virtual time: the real WorkerCore; the process, the disk and the time of ops are modelled (ops compute for real)."""
+"""A worker process in virtual time, which runs the real WorkerCore.
+
+The process, the disk and the duration of ops are modelled, but the ops really compute their values.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,7 @@ if TYPE_CHECKING:
 WORKER_START_S: Final = 0.5
 """Virtual seconds from the start of a process to its preflight, on a node of slowness 1."""
 MAX_SLOTS_WITH_EVENT_LOG: Final = 64
-"""Slots of the largest job whose hosts remember their last stimuli for debugging; these take much memory."""
+"""In jobs with more slots than this, hosts keep no debugging log of recent events, because it takes much memory."""
 OUTSIDE_CELL_REASON: Final = "cell.air: this node has its own link, so its update cannot add up with those in the cell; select only nodes of the cell"
 AIR_PRIVACY_REASON: Final = public(
     "cell.air: updates that add up in the air cannot be masked or accounted; remove the job's section `privacy`"
@@ -67,7 +70,10 @@ DISK_FULL_ERROR: Final = "[Errno 28] No space left on device"
 
 
 def all_slots(job: JobFile, desired: DesiredJob) -> tuple[dict[str, int], int]:
-    """(task -> slot of the data tasks of all nodes, number of slots), of which one node's table may name only a few."""
+    """Return the slot of every data task in the job, and the number of slots.
+
+    One node's placement table may list only a few of these tasks.
+    """
     slots = desired.placement.slots
     return {
         data_task_id(role.name, slot): slot
@@ -79,7 +85,7 @@ def all_slots(job: JobFile, desired: DesiredJob) -> tuple[dict[str, int], int]:
 
 @lru_cache(maxsize=16)
 def _shared_spec(spec: bytes) -> dict[str, Any]:
-    """The sections of an encoded job file, as one copy for all nodes."""
+    """Decode a job file. The result is cached so that all nodes share one copy of its sections."""
     return msgspec.msgpack.decode(spec, type=dict[str, Any])
 
 
@@ -92,7 +98,7 @@ class SharedBackend:
         self.costs = costs
         self.problems = hosting.preflight(job, backend)
         self._view = 0
-        """View whose slots the backend has."""
+        """The view (the version of the placement) whose slots the backend currently has."""
 
     def update_slots(self, desired: DesiredJob) -> None:
         """Take over the slots and inputs of a newer view, once for all workers."""
@@ -143,7 +149,20 @@ class WorkerNode(Protocol):
 
 
 class SimWorker:
-    """One process: performs the core's effects and passes events to it, at virtual times."""
+    """One worker process, which passes events to its core and carries out the core's effects at virtual times.
+
+    It goes through these phases:
+
+    1. Starting. The first assignment begins a start-up delay, after which the core receives the newest assignment.
+    2. Preparing. The worker obtains the job's shared backend, runs the preflight and loads its checkpoints from the
+       node's disk.
+    3. Running. It runs one op at a time, plus one concurrent op in a serving job. An op's values are computed when it
+       begins, but the core learns of them only after the modelled duration. A checkpoint likewise reaches the disk only
+       after its modelled write time.
+    4. Ended. Its scheduled actions are dropped, so an op or a checkpoint that was under way is lost as in a real crash.
+
+    An ended worker is never reused. The agent starts a new one with a higher incarnation.
+    """
 
     def __init__(self, node: WorkerNode, job: str, incarnation: int) -> None:
         self.node = node
@@ -172,12 +191,12 @@ class SimWorker:
         )
         self._assigned: DesiredJob | None = None
         self._is_running = False
-        """The process has started and reads its assignments."""
+        """Whether the start-up delay is over, so that assignments go straight to the core."""
         self._shared: SharedBackend | None = None
         self._guard: PrivacyGuard | None = None
         self._ops: deque[Compute] = deque()
         self._busy = [False, False]
-        """By Compute.concurrent."""
+        """Whether an ordinary op and a concurrent op are running, indexed by `Compute.concurrent`."""
         self._pending_requests = PendingRequests()
         self._last_sensed: object = None
         self._wakeup = Wakeup(world.kernel, partial(node.when_awake, self, self._on_timer))
@@ -289,7 +308,7 @@ class SimWorker:
                     case LogMessage(text, warning):
                         self.node.world.trace("warning" if warning else "worker", self.node.name, text)
                     case LogException(_, error):
-                        raise error  # in virtual time an error is one to be found
+                        raise error  # the simulator exposes bugs instead of logging them
                     case PrepareBackend(desired):
                         self._prepare(desired)
                     case Connect(filters):
@@ -374,7 +393,7 @@ class SimWorker:
                 self._begin_op(compute)
 
     def _begin_op(self, compute: Compute) -> None:
-        """Begin an op: its values are computed at once, and the core learns of its end after the modelled time."""
+        """Compute an op's values at once, and schedule its completion after the modelled duration."""
         self._busy[compute.concurrent] = True
         node, shared, host = self.node, self._shared, self.core.host
         assert shared is not None

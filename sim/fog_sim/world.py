@@ -1,4 +1,7 @@
-"""A whole fleet in virtual time: the real cores of agents, coordinator and workers; modelled machines and links."""
+"""A complete fleet in virtual time.
+
+The coordinator, the agents and the workers run their real cores. Machines and links are modelled.
+"""
 
 from __future__ import annotations
 
@@ -53,14 +56,26 @@ NODELESS_FAULTS: Final = {
     "join",
     "pause",
 }
-"""Kinds of faults without a node of the simulation."""
+"""The kinds of faults that do not need an existing node as their target."""
 EVENTS_PER_PROGRESS: Final = 64
 START_S: Final = 3.0
-"""Seconds in which nodes with links of their own come online and measure them."""
+"""The seconds that nodes with dedicated links get to come online and measure them."""
 
 
 class Simulation:
-    """See the module text. All times are virtual seconds."""
+    """A discrete-event simulation of a fleet, which owns the clock, the brokers, the coordinator and the nodes.
+
+    It is used in these phases:
+
+    1. The constructor boots the coordinator, and schedules each node to boot within the first half second.
+    2. `start` advances the clock until all nodes are online.
+    3. `submit` submits a job, and `inject` schedules faults.
+    4. `run` advances the clock until the job has ended or a time limit is reached.
+
+    All times are virtual seconds, and all events run on the caller's thread. The same inputs and seed give the same
+    sequence of events, which `digest` summarises. All workers of a job share one backend. A fault that kills a process
+    loses its memory but keeps its simulated disk, except for `lose_disk`, so recovery goes through the real code.
+    """
 
     def __init__(
         self,
@@ -76,9 +91,21 @@ class Simulation:
         rules: Rules = Rules(),
         sealed: bool = False,
     ) -> None:
-        """nodes: their number, or the place of each; cloud-1 is always added. backend: opens the op backend of a job. trace: gets the event
-        log as JSON lines. tiers: (tier, site) of each node, if nodes is a number. rules: of the coordinator.
-        sealed: all have identities (fog_sim.identities); the processor time of sealing is not modelled."""
+        """Build the fleet.
+
+        Args:
+            nodes: The number of nodes, or the name, tier and site of each. The node cloud-1 is always added.
+            fleet: The models of the links and machines.
+            backend: Opens the backend that runs a job's ops.
+            seed: The seed for the differences between nodes, jitter and loss.
+            chunk_bytes: The chunk size of the workers' transfers.
+            trace: Receives the event log as JSON lines.
+            heartbeat_s: The agents' heartbeat interval.
+            tiers: Returns the tier and the site for a node's index, if `nodes` is a number.
+            rules: The coordinator's rules.
+            sealed: Whether all members get identities (fog_sim.identities), so that jobs are encrypted. The CPU time of
+                the encryption is not modelled.
+        """
         self.kernel = Kernel()
         self.fleet = "sim"
         self.links = fleet
@@ -90,7 +117,7 @@ class Simulation:
         self._trace = trace
         self.broker.on_message = self._trace_message
         self.on_checkpoint: Callable[[str, CheckpointRecord, bool], None] = lambda node, record, replica: None
-        """Called for every Save on a disk: (node, record, whether it is a copy)."""
+        """Called for every checkpoint that reaches a disk, with the node, the record and whether it is a replica."""
         self._backend = backend
         self._shared_backends: dict[str, SharedBackend] = {}
         self._specs: dict[str, tuple[dict[str, Any], float]] = {}
@@ -129,7 +156,7 @@ class Simulation:
             self.kernel.at(rng.uniform(0.0, 0.5), node.boot)
 
     def _add_modelled_node(self, node_spec: NodeSpec, rng: random.Random) -> None:
-        """Add a node with the fleet's models, drawn from their spread."""
+        """Add a node whose speed and link rates vary randomly around the fleet's models, by up to `spread`."""
         fleet = self.links
         rate_factor = 1.0 + fleet.spread * rng.uniform(-1.0, 1.0)
         tier_model = fleet.tiers.get(node_spec.tier, TierModel())  # type: ignore[call-overload]
@@ -189,17 +216,18 @@ class Simulation:
     # -- for nodes -------------------------------------------------------------------------
 
     def prepare_backend(self, desired: DesiredJob) -> SharedBackend:
+        # Reopen the backend if the job has changed, as when placement chooses another cut point for the model.
         if self._specs.get(desired.job) != (
             desired.spec,
             desired.submitted_at,
-        ):  # placement may have chosen another cut
+        ):
             job = job_from(desired.spec, f"job {desired.job}")
             self._shared_backends[desired.job] = SharedBackend(job, *self._backend(job, *all_slots(job, desired)))
             self._specs[desired.job] = (desired.spec, desired.submitted_at)
         return self._shared_backends[desired.job]
 
     def shared_backend(self, job: str) -> SharedBackend:
-        """Of a job for which a worker has prepared."""
+        """Return the backend of a job. At least one worker must have prepared the job already."""
         return self._shared_backends[job]
 
     def on_checkpoint_written(self, node: str, record: CheckpointRecord, replica: bool) -> None:
@@ -218,10 +246,13 @@ class Simulation:
                 json.dumps({"t": round(self.kernel.now, 6), "what": kind, "node": node, "text": text}) + "\n"
             )
 
-    # -- for people ------------------------------------------------------------------------
+    # -- for callers -----------------------------------------------------------------------
 
     def start(self, limit_s: float) -> None:
-        """Run until all nodes are online, which takes long for many nodes in a cell. TimedOut after limit_s virtual seconds."""
+        """Run until all nodes are online, which takes long for many nodes in a cell.
+
+        Raises TimedOut if they are not online after `limit_s` virtual seconds.
+        """
         assert self.coordinator.core is not None
         with scaled_gc_threshold(len(self.nodes)):
             self.kernel.run(START_S)
@@ -233,7 +264,10 @@ class Simulation:
                 self.kernel.run(self.kernel.now + 1.0)
 
     def submit(self, spec: dict[str, Any], after_s: float = START_S) -> str:
-        """Wait for after_s, then submit a job file; returns the job's id. ConfigError with the coordinator's answer."""
+        """Advance the clock by `after_s`, submit a job file, and return the job's id.
+
+        Raises ConfigError with the coordinator's answer if the job is refused.
+        """
         if self.links.mobility is not None and spec.get("compression") and spec["method"].get("name") == "gossip":
             raise ConfigError(
                 "compression: compressed gossip needs the same neighbours in every round; remove the section, or `mobility` from the links"
@@ -248,7 +282,7 @@ class Simulation:
         return str(reply.body["job"])
 
     def inject(self, schedule: Schedule) -> None:
-        """Plan the faults, counted from now. ConfigError for a node that neither exists nor joins."""
+        """Schedule the faults relative to now. Raise ConfigError for a node that neither exists nor joins."""
         node_names = {*self.nodes, *(fault.node for fault in schedule.faults if fault.kind == "join")}
         for fault in schedule.faults:
             if fault.kind not in NODELESS_FAULTS and fault.node not in node_names:
@@ -340,11 +374,11 @@ class Simulation:
             self.kernel.after(seconds, lambda: self._pause(seconds, undo=True))
 
     def status(self, job: str) -> dict[str, Any]:
-        """The job's STATUS as fogctl prints it."""
+        """Return the job's status as the JSON that fogctl prints."""
         return reply_to_json(self.coordinator.ask(ReadJob(job)))
 
     def radio_report(self, job: str) -> RadioReport | None:
-        """The job's closed rounds on the cell's uplink; None without a link mode."""
+        """Return the radio metrics of the job's closed rounds, or None if the cell has no link mode."""
         if self.station is None:
             return None
         assert self.coordinator.core is not None
@@ -358,8 +392,11 @@ class Simulation:
         look: Callable[[], None] = lambda: None,
         on_progress: Callable[[int, int], None] | None = None,
     ) -> dict[str, Any]:
-        """Run until the job has ended, or limit_s virtual seconds have passed; returns its STATUS. look: called every virtual second.
-        on_progress: gets (closed rounds, all rounds) every few events, because a virtual second may take minutes; the run is the same with it."""
+        """Run until the job has ended or `limit_s` virtual seconds have passed, and return the job's status.
+
+        `look` is called every virtual second. `on_progress` is called every few events, because a virtual second can
+        take minutes of real time. It receives the number of closed rounds and the total, and does not affect the run.
+        """
 
         def report() -> bool:
             if (
@@ -382,7 +419,10 @@ class Simulation:
             return self.status(job)
 
     def _round_progress(self, job: str) -> tuple[int, int] | None:
-        """(closed rounds, all rounds) by the job's root, which the coordinator hears later; None while the coordinator is down."""
+        """Return the number of closed rounds and the total, or None if the coordinator does not know the job.
+
+        This reads the root's state directly, because the coordinator learns of a closed round only later.
+        """
         entry = self.coordinator.core.job_table.get(job) if self.coordinator.core is not None else None
         if entry is None:
             return None

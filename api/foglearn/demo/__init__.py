@@ -1,1 +1,4 @@
-"""The fleets of `fogctl demo --unequal` and `fogctl loop demo`, and the proxy that slows their links. Read `unequal_fleet.py` first."""
+"""The fleets of `fogctl demo --unequal` and `fogctl loop demo`, and the proxy that slows their links.
+
+Read `unequal_fleet.py` first.
+"""

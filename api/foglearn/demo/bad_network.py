@@ -1,12 +1,15 @@
-"""A TCP proxy that makes a network bad: latency, rate, cut, black hole, half-open connections, resets. Needs neither root nor netem.
+"""A TCP proxy that injects network faults without needing root or netem.
+
+It can add latency, limit the rate, cut a link, swallow its traffic, and reset connections or leave them half-open.
 
     with Proxy() as proxy:
         link = proxy.link("pi-1", "127.0.0.1", 1883)      # the agent connects to 127.0.0.1:link.port
         link.shape(latency_s=0.2, rate_bytes_s=50_000)
         link.cut(); link.heal()
 
-An asyncio loop runs on a thread of its own; any thread may call a link's methods, which return when the change is made.
-A link is one node's network interface, full duplex: all connections through it share its rate.
+The proxy runs an asyncio loop on a background thread. Any thread may call a link's methods, which return once the
+change has taken effect. A link models one node's full-duplex network interface, so all connections through it share its
+rate.
 """
 
 from __future__ import annotations
@@ -25,10 +28,10 @@ log = logging.getLogger(__name__)
 
 HOST: Final = "127.0.0.1"
 CHUNK_BYTES: Final = 16 * 1024
-"""Bytes read at a time, and so the largest piece that a slow link sends at once."""
+"""The number of bytes read at a time, which is also the largest burst that a slow link delivers."""
 SMALL_CHUNK_BYTES: Final = 1024
 MAX_QUEUED_CHUNKS: Final = 16
-"""Pieces that a link holds per direction of a connection before it stops reading, as a socket does."""
+"""The chunks that a connection buffers in each direction before it stops reading, like a full socket buffer."""
 CONNECT_TIMEOUT_S: Final = 5.0
 LINGER_RESET: Final = struct.pack("ii", 1, 0)
 """SO_LINGER that makes close() send RST."""
@@ -37,7 +40,7 @@ P = ParamSpec("P")
 
 
 class Proxy:
-    """A proxy, which runs as a context manager; leaving it ends all links."""
+    """Owns the links and their event loop. Use it as a context manager, which closes all links on exit."""
 
     def __init__(self) -> None:
         self.links: dict[str, ProxyLink] = {}
@@ -63,9 +66,10 @@ class Proxy:
         self._loop.close()
 
     def link(self, name: str, host: str, port: int, small_buffers: bool = False) -> ProxyLink:
-        """A new link to host:port, which need not exist yet. OSError if no port can be opened.
+        """Open a local port that forwards to `host`:`port`, where nothing needs to be listening yet.
 
-        small_buffers: the link takes only a few kB ahead of its rate, so that a backlog stays in the sender's socket, as on a real link.
+        With `small_buffers`, the link buffers only a few kB, so a backlog stays in the sender's socket as it does on a
+        real link. Raises OSError if no port can be opened.
         """
         link = ProxyLink(self, name, host, port, SMALL_CHUNK_BYTES if small_buffers else CHUNK_BYTES)
         self.call(link.start())
@@ -73,12 +77,12 @@ class Proxy:
         return link
 
     def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the proxy's loop; returns its result."""
+        """Run a coroutine on the proxy's loop, and return its result."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
 
 def _on_loop(method: Callable[Concatenate[ProxyLink, P], None]) -> Callable[Concatenate[ProxyLink, P], None]:
-    """Let any thread call a method of a link: it runs on the proxy's loop, and returns when it is done."""
+    """Make a link's method callable from any thread, by running it on the proxy's loop and waiting for it."""
 
     @functools.wraps(method)
     def call(link: ProxyLink, /, *arguments: P.args, **options: P.kwargs) -> None:
@@ -120,9 +124,9 @@ class ProxyLink:
 
     @_on_loop
     def shape(self, latency_s: float = 0.0, rate_bytes_s: float = 0.0, down_rate_bytes_s: float | None = None) -> None:
-        """Set one-way latency and rate of both directions, until the next shape() or heal(); 0 = as fast as this machine.
+        """Set the one-way latency and the rate of both directions, until the next `shape` or `heal`.
 
-        down_rate_bytes_s: another rate for the direction to the agent.
+        A rate of 0 means no limit. `down_rate_bytes_s` sets a different rate for the direction towards the agent.
         """
         for lane in (self.up, self.down):
             lane.latency_s, lane.rate_bytes_s = latency_s, rate_bytes_s
@@ -131,13 +135,13 @@ class ProxyLink:
 
     @_on_loop
     def cut(self) -> None:
-        """Cut the link so that both ends see it: all connections are reset, new ones as soon as they come."""
+        """Cut the link so that both ends notice. Open connections are reset, and so is each new one."""
         self._refusing = True
         self._reset_all()
 
     @_on_loop
     def drop_after(self, size: int) -> None:
-        """Once so many more bytes have passed, in both directions together, reset all connections and become a black hole."""
+        """Reset all connections and become a black hole after `size` more bytes, counting both directions."""
         self._drop_at_bytes = self.up.bytes + self.down.bytes + size
 
     @_on_loop
@@ -147,12 +151,15 @@ class ProxyLink:
 
     @_on_loop
     def black_hole(self) -> None:
-        """Stop all bytes without notice to either end. They arrive after heal(), in order, as TCP repeats them."""
+        """Hold back all bytes without either end noticing. They arrive in order after `heal`, as if TCP resent them."""
         self._block_traffic()
 
     @_on_loop
     def half_open(self) -> None:
-        """End each open connection for the broker, which publishes the will; the agent learns of it only at heal(). New connections work."""
+        """Close the broker's end of each open connection, so that the broker publishes the MQTT will.
+
+        The agent notices only at `heal`. New connections work normally.
+        """
         for connection in self._connections:
             connection.drop_broker()
 
@@ -208,9 +215,8 @@ class ProxyLink:
         try:
             if self._refusing:
                 return
-            await (
-                self.up.unblocked.wait()
-            )  # the kernel has answered the SYN already; then there is silence, as in a black hole
+            # In a black hole, the kernel has already answered the SYN, and the client then hears nothing more.
+            await self.up.unblocked.wait()
             if connection.is_closed:
                 return
             connecting = asyncio.open_connection(self.host, self.target_port, limit=self._chunk_bytes)
@@ -238,7 +244,7 @@ class ProxyLane:
         self._free_at = 0.0
 
     def schedule_delivery(self, size: int, now: float) -> float:
-        """Time at which the last of `size` bytes that are sent now is at the other end."""
+        """Reserve the lane for `size` bytes that are sent now, and return the time at which the last one arrives."""
         if self.rate_bytes_s:
             self._free_at = max(self._free_at, now) + size / self.rate_bytes_s
         else:
@@ -247,7 +253,7 @@ class ProxyLane:
 
 
 class ProxiedConnection:
-    """A connection of an agent, and the proxy's own to the broker for it."""
+    """An agent's connection to the proxy, paired with the proxy's connection to the broker."""
 
     def __init__(
         self,
@@ -264,7 +270,7 @@ class ProxiedConnection:
         self._ended = asyncio.Event()
 
     async def run(self, up: ProxyLane, down: ProxyLane) -> None:
-        """Pass bytes on until one direction ends and is delivered, or a fault ends the pair."""
+        """Forward bytes until one direction has ended and been delivered in full, or until a fault ends the pair."""
         assert self.broker is not None
         lanes = ((self.agent[0], self.broker[1], up), (self.broker[0], self.agent[1], down))
         pumps = [asyncio.ensure_future(self._pump(*lane)) for lane in lanes]
@@ -299,7 +305,7 @@ class ProxiedConnection:
         _abort(self.broker[1])
 
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, lane: ProxyLane) -> None:
-        """Pass one direction on: read, wait for the lane, write; ends after the reader's end, once all bytes are delivered."""
+        """Forward one direction with the lane's delay, until the reader has ended and all its bytes are delivered."""
         loop = asyncio.get_running_loop()
         in_flight: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(maxsize=MAX_QUEUED_CHUNKS)
 

@@ -1,4 +1,8 @@
-"""A served classifier whose images shift, with the clients that ask it and label its rows: for `fogctl loop demo`, benchmarks and tests."""
+"""A drift scenario for the retraining loop, used by `fogctl loop demo`, benchmarks and tests.
+
+A digit classifier is trained and served. Its input images are then shifted by a few pixels, clients send labels for
+them, and the loop retrains the model. A window is a batch of requested rows over which a node measures drift.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,7 @@ REQUEST_ROWS: Final = 250
 
 
 def post_json(url: str, body: Any) -> Any:
-    """POST past any proxy, and return the JSON of the reply. OSError unless its status is 200."""
+    """POST a JSON body, bypassing any HTTP proxy, and return the decoded reply. Raise OSError unless it is a 200."""
     parts = urlsplit(url)
     with contextlib.closing(http.client.HTTPConnection(parts.netloc, timeout=60)) as connection:
         try:
@@ -67,12 +71,15 @@ def demo_data() -> Dataset:
 
 
 def capture_options(*models: str) -> dict[str, Any]:
-    """Options of agents that keep every row."""
+    """Return the agent options that make a node capture every row sent to these models."""
     return {"policy": {"capture": {"models": models, "rows_per_minute": 100_000}}}
 
 
 class ShiftScenario:
-    """Requests are images of the training part. Accuracies are those on the test part, which gets no label."""
+    """The steps of the scenario: train, serve, send shifted images and labels, and wait for the retraining.
+
+    Requests use images from the training split. Accuracy is measured on the test split, whose labels are never sent.
+    """
 
     def __init__(self, client: Client, data: Dataset, seed: int = 0, model: str = "") -> None:
         self.client, self.data, self.model = client, data, model or data.name
@@ -105,7 +112,7 @@ class ShiftScenario:
         submit_loop(self.client, read_loop(Document(file, "")))
 
     def wait_for_servers(self, windows: int = 0) -> tuple[ServingNodeInfo, ...]:
-        """Wait until all nodes answer and capture, and have counted so many windows."""
+        """Wait until every node answers, captures rows and has measured at least `windows` drift windows."""
 
         def is_ready(status: JobStatus) -> bool:
             nodes = status.serving.nodes if status.serving else ()
@@ -140,7 +147,7 @@ class ShiftScenario:
         return feedback
 
     def send_labels(self, url: str, feedback: list[dict[str, Any]]) -> int:
-        """Return how many labels the node has taken."""
+        """Send the labels to a node, and return how many it accepted."""
         replies = (
             post_json(f"{url}/v2/models/{self.model}/feedback", feedback[index : index + MAX_LABELS])
             for index in range(0, len(feedback), MAX_LABELS)
@@ -148,7 +155,10 @@ class ShiftScenario:
         return sum(each["status"] == 200 for reply in replies for each in reply["results"])
 
     def accuracy(self, version: int, right: int, down: int = 0) -> float:
-        """Of a version's ONNX file, here. As requests, the test images would count for drift."""
+        """Return a version's accuracy on the shifted test images.
+
+        Its ONNX file runs in this process, because sending the images as requests would affect the drift statistics.
+        """
         return float(
             (self.scores(version, shift_images(self.data.test_x, right, down)).argmax(1) == self.data.test_y).mean()
         )
@@ -193,7 +203,7 @@ class DemoResult(Struct, frozen=True):
 
 
 def run_loop_demo(folder: Path, agents: int, seed: int, log: Callable[[str], None]) -> DemoResult:
-    """JobFailed if a process ends or no version is promoted."""
+    """Run the scenario on a local fleet. Raise JobFailed if a process exits or no version is promoted."""
     data = demo_data()
     if data.name != "mnist":
         log("MNIST is not in $FOGLEARN_DATA/mnist, so this uses the built-in digits of 8x8 pixels")

@@ -1,4 +1,4 @@
-"""A fleet of this machine whose nodes differ: one computes slowly, another has a bad link."""
+"""A heterogeneous local fleet, in which one node computes slowly and another has a bad link."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from foglearn.fleet.local_fleet import LocalFleet
 
 SLOW_NODE, BAD_LINK_NODE = "agent-1", "agent-2"
 DUTY_CYCLE: Final = 0.25
-"""Part of the time in which the slow node computes."""
+"""The fraction of the time in which the slow node computes."""
 LATENCY_S: Final = 0.02
 RATE_BYTES_S: Final = 1e6
-"""Each way, of the bad link, as the latency."""
+"""The rate of the bad link. Like the latency, it applies to each direction."""
 DESCRIPTION: Final = f"{SLOW_NODE} computes {1 / DUTY_CYCLE:.0f} times slower; the link of {BAD_LINK_NODE}: {RATE_BYTES_S / 1e6:g} MB/s, {LATENCY_S * 1000:g} ms each way"
 
 
 class UnequalFleet(LocalFleet):
-    """The first two agents differ from the others, as WORDS says."""
+    """A local fleet whose first two agents are slowed down as DESCRIPTION says."""
 
     def __init__(self, folder: Path, agents: int, **options: Any) -> None:
         super().__init__(folder, agents, **options)

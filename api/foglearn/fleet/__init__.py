@@ -1,1 +1,1 @@
-"""Setting up fleets: on this machine (start with local_fleet.py), and the files for one on a network (broker_folder.py)."""
+"""Sets up fleets. Start with local_fleet.py for one on this machine, and broker_folder.py for one on a network."""

@@ -1,4 +1,8 @@
-"""Where AppArmor confines mosquitto to /etc/mosquitto, as on Ubuntu 26.04: its profile, and the rules that let it use a fleet's files."""
+"""Lets mosquitto use a fleet's files on systems where AppArmor confines it.
+
+Ubuntu 26.04, for example, restricts mosquitto to /etc/mosquitto. This module finds the profile and adds rules to its
+local include file.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ READABLE_FILES: Final = (
     "bridge.key",
     CRL_FILE,
 )
-"""The broker's files in a fleet's or a site's folder. The keys of the CA and of the members stay closed to it."""
+"""The files that the broker may read in a fleet's or a site's folder. They exclude the CA's and the members' keys."""
 BEGIN_MARKER: Final = "# Written by `fogctl broker init --install`, which replaces the lines up to the next mark.\n"
 END_MARKER: Final = "# End of foglearn's lines.\n"
 _LOCAL_INCLUDE: Final = re.compile(r"^\s*#?include\s+(?:if exists\s+)?<(local/[\w.-]+)>", re.MULTILINE)
@@ -34,20 +38,22 @@ _LOCAL_INCLUDE: Final = re.compile(r"^\s*#?include\s+(?:if exists\s+)?<(local/[\
 
 @dataclass(frozen=True, slots=True)
 class Profile:
+    """mosquitto's AppArmor profile."""
+
     file: Path
     local_rules_file: Path
-    """The file for local rules; `file` itself if it includes none."""
+    """The file that the profile includes for local rules, or `file` itself if it includes none."""
 
     def has_rules(self, rules: list[str]) -> bool:
         return set(rules) <= {line.strip() for line in (read_if_present(self.local_rules_file) or "").splitlines()}
 
     @property
     def remedy(self) -> str:
-        """What to do with rules, as the end of a sentence."""
+        """The end of a sentence that tells the user where to add rules and how to load them."""
         return f"to {self.local_rules_file}, and run `sudo apparmor_parser -r {self.file}`"
 
     def check(self, rules: list[str]) -> None:
-        """ConfigError if `allow` would have to edit the profile itself, which is a package's or the admin's."""
+        """Raise ConfigError if `allow` would have to edit the profile itself, which a package or the admin owns."""
         if self.local_rules_file == self.file and not self.has_rules(rules):
             line = "include if exists <local/mosquitto>"
             raise ConfigError(
@@ -55,8 +61,12 @@ class Profile:
             )
 
     def allow(self, rules: list[str]) -> None:
-        """Put the rules beside the admin's own, and load the profile. ConfigError as of `check`. Refused if it cannot be loaded; the file is
-        then as before."""
+        """Add the rules to the local rules file, keeping the admin's rules, and reload the profile.
+
+        Raises:
+            ConfigError: The profile takes no local rules.
+            Refused: The file cannot be written or the profile cannot be loaded. The file keeps its previous content.
+        """
         self.check(rules)
         if self.local_rules_file == self.file:
             return
@@ -77,7 +87,7 @@ class Profile:
             )
 
     def _load(self) -> str | None:
-        """Returns the problem, or None."""
+        """Reload the profile. Return the reason if that fails, and None otherwise."""
         try:
             completed = subprocess.run(
                 ["apparmor_parser", "-r", "-T", "-W", str(self.file)], check=False, capture_output=True, text=True
@@ -92,7 +102,7 @@ class Profile:
 
 
 def find_profile() -> Profile | None:
-    """mosquitto's profile; None if it has none, if that is disabled, or if the kernel runs without AppArmor. Needs no rights."""
+    """Return mosquitto's profile, or None if it has none, it is disabled, or AppArmor is off. This needs no root."""
     if (read_if_present(ROOT / "sys/module/apparmor/parameters/enabled") or "").strip() != "Y":
         return None
     for name in ("mosquitto", "usr.sbin.mosquitto"):
@@ -104,7 +114,7 @@ def find_profile() -> Profile | None:
 
 
 def fleet_rules(folder: Path, plugin: str) -> list[str]:
-    """For a broker on the files of `fogctl broker init`."""
+    """Return the rules for a broker that runs on the files of `fogctl broker init`."""
     folder_pattern = _escape_pattern(folder)
     return [
         f'"{folder_pattern}/{{{",".join(READABLE_FILES)}}}" r,',
@@ -114,10 +124,10 @@ def fleet_rules(folder: Path, plugin: str) -> list[str]:
 
 
 def temporary_rule(folder: Path) -> str:
-    """For the brokers of demos and tests, whose files lie anywhere in the folder for temporary files."""
+    """Return the rule for the brokers of demos and tests, whose files can be anywhere under the temporary folder."""
     return f'owner "{_escape_pattern(folder)}/**" rwk,'
 
 
 def _escape_pattern(path: Path) -> str:
-    """The path as a pattern that matches it alone."""
+    """Escape a path so that, as an AppArmor pattern, it matches only itself."""
     return re.sub(r'[][{}*?^"\\,@\x00-\x1f]', lambda found: f"\\x{ord(found[0]):02x}", str(path))

@@ -1,4 +1,6 @@
-"""A broker as a child process, for the demo and for tests: mosquitto, or the embedded one. The child never outlives its parent.
+"""Runs an MQTT broker as a child process, for the demo and for tests.
+
+The broker is mosquitto or the embedded one, and never outlives its parent.
 
     with Broker.start(log=folder / "broker.log") as broker:
         BrokerConfig(host=broker.host, port=broker.port)
@@ -36,7 +38,7 @@ from foglearn.fleet.mosquitto import QUOTAS
 
 BrokerKind = Literal["mosquitto", "embedded"]
 READY_TIMEOUT_S: Final = 120.0
-"""Longest wait for a broker whose process lives: a loaded small board takes long to import the embedded one."""
+"""Seconds to wait for a broker to become ready. A busy, small board takes long to import the embedded one."""
 PORT_TRIES: Final = 5
 # MQTT 3.1.1, clean session, keepalive 10 s, client id "ready"; the CONNACK begins with 0x20
 _CONNECT: Final = bytes.fromhex("10 11 0004 4d515454 04 02 000a 0005") + b"ready"
@@ -44,12 +46,12 @@ _PR_SET_PDEATHSIG: Final = 1
 
 
 def find_mosquitto() -> str | None:
-    """Path of the mosquitto program, or None. Debian installs it outside a user's PATH."""
+    """Return the path of the mosquitto program, or None. Debian installs it outside an ordinary user's PATH."""
     return shutil.which("mosquitto") or shutil.which("mosquitto", path="/usr/sbin:/usr/local/sbin:/opt/homebrew/sbin")
 
 
 def find_broker() -> BrokerKind:
-    """The best broker that can be started here. Unreachable, with a hint what to install, without one."""
+    """Return the best kind of broker that is installed. Raise Unreachable, saying what to install, if there is none."""
     if find_mosquitto():
         return "mosquitto"
     if find_spec("amqtt"):
@@ -61,18 +63,18 @@ def find_broker() -> BrokerKind:
 
 @dataclass(slots=True)
 class Broker:
-    """A running broker. `stop()` may be called often."""
+    """A running broker process. It is safe to call `stop` more than once."""
 
     host: str
     port: int
     kind: BrokerKind | str
     name: str
-    """Program and port, for a person."""
+    """The program and its address, for use in messages."""
     log: Path | None
     _process: subprocess.Popen[bytes]
     _folder: tempfile.TemporaryDirectory[str] | None = field(default=None)
     fallback_notice: str = ""
-    """Why this is the embedded broker although mosquitto is installed, for a person; '' otherwise."""
+    """Tells the user why the embedded broker runs although mosquitto is installed. It is empty otherwise."""
 
     @classmethod
     def start(
@@ -84,12 +86,20 @@ class Broker:
         listener: bool = True,
         tls: bool = False,
     ) -> Broker:
-        """Start a broker and wait until it is ready. Unreachable, with the end of its log, if it does not answer.
+        """Start a broker and wait until it is ready.
 
-        kind: None = find_broker(), or the embedded one if mosquitto does not start and there is no `config`. port: 0 = a free one.
-        config: further lines of mosquitto's configuration; one with `allow_anonymous` replaces the default `allow_anonymous true`.
-        log: file to append to; None = no log. listener: False = the configuration holds its own listener, on `port`. tls: that listener
-        uses TLS, and is ready as soon as it listens.
+        Args:
+            kind: The broker to start. None uses `find_broker`, and falls back to the embedded broker if mosquitto does
+                not start and no `config` is given.
+            port: The port to listen on, or 0 for a free one.
+            config: Extra lines for mosquitto's configuration. An `allow_anonymous` line replaces the default,
+                `allow_anonymous true`.
+            log: A file to append the broker's output to. None discards it.
+            listener: False if `config` defines its own listener on `port`.
+            tls: Whether that listener uses TLS, in which case the broker counts as ready as soon as it listens.
+
+        Raises:
+            Unreachable: The broker does not answer. The message includes the end of its log.
         """
         if kind is None:
             kind = find_broker()
@@ -134,18 +144,18 @@ class Broker:
 
     @property
     def log_tail(self) -> str:
-        """'; its log ends with: …'; '' without a log."""
+        """The end of the log as a suffix for an error message, or an empty string if there is no log."""
         return _format_log_tail(self.log)
 
     def stop(self) -> None:
-        """End the broker in order, by force after two seconds."""
+        """Shut the broker down cleanly, and kill it if that takes more than two seconds."""
         _stop_process(self._process)
         if self._folder is not None:
             self._folder.cleanup()
             self._folder = None
 
     def kill(self) -> None:
-        """End the broker as a power cut does."""
+        """Kill the broker without warning, as a power cut would."""
         if self.running:
             self._process.kill()
             self._process.wait()
@@ -160,7 +170,10 @@ class Broker:
 def start_process(
     command: list[str], port: int, log: Path | None = None, name: str = "broker", tls: bool = False
 ) -> Broker:
-    """Start any other MQTT broker as a child, which is ready with a CONNACK and ends with its parent. tls, Unreachable: as of Broker.start."""
+    """Start any other MQTT broker as a child process, and wait until it is ready.
+
+    `tls` and the errors are the same as in `Broker.start`.
+    """
     process = _spawn(command, log)
     if reason := _wait_ready(process, port, tls):
         _stop_process(process)
@@ -191,9 +204,10 @@ def _broker_command(kind: BrokerKind, port: int, config: str, folder: Path, list
 
 
 def _spawn(command: list[str], log: Path | None) -> subprocess.Popen[bytes]:
-    """Start a child that the kernel kills when this process dies in any way.
+    """Start a child that the kernel kills when this process dies for any reason.
 
-    The kernel watches the *thread* that forked, so the child has a thread of its own that lives as long.
+    The parent-death signal fires when the forking thread exits, not the process. So the child is started from a
+    dedicated thread, which lives as long as the child does.
     """
     started = threading.Event()
     result: list[subprocess.Popen[bytes] | OSError] = []
@@ -241,7 +255,7 @@ def _parent_death_hook(parent: int) -> Callable[[], None] | None:
 
 
 def _wait_ready(process: subprocess.Popen[bytes], port: int, tls: bool = False) -> str | None:
-    """Wait until the broker is ready; returns the problem, or None."""
+    """Wait until the broker is ready. Return the reason if it never is, and None otherwise."""
     deadline = time.monotonic() + READY_TIMEOUT_S
     while time.monotonic() < deadline:
         if process.poll() is not None:
@@ -285,7 +299,10 @@ def _stop_process(process: subprocess.Popen[bytes]) -> None:
 
 
 def _apparmor_hint(program: str, reason: str) -> str:
-    """The likely cause of mosquitto's early end, and its remedy. The log cannot tell, because AppArmor may close that to mosquitto, too."""
+    """Return a hint for the error message if AppArmor is the likely reason why mosquitto exited early.
+
+    The log may not show this, because AppArmor can deny mosquitto the log file too.
+    """
     if program != "mosquitto" or "ended" not in reason or (profile := apparmor.find_profile()) is None:
         return ""
     rule = apparmor.temporary_rule(Path(tempfile.gettempdir()).resolve())
@@ -297,7 +314,6 @@ def _apparmor_hint(program: str, reason: str) -> str:
 
 
 def _format_log_tail(log: Path | None) -> str:
-    lines = (
-        " | ".join(dict.fromkeys(last_lines(log, 5).split(" | "))) if log is not None else ""
-    )  # each try may say the same
+    # Drop duplicates, because each attempt to start may log the same lines.
+    lines = " | ".join(dict.fromkeys(last_lines(log, 5).split(" | "))) if log is not None else ""
     return f"; its log ends with: {lines}" if lines else ""

@@ -1,7 +1,11 @@
-"""The folder of `fogctl broker init`: the broker's files, the fleet's CA, and a configuration for each user that is named there.
+"""Writes the folder of `fogctl broker init`.
 
-A later run keeps all keys, passwords and ports and the fleet's name, and restores nobody who was removed from the coordinator's file. It gives a
-folder with plain text the listeners with TLS beside the plain one.
+The folder holds the broker's files, the fleet's certificate authority (CA), and a configuration file for each member,
+that is, each user of the broker.
+
+The command can be run again on the same folder. It then keeps all keys, passwords and ports and the fleet's name, and
+does not bring back anyone who was removed from the coordinator's file. If the folder has only a plaintext listener, the
+TLS listeners are added beside it.
 """
 
 from __future__ import annotations
@@ -30,21 +34,21 @@ from foglearn.fleet.mosquitto import Listeners
 COORDINATOR_FILE: Final = "coordinator.yaml"
 DEFAULT_FLEET: Final = "main"
 PlaintextMode = Literal["keep", "open", "close"]
-"""Fate of the listener without TLS. open: it is the one that `listen` names, and new users get passwords for it."""
+"""What happens to the listener without TLS. With "open", `listen` names it and new users get passwords for it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A user of the broker."""
+    """A user of the broker: the coordinator, an operator, a node or a device."""
 
     name: str
     kind: HolderKind
     tier: str = ""
     site: str = ""
     role: str = ""
-    """Of an operator: read, submit or admin."""
+    """An operator's role, which is read, submit or admin."""
     is_discovered: bool = field(default=False, compare=False)
-    """Known by its file in the folder, and not named for this run."""
+    """Whether the member was found by its file in the folder, as opposed to being named for this run."""
 
     @property
     def file(self) -> str:
@@ -57,12 +61,12 @@ class Member:
 
     @property
     def is_local(self) -> bool:
-        """Whether its program runs with the file in the folder, as a rule."""
+        """Whether the member usually runs on this machine, reading its file directly from the folder."""
         return self.kind in ("coordinator", "operator") or self.tier == "cloud"
 
 
 def fleet_in(folder: Path) -> str | None:
-    """The fleet of earlier runs; None without one."""
+    """Return the name of the fleet that the folder was set up for, or None for a new folder."""
     if (file := folder / COORDINATOR_FILE).exists():
         return str(_read_yaml(file).get("fleet", DEFAULT_FLEET))
     contents = (_read_yaml(path) for path in sorted(folder.glob("fogctl-*.yaml")))
@@ -70,13 +74,16 @@ def fleet_in(folder: Path) -> str | None:
 
 
 def cluster_in(folder: Path) -> list[str]:
-    """The RabbitMQ nodes of earlier runs; [] for mosquitto."""
+    """Return the RabbitMQ hosts that the folder was set up for. The list is empty for mosquitto."""
     content = _read_yaml(folder / COORDINATOR_FILE) if (folder / COORDINATOR_FILE).exists() else {}
     return list(content.get("broker", {}).get("hosts", ())) if content.get("rabbitmq") else []
 
 
 def members_in(folder: Path) -> list[Member]:
-    """Operators, nodes and devices of earlier runs, by their files in the folder. An operator whom the coordinator's file does not admit has no role."""
+    """Return the operators, nodes and devices that have a file in the folder.
+
+    An operator whom the coordinator's file does not admit gets an empty role.
+    """
     file, members = folder / COORDINATOR_FILE, []
     text = file.read_text(encoding="utf-8") if file.exists() else ""
     roles = {str(name): role for name, role in config_edits.read_section(text, "operators").items()}
@@ -106,10 +113,21 @@ def write_fleet_folder(
     sites: Mapping[str, str] = {},
     hosts: Sequence[str] = (),
 ) -> dict[str, Any]:
-    """Write all files; returns the data of --json. ConfigError, before any file is written, for names or ports that clash, or another fleet's folder.
+    """Write or update all files of the folder, and return the data that `--json` prints.
 
-    addresses: further names of the broker's machine, for its certificate; new files name the first one. sites: site -> where its own
-    broker listens, as `listen`. hosts: the nodes of a RabbitMQ cluster in place of mosquitto; of `listen`, only the port counts then.
+    Args:
+        folder: The folder, which is created if it is missing.
+        listen: The broker's address, as HOST[:PORT].
+        fleet: The fleet's name.
+        members: The members to add, if they have no credentials yet.
+        plaintext: Whether to keep, open or close the listener without TLS.
+        password_port: The port of the TLS listener for passwords. With 0, it is kept or follows the main port.
+        addresses: More names of the broker's machine, for its certificate. New member files use the first one.
+        sites: For each site with its own broker, that broker's address in the form of `listen`.
+        hosts: The nodes of a RabbitMQ cluster to use instead of mosquitto. Only the port of `listen` applies then.
+
+    Raises:
+        ConfigError: Names or ports clash, or the folder belongs to another fleet. No file has been written then.
     """
     folder = folder.expanduser().resolve()
     if (existing_fleet := fleet_in(folder)) not in (None, fleet):
@@ -171,9 +189,8 @@ def write_fleet_folder(
         [member.name for member in all_members if member.kind == kind] for kind in ("operator", "device")
     )
     _write_broker_file(folder / "passwords", mosquitto.password_file(member_files.passwords))
-    acl = mosquitto.access_list(
-        fleet, operators, [*devices, *removed]
-    )  # a user without rules would have a node's rights
+    # Removed operators are restricted like devices, because a user without rules would have a node's rights.
+    acl = mosquitto.access_list(fleet, operators, [*devices, *removed])
     plugin = mosquitto.find_plugin(find_mosquitto())
     if hosts:
         rabbitmq.write_node_folders(
@@ -276,7 +293,7 @@ def _check_names(folder: Path, members: list[Member]) -> None:
 
 
 class _MemberFiles:
-    """The members' files, and the hashes of their passwords."""
+    """Creates and edits the members' configuration files, and keeps the hashes of their passwords."""
 
     def __init__(self, folder: Path, fleet: str, address: str, listeners: Listeners) -> None:
         self._folder, self._fleet, self._address, self._listeners = folder, fleet, address, listeners
@@ -293,7 +310,7 @@ class _MemberFiles:
         return member.kind == "node" and "tls_cert" in broker and bool(broker.get("insecure"))
 
     def required_files(self, member: Member) -> list[str]:
-        """Paths of the files that the member's configuration names."""
+        """Return the paths of the certificates and keys that the member's configuration refers to."""
         content = _read_yaml(self._folder / member.file)
         names = [content.get("broker", {}).get("tls_ca"), *(content.get("identity") or {}).values()]
         return [str(self._folder / name) for name in dict.fromkeys(names) if name]
@@ -318,7 +335,10 @@ class _MemberFiles:
         )
 
     def upgrade_to_certificate(self, member: Member) -> bool:
-        """Give a member with a password a certificate in its place; False if it has one. The password holds until the plain listener closes."""
+        """Switch a member from a password to a certificate. Return False if it already has one.
+
+        The password stays valid until the plaintext listener is closed.
+        """
         content = _read_yaml(self._folder / member.file)
         if "identity" not in content:
             self._replace_sections(member, self._certificate_access(member, content.get("broker", {})))
@@ -341,7 +361,7 @@ class _MemberFiles:
         }
 
     def use_cluster(self, members: list[Member], hosts: Sequence[str]) -> RabbitMQConfig:
-        """Point all files at the cluster. Returns the coordinator's access to its management API."""
+        """Point all member files at the RabbitMQ cluster, and return the coordinator's login for its management API."""
         hashes = {}
         for member in members:
             broker = _read_yaml(self._folder / member.file).get("broker", {})
@@ -373,7 +393,10 @@ class _MemberFiles:
         }
 
     def _certificate_access(self, member: Member, previous: dict[str, Any]) -> dict[str, Any]:
-        """earlier: the member's section `broker`, whose other keys stay."""
+        """Issue a certificate for the member, and return the configuration sections that use it.
+
+        `previous` is the member's existing `broker` section, whose unrelated keys are kept.
+        """
         files = Identities(self._folder, self._fleet).issue(member.name, member.kind)
         certificate, key = Path(files.certificate).name, Path(files.key).name
         broker = {key: value for key, value in previous.items() if key not in ("username", "password", "password_file")}
@@ -396,7 +419,10 @@ class _MemberFiles:
 
 
 def _write_tls(identities: Identities, addresses: Sequence[str]) -> None:
-    """The broker's certificate, for the addresses of earlier runs too, and the folder in which its plugin writes."""
+    """Issue the broker's certificate, and create the revocation list and the state folder of its plugin.
+
+    The certificate also covers the addresses of earlier runs.
+    """
     broker_state_folder = identities.folder / mosquitto.STATE_FOLDER
     broker_state_folder.mkdir(mode=0o700, exist_ok=True)
     _chown_to_broker(broker_state_folder)
@@ -412,9 +438,10 @@ def _write_tls(identities: Identities, addresses: Sequence[str]) -> None:
 
 
 def _register_members(folder: Path, members: list[Member], is_new: bool) -> dict[str, dict[str, str]]:
-    """Tell the coordinator's file who its nodes and operators are; returns the entries for which it has no place, by section.
+    """Add the members to the `nodes` and `operators` sections of the coordinator's file.
 
-    is_new: this run has begun the file, so nobody was removed from it.
+    Returns the entries that could not be inserted, by section. `is_new` means that this run created the file, so nobody
+    can have been removed from it.
     """
     file, unrecorded = folder / COORDINATOR_FILE, {}
     previous_text = text = file.read_text(encoding="utf-8")

@@ -1,4 +1,7 @@
-"""Changes to the files of `fogctl broker init`, such as the coordinator's `nodes:` and `operators:`. Text in, text out, so that comments of people stay."""
+"""Edits the configuration files of `fogctl broker init`, such as the coordinator's `nodes:` and `operators:`.
+
+The functions work on the text instead of parsed YAML, so that the user's comments survive.
+"""
 
 from __future__ import annotations
 
@@ -11,30 +14,36 @@ SECTIONS: Final = ("nodes", "operators")
 
 
 def add_empty_sections(text: str) -> str:
-    """A new file with both sections, still empty."""
+    """Append empty `nodes:` and `operators:` sections to the text of a new file."""
     return text + "".join(f"{section}:\n" for section in SECTIONS)
 
 
 def yaml_scalar(text: str) -> str:
-    """An id as YAML reads it back: `no` and `007` need quotes."""
+    """Quote an id if YAML would not read it back as the same string, as with `no` and `007`."""
     return text if yaml.safe_load(text) == text else f'"{text}"'
 
 
 def read_section(text: str, section: str) -> dict[str, Any]:
-    """The entries of a section, in whatever form it is written; {} without it."""
+    """Return the entries of a section in any YAML style, or an empty dict if the section is missing."""
     return (yaml.safe_load(text) or {}).get(section) or {}
 
 
 def is_allowlist(text: str, section: str) -> bool:
-    """Whether the section lists who belongs, even if its last entry was removed. A file without it, or with `null` there, admits all."""
+    """Whether the section restricts who is admitted, which it does even after its last entry was removed.
+
+    A file that lacks the section, or sets it to `null`, admits everyone.
+    """
     return f"{section}:" in text.splitlines() or isinstance((yaml.safe_load(text) or {}).get(section), dict)
 
 
 def add_entries(text: str, section: str, entries: Mapping[str, str]) -> tuple[str, dict[str, str]]:
-    """(the file with these entries, those for which it has no place). entries: name -> value in YAML; a name that is there keeps its value.
+    """Insert entries, given as YAML values by name, into a section. Existing names keep their values.
 
-    A place is a line `nodes:` with one entry a line below it. A file without one is left as it is: with the section its other nodes, which
-    are not named here, would get nothing to run.
+    Insertion needs a line such as `nodes:` with one entry per line below it. A file without that line is left
+    unchanged, because adding the section would exclude all nodes that are not named here.
+
+    Returns:
+        The new text, and the entries that could not be inserted.
     """
     existing = read_section(text, section)
     new_entries = {name: value for name, value in entries.items() if name not in existing}

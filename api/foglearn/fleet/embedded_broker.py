@@ -1,8 +1,10 @@
-"""The broker of a demo without mosquitto: amqtt, pure Python, MQTT 3.1.1 on loopback, without users.
+"""The fallback broker for a demo on a machine without mosquitto.
+
+It is amqtt, a pure Python broker, which serves MQTT 3.1.1 on the loopback interface without authentication.
 
     python -m foglearn.fleet.embedded_broker PORT
 
-It ends with SIGTERM; foglearn.fleet.broker makes sure that it does not outlive its parent.
+It exits on SIGTERM. foglearn.fleet.broker makes sure that it does not outlive its parent.
 """
 
 from __future__ import annotations
@@ -22,7 +24,10 @@ MQTT_311 = 4
 
 
 class EmbeddedBroker(amqtt_broker.Broker):  # type: ignore[misc]
-    """amqtt with one change: the newer of two clients with one id wins (amqtt leaves the older one connected without messages)."""
+    """An amqtt broker that disconnects the older of two clients with the same id.
+
+    amqtt itself leaves the older client connected, but delivers no more messages to it.
+    """
 
     async def _delete_session(self, client_id: str) -> None:
         previous_session = self._sessions.get(client_id)

@@ -1,4 +1,4 @@
-"""A folder with a fleet's CA, and with the keys and certificates that are made beside it."""
+"""Keeps a fleet's certificate authority (CA) in a folder, and issues keys and certificates into that folder."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ VALIDITY_S: Final = 10 * 365 * 86_400
 
 
 def check_clock() -> None:
-    """ConfigError if a new certificate would end before it begins."""
+    """Raise ConfigError if the clock is so far behind that a new certificate would get an invalid validity period."""
     if time.time() < MIN_VALID_CLOCK:
         raise ConfigError(
             "this machine's clock is before 2000; set it, because the expiry dates of certificates depend on it"
@@ -38,7 +38,10 @@ def check_clock() -> None:
 
 
 class Identities:
-    """Makes the CA unless the folder has one. ConfigError if its files are damaged."""
+    """Issues certificates with the CA in a folder.
+
+    The constructor creates the CA if the folder has none, and raises ConfigError if its files are damaged.
+    """
 
     def __init__(self, folder: Path, fleet: str) -> None:
         self.folder, self.ca, self.ca_key = folder, folder / CA_FILE, folder / CA_KEY_FILE
@@ -50,7 +53,7 @@ class Identities:
         self.authority = CertificateAuthority.read(str(self.ca), str(self.ca_key))
 
     def hosts_of(self, broker: str) -> list[str]:
-        """Names and addresses in a broker's certificate; [] without one."""
+        """Return the names and addresses in a broker's certificate, or an empty list if it has no certificate."""
         file = self._file(broker, "broker", "crt")
         if not file.exists():
             return []
@@ -62,7 +65,10 @@ class Identities:
     def issue(
         self, name: str, kind: HolderKind, hosts: Sequence[str] = (), valid_s: float = VALIDITY_S
     ) -> IdentityConfig:
-        """Write a new certificate, for the key that the name has or a new one. hosts: see CertificateAuthority.issue."""
+        """Write a new certificate for `name`, reusing its key if it has one.
+
+        `hosts` is passed on to `CertificateAuthority.issue`.
+        """
         key_file, certificate_file = self._file(name, kind, "key"), self._file(name, kind, "crt")
         if not key_file.exists():
             write_text_atomically(key_file, private_key_pem(generate_key()), secret=True)

@@ -1,6 +1,7 @@
-"""A whole fleet on this machine: broker, coordinator, agents, each a real process. For `fogctl demo`, benchmarks, chaos and tests.
+"""Runs a complete fleet on this machine, for `fogctl demo`, benchmarks, chaos runs and tests.
 
-Every child is tethered to this process (fog_common.system.die_with_parent), so that no process is left running even after kill -9.
+The broker, the coordinator and the agents are real processes. Each is tied to this process (see
+fog_common.system.die_with_parent), so none is left running even after kill -9.
 """
 
 from __future__ import annotations
@@ -46,17 +47,25 @@ from foglearn.settings import Settings
 
 CLOUD_NODE: Final = "cloud-1"
 LOG_TAIL_LINES: Final = 3
-"""Lines of its log that are told of a process that ended by itself."""
+"""The number of log lines that are shown for a process that exited unexpectedly."""
 BROKER_BASE_OPEN_FILES: Final = 20
-"""Files that a broker has open, and a few connections, beside two connections of each agent: its own and its worker's."""
+"""The file descriptors that a broker needs besides the two connections of each node (the agent's and its worker's)."""
 MIN_FREE_BYTES: Final = 1_000_000
 """Free space below which a disk counts as full."""
 LOG_INTERVAL_S: Final = 10.0
-"""Seconds between two notes about a slow start."""
+"""Seconds between two progress messages during a slow start."""
 
 
 class LocalFleet:
-    """A fleet as a context manager: entering starts broker, coordinator, a cloud agent and `agents` others; leaving ends all."""
+    """The processes of a fleet on this machine, as a context manager.
+
+    Entering starts the brokers, the spawner, the coordinator, one cloud agent and `agents` other agents, in that order.
+    The spawner is a process that imports torch once and forks the workers. Entering does not wait for the nodes to come
+    online, which `wait_for_nodes` does. Leaving kills all processes, and so does a failed start.
+
+    All configuration, state and logs are kept in `folder`, so a process that is killed and started again finds its
+    state. A process that exits unexpectedly is not restarted, and `check_alive` reports it.
+    """
 
     def __init__(
         self,
@@ -76,11 +85,16 @@ class LocalFleet:
         broker_lines: str = "",
         sealed: bool = False,
     ) -> None:
-        """metrics: the coordinator serves them on a free port of this machine, see `metrics_url`.
+        """Describe the fleet without starting it.
 
-        sites: number of sites (site-1 …), each with a mosquitto of its own that is bridged to the cloud's; agents are spread over them in turn.
-        0: one broker. bridge_port: (site, the cloud broker's port) -> the port to which the site's bridge connects (e.g. of a proxy).
-        broker_lines: further lines of the configuration of the (cloud's) mosquitto. sealed: all members have certificates of a CA in the folder.
+        Args:
+            metrics: Whether the coordinator serves metrics on a free local port, at `metrics_url`.
+            sites: The number of sites, named site-1 and so on. Each has a mosquitto that is bridged to the cloud's
+                broker, and the agents are assigned to them round-robin. With 0, there is a single broker.
+            bridge_port: Given a site and the cloud broker's port, returns the port that the site's bridge connects to,
+                such as that of a proxy.
+            broker_lines: Extra lines for the configuration of the cloud's mosquitto.
+            sealed: Whether all members get certificates from a CA in the folder, so that jobs are encrypted.
         """
         self.folder = folder
         self.fleet = fleet
@@ -94,15 +108,15 @@ class LocalFleet:
         self._log_level = log_level
         self._start_agents = start_agents
         self.broker: Broker | None = None
-        """The cloud's broker, which is the only one without sites."""
+        """The cloud's broker. In a fleet without sites, it is the only one."""
         self.sites = [f"site-{number}" for number in range(1, sites + 1)]
         self._bridge_port = bridge_port
         self.site_brokers: dict[str, Broker] = {}
         self.traffic_counters: dict[str, TrafficCounter] = {}
-        """broker (a site, or `cloud`) -> its tap; only with sites."""
+        """The traffic counter of each broker, keyed by its site or `cloud`. It is empty in a fleet without sites."""
         self.identities = Identities(folder / "keys", fleet) if sealed else None
         self.signing_key = folder / "signing.pem"
-        """The key of the fleet's operator. Its clients sign projects with it, and its agents trust it unless they get a `policy.modules`."""
+        """The operator's key. Clients sign projects with it, and agents trust it unless given a `policy.modules`."""
         self.metrics_port = free_port() if metrics else 0
 
     def __enter__(self) -> Self:
@@ -152,7 +166,6 @@ class LocalFleet:
         return BrokerConfig(host=self.broker.host, port=self.broker.port)
 
     def site_of(self, node: str) -> str:
-        """Site of an agent."""
         if node == CLOUD_NODE:
             return CLOUD_SITE
         return self.sites[self.agents.index(node) % len(self.sites)] if self.sites and node in self.agents else "home"
@@ -161,7 +174,7 @@ class LocalFleet:
         return "cloud" if node == CLOUD_NODE else "edge"
 
     def tiers_and_sites(self) -> dict[str, tuple[str, str]]:
-        """node -> (tier, site) of every node, started or not."""
+        """Return the tier and the site of every node, whether or not it has been started."""
         return {node: (self.tier_of(node), self.site_of(node)) for node in (CLOUD_NODE, *self.agents)}
 
     def _start_sites(self) -> None:
@@ -179,7 +192,7 @@ class LocalFleet:
             )
 
     def restart_broker(self) -> None:
-        """End the (cloud's) broker as a power cut does, if it runs, and start it again on its port."""
+        """Kill the cloud's broker if it is running, and start it again on the same port."""
         assert self.broker is not None, "the fleet is not started"
         kind, port = self.broker.kind, self.broker.port
         self.broker.kill()
@@ -187,7 +200,7 @@ class LocalFleet:
         self.broker = self._start_broker(kind, port)
 
     def _start_broker(self, kind: str, port: int = 0) -> Broker:
-        """The (cloud's) broker. kind: auto, mosquitto or embedded; port: 0 = a free one."""
+        """Start the cloud's broker. `kind` is auto, mosquitto or embedded, and port 0 picks a free port."""
         broker_kind: Any = None if kind == "auto" else kind
         return Broker.start(broker_kind, port, self._broker_lines, log=self.folder / "broker.log")
 
@@ -195,8 +208,11 @@ class LocalFleet:
         return Client(self._settings, timeout_s=timeout_s)
 
     def client_without_timeout(self, log: Callable[[str], None]) -> Client:
-        """A client that waits for as long as every process of the fleet lives, however slow the machine is. JobFailed names one that ended.
-        note: told now and then that the coordinator is silent."""
+        """Return a client that waits as long as all processes of the fleet are alive, however slow the machine is.
+
+        Its requests raise JobFailed if a process exits. `log` receives a periodic message while the coordinator is
+        silent.
+        """
         throttled_log = _ThrottledLog(log)
 
         def watchdog(silent_s: float) -> None:
@@ -219,7 +235,7 @@ class LocalFleet:
         return self.identities.issue(name, kind) if self.identities is not None else None
 
     def start_coordinator(self, **options: Any) -> None:
-        """options: keys of its configuration, for this start."""
+        """Start the coordinator. `options` overrides keys of its configuration for this start only."""
         config: dict[str, Any] = {
             "broker": self._broker_section(),
             "identity": self._identity(COORDINATOR, "coordinator"),
@@ -244,7 +260,7 @@ class LocalFleet:
         )
 
     def _uses_spawner(self) -> bool:
-        """Whether the fleet has a spawner. It pays only for workers that import torch."""
+        """Whether the fleet has a spawner, which is worthwhile only for workers that import torch."""
         return self._backend == "torch"
 
     def start_spawner(self) -> None:
@@ -256,7 +272,7 @@ class LocalFleet:
         )
 
     def start_agent(self, node: str, **options: Any) -> None:
-        """options: keys of this agent's configuration alone."""
+        """Start a node's agent. `options` overrides configuration keys for this agent only."""
         config: dict[str, Any] = {
             "node": node,
             "tier": self.tier_of(node),
@@ -298,7 +314,7 @@ class LocalFleet:
         return self.folder / "spawner.sock"
 
     def _broker_section(self, site: str = CLOUD_SITE) -> dict[str, Any]:
-        """The `broker` section for a site: its own broker, otherwise the cloud's."""
+        """Return the `broker` section that names the site's broker, or the cloud's if the site has none."""
         broker = self.site_brokers.get(site) or self.broker_config
         return {"host": broker.host, "port": broker.port}
 
@@ -330,7 +346,11 @@ class LocalFleet:
             process.stdin.close()
 
     def workers_of(self, node: str) -> list[int]:
-        """Process ids of the node's workers: children of its daemon except the short ones, and forks of the spawner that hold its files."""
+        """Return the process ids of a node's workers.
+
+        These are the agent's children, except short-lived ones, and the spawner's forks that have files open in the
+        node's state folder.
+        """
         pids: list[int] = []
         with contextlib.suppress(psutil.NoSuchProcess):
             pids += [
@@ -352,13 +372,13 @@ class LocalFleet:
         return path.read_text(errors="replace") if path.exists() else ""
 
     def worker_log(self, node: str, job: str) -> str:
-        """Log of the job's workers on a node; '' without one."""
+        """Return the log of the job's workers on a node, or an empty string if there is none."""
         return self.log(f"{node}/logs/{job}")
 
     # -- waiting ---------------------------------------------------------------------------
 
     def check_alive(self) -> None:
-        """JobFailed if a process of the fleet has ended by itself, with its name, the way of its end and the last lines of its log."""
+        """Raise JobFailed if a process has exited unexpectedly, with its name, exit status and last log lines."""
         for name, process in self.processes.items():
             if (code := process.poll()) is not None:
                 raise JobFailed(
@@ -369,7 +389,7 @@ class LocalFleet:
                 raise JobFailed(f"{broker.name} ended{broker.log_tail}{self._disk_full_hint()}")
 
     def _disk_full_hint(self) -> str:
-        """The words for a full disk, on which a process can write neither state nor log; '' while there is room."""
+        """Return a suffix for a message if the disk is full, in which case a process cannot even log the reason."""
         return (
             f"; there is no room left on the disk of {self.folder}"
             if shutil.disk_usage(self.folder).free < MIN_FREE_BYTES
@@ -379,8 +399,15 @@ class LocalFleet:
     def wait_for_nodes(
         self, client: Client, count: int, timeout_s: float = 60.0, note: Callable[[str], None] = lambda text: None
     ) -> None:
-        """Wait until `count` nodes are online, and the spawner forks workers. TimedOut names missing nodes, JobFailed a process that ended;
-        Unreachable says that the coordinator does not answer. note: told now and then what is missing."""
+        """Wait until `count` nodes are online and the spawner is ready.
+
+        `note` receives a periodic message about what is still starting.
+
+        Raises:
+            TimedOut: Some nodes are still missing after `timeout_s`.
+            JobFailed: A process has exited.
+            Unreachable: The coordinator still does not answer after `timeout_s`.
+        """
         deadline, throttled_log = time.monotonic() + timeout_s, _ThrottledLog(note)
         while True:
             unreachable_error, online = None, set[str]()
@@ -407,7 +434,7 @@ class LocalFleet:
 
 
 def raise_open_file_limit(count: int) -> None:
-    """Let this process and its children have so many files open. ConfigError if this user may not have as many."""
+    """Allow this process and its children `count` open files. Raise ConfigError if the hard limit is lower."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= count:
         return
@@ -419,7 +446,7 @@ def raise_open_file_limit(count: int) -> None:
 
 
 class _ThrottledLog:
-    """Notes for a person, one every LOG_INTERVAL_S at most, and none before that time."""
+    """Passes on at most one message every LOG_INTERVAL_S, and none during the first interval."""
 
     def __init__(self, log: Callable[[str], None]) -> None:
         self._log, self._next_log_at = log, time.monotonic() + LOG_INTERVAL_S
@@ -431,7 +458,7 @@ class _ThrottledLog:
 
 
 def _is_short_lived(process: psutil.Process) -> bool:
-    """Whether a child of a daemon reads a data set, opens sealed pieces, or has just ended."""
+    """Whether a child of an agent only reads a data set or decrypts chunks, or has just exited."""
     try:
         return not {"fog_learning.data.contents", "fog_agent.daemon.node.unsealing"}.isdisjoint(process.cmdline())
     except psutil.NoSuchProcess:

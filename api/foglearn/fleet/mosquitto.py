@@ -1,4 +1,4 @@
-"""Files of mosquitto for a fleet on a network: configuration, password file, access list. Text in, text out."""
+"""Generates and parses the text of mosquitto's configuration, password file and access list for a networked fleet."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from fog_common.wire import topics
 from fog_coordinator.security.user_directories import COMMAND_TOPIC, RESPONSE_TOPIC
 
 PBKDF2_ITERATIONS: Final = 101
-"""Number of iterations of mosquitto_passwd; 192 random bits need no more."""
+"""The iteration count that mosquitto_passwd uses. It is enough because the passwords have 192 random bits."""
 QUOTAS: Final = """\
 # The queue of one slow or absent subscriber. Senders keep less than this in flight to it.
 # Beyond 250 nodes, allow four messages per node: the coordinator gets that many at once when it starts (see `fogctl docs scale`).
@@ -46,23 +46,23 @@ EMPTY_USERS_JSON: Final = """\
 {"defaultACLAccess": {"publishClientSend": false, "publishClientReceive": false, "subscribe": false, "unsubscribe": true},
  "clients": [], "groups": [], "roles": []}
 """
-"""First state of the plugin for dynamic security, which then leaves all decisions to the access list."""
+"""The initial state of the dynamic security plugin, in which it leaves all decisions to the access list."""
 _HOST = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?")
 
 
 class Listeners(NamedTuple):
-    """Ports of one broker; 0: it has no such listener."""
+    """The host and the ports of one broker. A port of 0 means that the broker lacks that listener."""
 
     host: str
     certificates: int = 0
-    """TLS; a client's certificate names its user."""
+    """The TLS port on which a client's certificate determines its user name."""
     passwords: int = 0
-    """TLS; for devices, and for nodes that enrol."""
+    """The TLS port with password login, for devices and for nodes that are enrolling."""
     plain: int = 0
 
     @classmethod
     def from_conf(cls, conf: str) -> Self:
-        """Those of a mosquitto.conf."""
+        """Parse the listeners from the text of a mosquitto.conf."""
         host, ports = "", {}
         for block in re.split(r"^listener ", conf, flags=re.MULTILINE)[1:]:
             port, _, host = block.partition("\n")[0].partition(" ")
@@ -77,7 +77,7 @@ class Listeners(NamedTuple):
 
 
 def find_plugin(program: str | None) -> str:
-    """Path of the plugin for dynamic security of that mosquitto; Debian's path if there is none."""
+    """Return the path of the dynamic security plugin of this mosquitto program, or Debian's path if none is found."""
     prefixes = [*([Path(program).resolve().parents[1]] if program else []), Path("/usr"), Path("/usr/local")]
     folders = [f"lib/{sysconfig.get_config_var('MULTIARCH') or ''}", "lib64", "lib"]
     paths = [prefix / folder / "mosquitto_dynamic_security.so" for prefix in prefixes for folder in folders]
@@ -89,14 +89,14 @@ def new_password() -> str:
 
 
 def hash_password(password: str, salt: bytes | None = None) -> str:
-    """The password in the form of mosquitto ≥ 2: `$7$iterations$salt$hash`, PBKDF2 with SHA-512."""
+    """Hash a password with PBKDF2 and SHA-512, in the format of mosquitto 2: `$7$iterations$salt$hash`."""
     salt = secrets.token_bytes(12) if salt is None else salt
     digest = hashlib.pbkdf2_hmac("sha512", password.encode(), salt, PBKDF2_ITERATIONS)
     return f"$7${PBKDF2_ITERATIONS}${base64.b64encode(salt).decode()}${base64.b64encode(digest).decode()}"
 
 
 def parse_password_file(text: str) -> dict[str, str]:
-    """user -> hash; other lines are left out."""
+    """Return the password hash of each user, skipping comments and malformed lines."""
     lines = (line.partition(":") for line in text.splitlines() if ":" in line and not line.startswith("#"))
     return {user: hash for user, _, hash in lines}
 
@@ -106,7 +106,10 @@ def password_file(users: dict[str, str]) -> str:
 
 
 def parse_listen_address(text: str) -> tuple[str, int]:
-    """'10.0.0.5', '10.0.0.5:1884', '[::]:1883', 'broker.local' -> (host, port or 0). ConfigError otherwise."""
+    """Split an address such as '10.0.0.5:1884', '[::]:1883' or 'broker.local' into its host and port.
+
+    The port is 0 if none is given. An invalid address raises ConfigError.
+    """
     match = re.fullmatch(r"\[([0-9A-Fa-f:.%\w]+)\](?::(\d+))?|([^:\s]+)(?::(\d+))?", text.strip())
     host, port = ("", "") if match is None else (match[1] or match[3], match[2] or match[4])
     if match is None:
@@ -124,7 +127,10 @@ def parse_listen_address(text: str) -> tuple[str, int]:
 
 
 def reachable_address(host: str) -> str:
-    """The address that other machines use: `host`, or for a wildcard this machine's address on its default route."""
+    """Return the address by which other machines reach `host`.
+
+    For a wildcard address, that is this machine's address on its default route.
+    """
     try:
         wildcard = ipaddress.ip_address(host).is_unspecified
     except ValueError:
@@ -141,7 +147,11 @@ def reachable_address(host: str) -> str:
 
 
 def configuration(listeners: Listeners, folder: str, plugin: str, quotas: str = QUOTAS) -> str:
-    """mosquitto.conf, as those of deploy/mosquitto. plugin: '' = none. folder: absolute, because mosquitto resolves a path against its working directory."""
+    """Return the text of a mosquitto.conf like those in deploy/mosquitto.
+
+    `folder` must be absolute, because mosquitto resolves paths against its working directory. An empty `plugin` leaves
+    out the dynamic security plugin.
+    """
     tls = f"cafile {folder}/ca.crt\ncertfile {folder}/broker.crt\nkeyfile {folder}/broker.key\n"
     with_tls = f"""\
 # Nodes, operators and the coordinator: the name in a client's certificate is its user.
@@ -184,10 +194,13 @@ log_type notice
 
 
 def bridge_config(site: str, cloud: str, folder: str = "") -> str:
-    """Lines that bridge a site's broker to the cloud's at `cloud` (host:port): deploy/mosquitto/site.conf without users. The id is random:
-    who knew it could keep the site away.
+    """Return the configuration lines that bridge a site's broker to the cloud's broker at `cloud` (host:port).
 
-    `to` and `cast/all` cross the bridge; a site's own traffic (`d2d`, casts of the site) never does. folder: of the bridge's certificate; '' = no TLS.
+    They match deploy/mosquitto/site.conf without its users. The topics `to` and `cast/all` cross the bridge, but
+    traffic within the site (`d2d` and the site's broadcasts) never does. The client id is random, because anyone who
+    knew it could keep disconnecting the site.
+
+    `folder` holds the bridge's certificate. If it is empty, the bridge uses no TLS.
     """
     tls = (
         f"bridge_cafile {folder}/ca.crt\nbridge_certfile {folder}/bridge.crt\nbridge_keyfile {folder}/bridge.key\n"
@@ -212,12 +225,15 @@ restart_timeout {"1 30" if folder else "1"}
 
 
 def bridge_user(site: str) -> str:
-    """Not an id, so that no node can get this name."""
+    """Return the user name of a site's bridge. It is deliberately not a valid id, so no node can have this name."""
     return f"bridge_{site}"
 
 
 def bridge_acl(fleet: str, site: str, sites: Sequence[str]) -> str:
-    """Lines of the cloud's access list, as deploy/mosquitto/acl.bridge. A bridge speaks for all users of its site, whose broker has checked them."""
+    """Return a bridge's lines in the cloud's access list, like deploy/mosquitto/acl.bridge.
+
+    A bridge may publish for all users of its site, because the site's broker has already checked them.
+    """
     root, targets = f"{topics.PREFIX}/{fleet}", [CLOUD_SITE, *(other for other in sites if other != site)]
     rules = [
         rule
@@ -229,9 +245,10 @@ def bridge_acl(fleet: str, site: str, sites: Sequence[str]) -> str:
 
 
 def access_list(fleet: str, operators: Sequence[str], devices: Sequence[str] = ()) -> str:
-    """The access list: a user writes only as itself ({sender} is the connection's user) and reads only its own inbox. Nodes read casts.
+    """Return the text of the broker's access list.
 
-    A user that the list does not name is a node. A device has no part in casts and presence, and does not reach the coordinator.
+    A user may publish only under its own name and read only its own inbox. Any user that the list does not name is a
+    node, and may also read broadcasts. Devices have no access to broadcasts, presence or the coordinator.
     """
     outbound_topics = [
         topic.filter(fleet=fleet, sender="%u") for topic in (topics.D2D, topics.CROSS_SITE, topics.BROADCAST)

@@ -1,4 +1,4 @@
-"""Files of a RabbitMQ 4 cluster for a fleet: one folder for each of its nodes."""
+"""Writes the files of a RabbitMQ 4 cluster for a fleet, with one folder for each node of the cluster."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ COOKIE_FILE: Final = "erlang.cookie"
 
 
 def parse_cluster(text: str) -> tuple[list[str], int]:
-    """'a,b,c' or 'a:8883,b,c' -> (hosts, their port or 0). ConfigError for hosts that cannot form a cluster."""
+    """Parse a list such as 'a,b,c' or 'a:8883,b,c' into the hosts and their common port, which is 0 if not given.
+
+    Raises ConfigError for hosts that cannot form a cluster.
+    """
     addresses = [parse_listen_address(each) for each in text.split(",")]
     hosts, ports = [host for host, _ in addresses], {port for _, port in addresses if port}
     if len(set(hosts)) < len(hosts) or len(ports) > 1 or len(hosts) > 16:
@@ -42,9 +45,10 @@ def parse_cluster(text: str) -> tuple[list[str], int]:
 
 
 def hash_password(user: str, password: str) -> str:
-    """The password in RabbitMQ's form: four bytes of salt, then SHA-256 of salt and password.
+    """Hash a password in RabbitMQ's format, which is four bytes of salt and the SHA-256 of salt and password.
 
-    The passwords are random, so the salt need not be. A new hash in each run would make the coordinator disconnect every device.
+    The passwords are random, so the salt can be derived from the user name. A different hash in each run would make the
+    coordinator disconnect every device.
     """
     salt = hashlib.sha256(user.encode()).digest()[:4]
     return base64.b64encode(salt + hashlib.sha256(salt + password.encode()).digest()).decode()
@@ -62,7 +66,7 @@ def write_node_folders(
     admin: RabbitMQConfig,
     aliases: Sequence[str],
 ) -> None:
-    """Write the folders. aliases: further names for the certificate, which all nodes share."""
+    """Write one folder for each host. `aliases` are extra names for the certificate that all hosts share."""
     keys = identities.issue("broker", "broker", list(dict.fromkeys([*hosts, *aliases, *identities.hosts_of("broker")])))
     cookie = next(
         (file.read_text() for file in identities.folder.glob(f"rabbitmq-*/{COOKIE_FILE}")), secrets.token_hex(24)
@@ -76,7 +80,11 @@ def write_node_folders(
 
 
 def definitions(fleet: str, admin: RabbitMQConfig) -> str:
-    """A node imports these at every start, which would undo a revocation. So they hold only the coordinator, which creates all other users."""
+    """Return the text of definitions.json, which defines only the coordinator's users.
+
+    A RabbitMQ node imports this file at every start, which would undo the revocation of any user in it. So the
+    coordinator creates all other users at run time.
+    """
     coordinator_scope = {"user": COORDINATOR, "vhost": "/"}
     content = {
         "vhosts": [{"name": "/"}],
@@ -104,7 +112,10 @@ def definitions(fleet: str, admin: RabbitMQConfig) -> str:
 
 
 def configuration(host: str, hosts: Sequence[str], listeners: Listeners, management_port: int) -> dict[str, str]:
-    """File name -> text, for one node. With an address it listens only there; with a name, on all interfaces."""
+    """Return the configuration files of one cluster node, by file name.
+
+    If `host` is an IP address, the node listens only there. If it is a name, the node listens on all interfaces.
+    """
     try:
         address = str(ipaddress.ip_address(host))
     except ValueError:
@@ -175,5 +186,5 @@ CTL_ERL_ARGS="{arguments}"
 
 
 def _erlang_node_name(host: str) -> str:
-    """The part before the @ differs too, so that several nodes can share a machine and its port mapper."""
+    """Return a node name whose part before the @ is unique too, so that nodes can share a machine's port mapper."""
     return f"fog-{host.replace('.', '-')}@{host}"

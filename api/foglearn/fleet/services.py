@@ -1,4 +1,8 @@
-"""`fogctl broker init --install`: broker, coordinator and cloud agent as services on the files in /etc/foglearn, and fogctl's file for the user."""
+"""Implements `fogctl broker init --install`.
+
+It installs the broker, the coordinator and the cloud agent as systemd services that use the files in /etc/foglearn, and
+sets up fogctl for the calling user.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ MOSQUITTO: Final = Path("/usr/sbin/mosquitto")
 
 
 def check_machine(folder: Path) -> None:
-    """ConfigError or Refused if the services cannot be installed on the files in `folder`."""
+    """Raise ConfigError or Refused if the services cannot be installed with the files in `folder`."""
     if folder != FOLDER:
         raise ConfigError(f"--out {folder}: the services read {FOLDER}; with --install leave it out")
     if os.geteuid() != 0:
@@ -44,7 +48,10 @@ def check_machine(folder: Path) -> None:
 
 
 def start_services(cloud_file: Path) -> list[str]:
-    """Install the three services and start them anew; returns lines for the user. cloud_file: the agent's, unless this machine has one."""
+    """Install and restart the three services, and return messages for the user.
+
+    `cloud_file` becomes the agent's configuration, unless this machine already has one.
+    """
     FOLDER.chmod(0o755)  # mosquitto's user enters it, whatever the umask.
     agent_file = FOLDER / "agent.yaml"
     if not agent_file.exists():
@@ -59,7 +66,8 @@ def start_services(cloud_file: Path) -> list[str]:
     lines = []
     if (profile := apparmor.find_profile()) is not None:
         profile.allow(_apparmor_rules())
-        # In the unit's own mount namespace AppArmor may refuse systemd's socket as a "disconnected path", and the start would time out.
+        # In the unit's own mount namespace AppArmor may refuse systemd's socket as a "disconnected path",
+        # and the start would time out.
         unit_files[BROKER] |= BROKER.plan_drop_in("apparmor", ["Type=exec"])
         lines.append(f"AppArmor confines mosquitto; {profile.local_rules_file} lets it use its files in {FOLDER}")
     for unit, files in unit_files.items():
@@ -72,7 +80,10 @@ def _apparmor_rules() -> list[str]:
 
 
 def install_operator_files(operator_file: Path) -> str:
-    """Give an operator's files to the user who called sudo; returns a line. The user's configuration for another fleet stays."""
+    """Copy an operator's configuration and keys to the user who called sudo, and return a message for that user.
+
+    An existing configuration for another fleet or operator is left alone.
+    """
     user = pwd.getpwuid(int(os.environ.get("SUDO_UID", os.geteuid())))
     folder = Path(user.pw_dir, ".config/foglearn") if "SUDO_UID" in os.environ else config_home()
     files = {

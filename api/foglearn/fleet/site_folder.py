@@ -1,4 +1,7 @@
-"""The files of a site's own broker, in a folder inside that of `fogctl broker init`. They hold no key of the CA or of a node."""
+"""Writes the files of a site's broker into a subfolder of the folder of `fogctl broker init`.
+
+They include neither the CA's key nor any node's key.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from foglearn.fleet.identities import CA_FILE, Identities
 from foglearn.fleet.mosquitto import Listeners
 
 SITE_FOLDER: Final = "/etc/foglearn/site"
-"""Their place on the site's machine."""
+"""Where the files belong on the site's machine."""
 
 
 def site_path(folder: Path, site: str) -> Path:
@@ -20,7 +23,7 @@ def site_path(folder: Path, site: str) -> Path:
 
 
 def sites_in(folder: Path) -> dict[str, Listeners]:
-    """Sites of earlier runs."""
+    """Return the listeners of each site that earlier runs have set up."""
     return {
         conf.parent.name.removeprefix("site-"): Listeners.from_conf(conf.read_text(encoding="utf-8"))
         for conf in sorted(folder.glob("site-*/mosquitto.conf"))
@@ -28,7 +31,7 @@ def sites_in(folder: Path) -> dict[str, Listeners]:
 
 
 def parse_site_listeners(text: str) -> Listeners:
-    """ConfigError unless the text is an address by which the site's nodes can reach their broker."""
+    """Parse the address of a site's broker. Raise ConfigError unless the site's nodes could connect to it."""
     host, port = mosquitto.parse_listen_address(text)
     if mosquitto.reachable_address(host) != host or port == 65_535:
         raise ConfigError(
@@ -40,7 +43,11 @@ def parse_site_listeners(text: str) -> Listeners:
 def write_site_folder(
     identities: Identities, site: str, listeners: Listeners, cloud: str, acl: str, passwords: dict[str, str]
 ) -> None:
-    """cloud: host:port of the broker above. rights: the access list. passwords: device -> hash."""
+    """Write the folder of one site.
+
+    `cloud` is the host:port of the cloud's broker, `acl` is the text of the access list, and `passwords` has the
+    password hash of each device.
+    """
     folder = site_path(identities.folder, site)
     folder.mkdir(mode=0o700, exist_ok=True)
     broker, bridge = (

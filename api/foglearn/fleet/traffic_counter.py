@@ -1,4 +1,8 @@
-"""A client that counts the bytes of a fleet through a broker, by plane. For the demo and for tests of sites."""
+"""Counts the bytes that a fleet sends through a broker, for the demo and for tests of sites.
+
+Traffic is counted by plane, the topic level that gives its kind: `d2d` within a site, `to` across sites, `cast` for
+broadcasts, `node` for presence and `ctl` for operators' requests.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +17,18 @@ PLANES = ("d2d", "to", "cast", "node", "ctl")
 
 
 class TrafficCounter:
-    """Connects as soon as it is made, and counts from then on, on the connection's thread; any thread may read the counts."""
+    """An MQTT client that subscribes to all of a fleet's topics as soon as it is created.
+
+    It counts on the connection's thread, and any thread may read the counts.
+    """
 
     def __init__(self, fleet: str, broker: BrokerConfig, site: str = "") -> None:
-        """site: the broker's site."""
+        """Connect to the broker of `site` and start counting."""
         self.bytes = dict.fromkeys(PLANES, 0)
         """Payload bytes by plane."""
         self.frames = dict.fromkeys(PLANES, 0)
         self.stray_bytes = 0
-        """Payload bytes of other sites' own traffic, which should not reach this broker."""
+        """Payload bytes of other sites' internal traffic, which should not reach this broker."""
         self._site = site
         self._bus = MqttBus(broker, f"tap-{secrets.token_hex(4)}", self._on_event)
         self._bus.subscribe(f"{topics.PREFIX}/{fleet}/#", qos=0)

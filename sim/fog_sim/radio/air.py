@@ -1,4 +1,7 @@
-"""The analog uplink of a base station in virtual time: its transmissions, their seconds and their joules. One job at a time."""
+"""The analogue uplink for over-the-air aggregation, which accounts for the time and energy of its transmissions.
+
+It supports one job at a time.
+"""
 
 from __future__ import annotations
 
@@ -29,14 +32,21 @@ class AirUplink:
         """Node -> joules of its newest worker."""
 
     def ops(self, backend: Backend, method: Method, node: str, energy_account: EnergyBreakdown) -> AirOps:
-        """The ops in place of the backend's, for a worker of the node. payer: its joules."""
+        """Return the ops that replace the backend's for a worker on this node.
+
+        The node's transmissions are charged to `energy_account`.
+        """
         if self._ops is None or self._ops.backend is not backend:
             self._ops = AirOps(backend, method.summed, self.channel)
         self._energy_accounts[node] = energy_account
         return self._ops
 
     def transmit(self, transmission: AirTransmission, done: Action) -> None:
-        """The eNB tells the nodes eta and the time; then their symbols take the whole band, as one flow among those of the frames."""
+        """Simulate a joint transmission, and call `done` after it.
+
+        The base station first tells the nodes the power scaling factor (eta) and the start time. Their symbols then use
+        the full band, as one flow that competes with those of ordinary frames.
+        """
         kernel, latency_s = self._kernel, self._cell.model.latency_s
 
         def begin() -> None:

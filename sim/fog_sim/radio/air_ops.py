@@ -1,12 +1,16 @@
-"""The ops of a job whose updates add up over the air (ADR 48).
+"""The ops of a job whose updates are summed over the air (ADR 48).
 
-| op                         | over the air                                                                                             |
-|----------------------------|----------------------------------------------------------------------------------------------------------|
-| `Method.summed`            | runs; its difference to the round's model stays here as the node's signal, and its `weights` are a report |
-| accumulate, accumulate_all | note the reports                                                                                         |
-| mean                       | all reported signals are sent at once; weights = the round's model + received sum / examples             |
+A node's update is not sent as a message. It stays here as the node's signal, and the node sends a small report instead.
+Three kinds of ops behave differently from the backend's:
 
-A report has the signal's length and the tensors that no optimiser changes, which noise would break: a variance must not be negative.
+- The op that `Method.summed` names runs as usual. Its difference from the round's model is kept as the signal, and its
+  output `weights` is replaced by the report.
+- `accumulate` and `accumulate_all` only collect the reports.
+- `mean` transmits all reported signals at once. The new weights are the round's model plus the received sum divided by
+  the number of examples.
+
+A report holds the signal's norm and the tensors that no optimiser changes. Noise would break those, for example by
+making a variance negative.
 """
 
 from __future__ import annotations
@@ -31,34 +35,39 @@ if TYPE_CHECKING:
     from fog_learning.training.backends.tensors import TensorBackend
 
 REPORT_TENSOR: Final = "#report"
-"""Tensor of a report: slot, number of the signal, its Euclidean length."""
+"""The name of the tensor in a report that holds the slot, the signal's serial number and its Euclidean norm."""
 MAX_KEPT_SIGNALS: Final = MAX_SPOOLED_PER_TYPE + 1
-"""Signals that a node keeps: those whose reports its spool may send again, and a newer one."""
+"""How many signals a node keeps: one for each report that it may still resend, and one newer signal."""
 
 
 class NodeSignal(Struct, frozen=True):
     slot: int
     round: int
     values: Array
-    """Trained tensors minus those of the round's model, by name in one vector."""
+    """The trained tensors minus those of the round's model, concatenated in order of name."""
 
 
 class Reports(Struct, frozen=True):
-    """The value in place of a sum; never saved or sent. like: the round's model."""
+    """The collected reports, which take the place of a running sum. They are never checkpointed or sent.
+
+    `base_model` is the model at the start of the round.
+    """
 
     base_model: Any
     parts: list[tuple[float, NodeSignal, Arrays]]
-    """(examples, signal, report)."""
+    """The number of examples, the signal and the report of each node."""
 
 
 class AirOps:
+    """Wraps a backend so that its updates are summed over the air."""
+
     def __init__(self, backend: Backend, summable_op: str, channel: AirChannel) -> None:
-        """backend: its values are named tensors. summed: the op that makes an update."""
+        """Wrap a backend whose values are named tensors. `summable_op` is the op that produces an update."""
         self.backend, self._summable_op, self._channel = backend, summable_op, channel
         self._signals: dict[int, dict[int, NodeSignal]] = {}
-        """Slot -> number -> signal."""
+        """The kept signals, by slot and serial number."""
         self.pending_transmission: AirTransmission | None = None
-        """The transmission that the last op stands for."""
+        """The transmission that the last op implies, whose time and energy the caller still has to simulate."""
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         self.pending_transmission = None
@@ -70,7 +79,7 @@ class AirOps:
                 )
                 reports.parts.append(part)
                 return {"sum": reports}, {}
-            case "accumulate_all":  # whole or not at all
+            case "accumulate_all":  # all reports are added, or none
                 batch = accumulate_each(partial(self.run, "accumulate", task), None, inputs, params)
                 reports = inputs.get("sum") or Reports(inputs["like"], [])
                 reports.parts.extend(batch.parts)
@@ -143,7 +152,7 @@ class AirOps:
         }
 
     def _reported_tensor(self, report: Arrays, name: str) -> Array:
-        """A report lacks the tensors of a frozen base that its node has not unfrozen."""
+        """Return a reported tensor, or its initial value if it is part of a base that the node keeps frozen."""
         return (
             report[name]
             if name in report

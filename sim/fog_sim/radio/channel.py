@@ -1,6 +1,9 @@
-"""The uplink of a cell on one resource block: signal, rate, packet errors, power. Pure; arguments are numbers or arrays that broadcast.
+"""Formulas for a cell's uplink on one resource block: SINR, rate, packet errors and power.
 
-Source: Chen et al. 2021, "A joint learning and communications framework for federated learning over wireless networks", section II.
+They have no side effects, and take numbers or arrays that broadcast.
+
+Source: Chen et al. 2021, "A joint learning and communications framework for federated learning over wireless networks",
+section II.
 """
 
 from __future__ import annotations
@@ -24,28 +27,29 @@ class Channel:
         self.block_hz = model.bandwidth_hz / model.blocks
         self.max_power_w = dbm_to_watts(model.up_dbm)
         self.noise_w = dbm_to_watts(model.noise_dbm_hz) * self.block_hz
-        """Of one block, without interference."""
+        """The noise power on one block, without interference."""
         self._path_loss = model.path_loss
         self._fading, self._weights = np.array([(1.0, 1.0)] if model.expectation == "inside" else RAYLEIGH_QUADRATURE).T
 
     def gain(self, distance_m: ScalarOrArray) -> Floats:
-        """Received over sent power, in the mean over fading."""
+        """Return the ratio of received to transmitted power, averaged over fading."""
         return np.asarray(np.maximum(distance_m, 1.0) ** -self._path_loss, dtype=np.float64)
 
     def sinr(self, power_w: ScalarOrArray, distance_m: ScalarOrArray, interference_w: ScalarOrArray) -> Floats:
-        """P h / (I + B N0), in the mean over fading."""
+        """Return the SINR, P h / (I + B N0), averaged over fading."""
         return np.asarray(
             np.multiply(power_w, self.gain(distance_m)) / np.add(interference_w, self.noise_w), dtype=np.float64
         )
 
     def bytes_s(self, sinr: ScalarOrArray) -> Floats:
-        """B log2(1 + SINR) / 8, with the mean over fading where the model's `expectation` has it."""
+        """Return the rate B log2(1 + SINR) / 8. The model's `expectation` says where the mean over fading is taken."""
         return np.asarray(np.log1p(self._apply_fading(sinr)) @ self._weights * self.block_hz / math.log(2) / 8)
 
     def error_probability(self, sinr: ScalarOrArray, waterfall_db: float) -> Floats:
-        """Chance that an update is lost: 1 - exp(-m / SINR), that of a Rayleigh channel to be below the threshold m.
+        """Return the probability that an update is lost.
 
-        With `expectation: outside` it is the mean of this over a further Rayleigh gain, as the paper prints the formula.
+        This is 1 - exp(-m / SINR), the probability that a Rayleigh channel is below the threshold m. With `expectation:
+        outside`, it is averaged over a further Rayleigh gain, as in the paper's formula.
         """
         with np.errstate(divide="ignore", over="ignore"):
             return np.asarray(
@@ -53,9 +57,10 @@ class Channel:
             )
 
     def max_power_within(self, unit_sinr: ScalarOrArray, size_bytes: ScalarOrArray, joules: ScalarOrArray) -> Floats:
-        """The highest power in watts, up to `max_power_w`, with which so many bytes take at most so many joules; 0 if there is none.
+        """Return the highest power in watts, up to `max_power_w`, that sends `size_bytes` with at most `joules`.
 
-        unit_sinr: the SINR at 1 W. The energy P x size / rate(P) grows with P, so a bisection finds it.
+        The result is 0 if no power does. `unit_sinr` is the SINR at 1 W. The energy P x size / rate(P) grows with P, so
+        bisection finds the answer.
         """
 
         def fits(power_w: Floats) -> NDArray[np.bool_]:

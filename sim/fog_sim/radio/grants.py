@@ -1,4 +1,4 @@
-"""The question that a base station puts to its link mode in each round, and the answer."""
+"""The interface between a base station and its link mode, which decides in each round which nodes may send."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from msgspec import Struct, field
 
 
 class GrantCandidate(Struct, frozen=True, kw_only=True):
-    """A node of the cell that could train in a round. Its figures are estimates from before the round."""
+    """A node of the cell that could train in a round, with estimates made before that round."""
 
     slot: int
     node: str
     rows: int
     distance_m: float
     bytes: int
-    """Of its update, with headers."""
+    """The size of its update, including headers."""
     train_s: float
     train_j: float
     down_s: float
@@ -24,7 +24,7 @@ class GrantCandidate(Struct, frozen=True, kw_only=True):
 
 
 class Grant(Struct, frozen=True, kw_only=True):
-    """The right to send so many bytes in a round."""
+    """A node's permission to send a number of bytes in a round, on one resource block and at a given power."""
 
     slot: int
     block: int
@@ -32,17 +32,20 @@ class Grant(Struct, frozen=True, kw_only=True):
     bytes: int
     bytes_s: float
     error_probability: float = field(default=0.0, name="error")
-    """Chance that the update is garbled."""
+    """The probability that the update is corrupted in transit."""
     garbled: bool = False
-    """The draw by that chance."""
+    """Whether the update will be corrupted, drawn with that probability."""
 
 
 class LinkMode(Protocol):
-    """The way in which a cell carries the updates of a round."""
+    """A policy for how a cell carries the updates of a round."""
 
     idle_s: float
-    """Seconds of a round in which no node may send."""
+    """The duration of a round in which no node may send."""
 
     def grants(self, round_number: int, candidates: Sequence[GrantCandidate]) -> list[Grant]:
-        """A node without a grant takes no part in round `round_number`. A round is asked for again after a fault, and for substitutes."""
+        """Return the grants for a round. A node without a grant takes no part in it.
+
+        This can be called again for the same round, after a fault or to find substitutes.
+        """
         ...

@@ -1,4 +1,4 @@
-"""The job that runs under the link mode of a cell."""
+"""Checks that a job can run under a cell's link mode, and makes it ask the base station for grants."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from fog_sim.links import CellModel
 
 
 def with_link_grants(spec: dict[str, Any], model: CellModel) -> dict[str, Any]:
-    """The job with `participation.grants`. ConfigError if it cannot run under the cell's link mode."""
+    """Return the job with `participation.grants` set. Raise ConfigError if it cannot run under the link mode."""
     job = job_from(spec, "the job")
     method = method_of(job)
     if model.air is not None and (reason := _over_the_air_problem(job, method)):
@@ -27,7 +27,7 @@ def with_link_grants(spec: dict[str, Any], model: CellModel) -> dict[str, Any]:
 
 
 def _over_the_air_problem(job: JobFile, method: Method) -> str | None:
-    """The key that cannot work over the air, the reason and the remedy; None without one."""
+    """Return a message with the key that cannot work over the air and its remedy, or None if the job can run."""
     if job.rounds is not None:
         return "rounds: over the air all nodes of a round send at the same time; remove the section"
     if not method.summed:

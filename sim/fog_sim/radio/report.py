@@ -1,4 +1,7 @@
-"""The four metrics of learning over a wireless link (Chen et al. 2021, survey, section III): loss, convergence time, energy, reliability. Pure."""
+"""Computes the four metrics of learning over a wireless link: loss, convergence time, energy and reliability.
+
+They follow section III of the survey by Chen et al. 2021.
+"""
 
 from __future__ import annotations
 
@@ -19,34 +22,38 @@ if TYPE_CHECKING:
 
 
 class AirRound(Struct, frozen=True, kw_only=True):
+    """The over-the-air metrics of one round. `silent` counts the nodes whose channel was too weak."""
+
     silent: int
     symbols: int
-    """Channel uses."""
+    """The number of channel uses."""
     error: float | None
-    """Squared error of the received sum over the squares of the exact one; None without a transmission."""
+    """The squared error of the received sum relative to the exact sum's squared norm, or None if nothing was sent."""
     formula: float | None
-    """Its expectation over the noise."""
+    """The expected value of `error` over the noise."""
 
 
 class RadioRound(Struct, frozen=True, kw_only=True):
+    """The outcome and the radio costs of one round."""
+
     round: int
     closed_at: float
     loss: float | None
-    """Of the round's model on the held-out rows; None without a rating."""
+    """The loss of the round's model on the held-out rows, or None if the round was not evaluated."""
     accuracy: float | None
     granted: int
     counted: int
-    """Granted updates that are in the model."""
+    """The number of granted updates that went into the model."""
     send_s: float
     train_s: float
-    """These two of the node that needs longest for it."""
+    """The longest training time of any node. Likewise, `send_s` is the longest sending time."""
     send_j: float
-    """Radiated by all nodes."""
+    """The energy radiated by all nodes together."""
     train_j: float
     bytes: int
-    """Sent under the grants."""
+    """The bytes sent under the grants."""
     air: AirRound | None = None
-    """With `cell.air`."""
+    """Set only for a cell with `cell.air`."""
 
 
 class RadioReport(Struct, frozen=True):
@@ -54,7 +61,7 @@ class RadioReport(Struct, frozen=True):
 
     @property
     def loss(self) -> float:
-        """The last one; nan without any."""
+        """The loss of the last evaluated round, or NaN if there is none."""
         return next((each.loss for each in reversed(self.rounds) if each.loss is not None), math.nan)
 
     @property
@@ -64,16 +71,16 @@ class RadioReport(Struct, frozen=True):
 
     @property
     def joules(self) -> float:
-        """Of the nodes' training, and radiated for their updates."""
+        """The energy that the nodes spent on training and radiated for their updates."""
         return sum(each.send_j + each.train_j for each in self.rounds)
 
     @property
     def reliability(self) -> float:
-        """Part of the granted updates that counted; 0 without a grant."""
+        """The fraction of granted updates that went into a model, or 0 if there were no grants."""
         return sum(each.counted for each in self.rounds) / max(1, sum(each.granted for each in self.rounds))
 
     def until(self, accuracy: float) -> RadioReport:
-        """The rounds up to the first with this accuracy; all, if none has it."""
+        """Return the report up to the first round that reaches this accuracy, or all of it if none does."""
         reached = next(
             (index for index, each in enumerate(self.rounds) if (each.accuracy or 0.0) >= accuracy), len(self.rounds)
         )
@@ -81,7 +88,10 @@ class RadioReport(Struct, frozen=True):
 
 
 def radio_report(log: Iterable[GrantUse], history: Sequence[RoundRecord], air: AirUplink | None = None) -> RadioReport:
-    """A round that was played twice after a fault has the joules and bytes of both times."""
+    """Build the report from the grants and the closed rounds.
+
+    A round that was repeated after a fault includes the joules and bytes of both attempts.
+    """
     by_round: dict[int, list[GrantUse]] = {}
     for use in log:
         by_round.setdefault(use.round, []).append(use)

@@ -1,4 +1,7 @@
-"""The link mode `cell.scheduler`: a resource block and a power for some nodes of each round (docs/methods/wireless.md). Pure."""
+"""The link mode `cell.scheduler`, which gives some nodes a resource block and a power in each round.
+
+See docs/methods/wireless.md for the scheduling rules.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +22,18 @@ from fog_sim.radio.channel import Channel
 from fog_sim.radio.grants import Grant, GrantCandidate
 
 RATE_WINDOW_ROUNDS: Final = 10
-"""proportional_fair: time constant of a node's mean rate."""
+"""The time constant of a node's moving average rate, for the rule `proportional_fair`."""
 MIN_BYTES_S: Final = 1.0
-"""proportional_fair: mean rate of a node that has never sent."""
+"""The average rate that `proportional_fair` assumes for a node that has never sent."""
 Pairs = list[tuple[int, int]]
-"""(node, block), as row and column of a matrix; each node and each block at most once."""
+"""A matching, as (node, block) indices into a matrix. Each node and each block appears at most once."""
 
 
 def max_weight_matching(weights: Floats) -> Pairs:
-    """The pairs with the largest sum; those of worth 0 are left out. No worth is negative. ConfigError without scipy."""
+    """Return the matching with the largest total weight, without pairs of weight 0.
+
+    No weight may be negative. Raises ConfigError if scipy is not installed.
+    """
     try:
         from scipy.optimize import linear_sum_assignment
     except ModuleNotFoundError:
@@ -42,7 +48,10 @@ def max_weight_matching(weights: Floats) -> Pairs:
 
 
 def bottleneck_matching(seconds: Floats) -> Pairs:
-    """As many pairs of finite seconds as there can be; of all such sets one whose slowest is fastest, and of these the least sum."""
+    """Return a largest matching among the pairs with finite times.
+
+    Among those, it minimises the time of the slowest pair, and then the sum of the times.
+    """
     limits = np.unique(seconds[np.isfinite(seconds)])
     if not len(limits):
         return []
@@ -55,13 +64,16 @@ def bottleneck_matching(seconds: Floats) -> Pairs:
 
 
 class BlockEstimates(Struct, frozen=True):
-    """Each node on each block, nodes x blocks, at the highest power within the energy budget. A lower power is slower and errs more."""
+    """Estimates for every node on every block, as matrices of nodes by blocks.
+
+    They assume the highest power within the energy budget, because a lower one is slower and loses more updates.
+    """
 
     power_w: Floats
     bytes_s: Floats
     error_probability: Floats
     seconds: Floats
-    """To receive, train and send; infinite where a budget does not hold."""
+    """The time to receive, train and send. It is infinite where a budget would be exceeded."""
 
     @property
     def feasible(self) -> NDArray[np.bool_]:
@@ -69,7 +81,7 @@ class BlockEstimates(Struct, frozen=True):
 
 
 class BlockScheduler:
-    """A LinkMode."""
+    """The `LinkMode` that assigns resource blocks to nodes by the configured rule."""
 
     def __init__(self, model: CellModel, seed: int) -> None:
         assert model.scheduler is not None
@@ -77,7 +89,7 @@ class BlockScheduler:
         self.interference_w = np.array(self.settings.interference(model.up_interference_w))
         self.idle_s = self.settings.time_s or 0.0
         self._rates: dict[str, tuple[int, float]] = {}
-        """Node -> (the round of its last grant, its mean rate after it)."""
+        """For each node, the round of its last grant and its average rate after that round."""
 
     def estimate_blocks(self, candidates: Sequence[GrantCandidate]) -> BlockEstimates:
         settings, channel = self.settings, self.channel
@@ -92,9 +104,8 @@ class BlockScheduler:
         power_w = channel.max_power_within(unit_sinr, size, (settings.energy_j or math.inf) - train_j)
         bytes_s = channel.bytes_s(power_w * unit_sinr)
         with np.errstate(divide="ignore"):
-            seconds = (
-                down_s * min(settings.blocks, len(candidates)) + train_s + size / bytes_s
-            )  # the chosen share the downlink
+            # The chosen nodes share the downlink.
+            seconds = down_s * min(settings.blocks, len(candidates)) + train_s + size / bytes_s
         error = (
             np.zeros_like(unit_sinr)
             if settings.waterfall_db is None
@@ -105,7 +116,11 @@ class BlockScheduler:
         )
 
     def grants(self, round_number: int, candidates: Sequence[GrantCandidate]) -> list[Grant]:
-        """The draw of an error depends on seed, round and node alone, so that rules are compared on the same fading."""
+        """Return the grants for a round.
+
+        The draw for a packet error depends only on the seed, the round and the node, so that different rules are
+        compared on the same fading.
+        """
         estimates, grants = self.estimate_blocks(candidates), []
         for pair in sorted(self._match_blocks(round_number, candidates, estimates)):
             if math.isfinite(estimates.seconds[pair]):
@@ -136,7 +151,7 @@ class BlockScheduler:
     def _match_blocks(
         self, round_number: int, candidates: Sequence[GrantCandidate], estimates: BlockEstimates
     ) -> Pairs:
-        """A pair that was drawn by lot may break a budget."""
+        """Match nodes to blocks by the configured rule. The random rules may return pairs that exceed a budget."""
         rule, rng = self.settings.by, Random(f"blocks-{self._seed}-{round_number}")
         if rule == "fastest":
             return bottleneck_matching(estimates.seconds)

@@ -1,4 +1,8 @@
-"""The base station of a cell with a link mode: it answers a root's op `grant`, and keeps the log of all grants. One job at a time."""
+"""The base station of a cell with a link mode.
+
+In each round, a job's root runs the op `grant` to ask which nodes may send their updates. The station answers it by
+consulting the link mode, and logs every grant. It supports one job at a time.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,10 @@ if TYPE_CHECKING:
 
 HEADER_BYTES: Final = 1024
 HEADER_FRACTION: Final = 0.001
-"""A grant has room for these two beyond the values of an update: its letter, names of tensors, heads of chunks, acknowledgements."""
+"""A grant covers an update's values plus HEADER_BYTES and this fraction of their size.
+
+The margin is for the message itself, tensor names, chunk headers and acknowledgements.
+"""
 
 
 class CellNode(Protocol):
@@ -62,13 +69,13 @@ class BaseStation:
         self.mode, self._kernel, self._nodes = mode, kernel, nodes
         self.log: list[GrantUse] = []
         self._current_grants: dict[str, GrantUse] = {}
-        """By task."""
+        """The grants that are in force, by task."""
         self.air: AirUplink | None = None
-        """With `cell.air`."""
+        """The analogue uplink, which exists only with `cell.air`."""
 
     @classmethod
     def of(cls, cell: Cell, kernel: Kernel, nodes: Mapping[str, CellNode]) -> BaseStation | None:
-        """None for a cell without a link mode."""
+        """Return the base station of a cell, or None if the cell has no link mode."""
         if cell.model.air is not None:
             from fog_sim.radio.air import AirUplink
 
@@ -85,7 +92,10 @@ class BaseStation:
     def run_grant_op(
         self, params: Mapping[str, Any], peers: Mapping[str, Peer], job: JobFile, costs: OpCosts
     ) -> tuple[Metrics, float]:
-        """(numbers of the op `grant`, further seconds that it takes). peers: the root's table. A node outside the cell may always send."""
+        """Answer the op `grant`, and return its metrics and the extra seconds that it takes.
+
+        `peers` is the root's table of tasks. A node outside the cell may always send.
+        """
         round_number, candidate_slots = int(params["round"]), set(requested_slots(params))
         cell_peers = {
             peer.slot: peer
@@ -115,7 +125,7 @@ class BaseStation:
                 down_s=round_cost.down_bytes / node.port.terminal.uncontended_link(self._kernel.now).down_bytes_s,
             )
         grants = self.mode.grants(round_number, list(candidates.values())) if candidates else []
-        for use in self._current_grants.values():  # the blocks are given anew
+        for use in self._current_grants.values():  # earlier grants expire
             use.allowance.remaining_bytes = 0
         self._current_grants = {}
         for grant in grants:
@@ -130,7 +140,7 @@ class BaseStation:
         return answer.to_metrics(), self.mode.idle_s if silent == candidate_slots else 0.0
 
     def record_work(self, task: str, round_number: int, seconds: float, joules: float) -> None:
-        """A task begins an op of its round `round_number`."""
+        """Add the time and energy of an op to the task's grant, if that grant is for the same round."""
         if (use := self._current_grants.get(task)) is not None and use.round == round_number:
             use.train_s += seconds
             use.train_j += joules

@@ -1,6 +1,7 @@
-"""The link mode `cell.air`: over-the-air computation with truncated channel inversion (docs/methods/wireless.md). Pure.
+"""The link mode `cell.air`, which is over-the-air computation with truncated channel inversion.
 
-Source: Zhu, Wang and Huang 2020, "Broadband analog aggregation for low-latency federated edge learning".
+See docs/methods/wireless.md. Source: Zhu, Wang and Huang 2020, "Broadband analog aggregation for low-latency federated
+edge learning".
 """
 
 from __future__ import annotations
@@ -19,24 +20,29 @@ from fog_sim.radio.grants import Grant, GrantCandidate
 
 
 class AirTransmission(Struct, frozen=True, kw_only=True):
-    """One transmission of all nodes together. `signal_energy`, `squared_error` and `expected_error` are sums over all values."""
+    """One transmission of all nodes together. `signal_energy`, `squared_error` and `expected_error` are sums over all
+    values.
+    """
 
     round: int
     symbols: int
-    """Channel uses: complex symbols of two values each."""
+    """The number of channel uses. Each is a complex symbol that carries two values."""
     seconds: float
     radiated_j: dict[int, float]
-    """By slot."""
+    """The energy radiated by each slot's node."""
     signal_energy: float
-    """Of the exact sum."""
+    """The squared norm of the exact sum."""
     squared_error: float
-    """Squares of the received sum's difference to the exact one."""
+    """The squared norm of the difference between the received sum and the exact one."""
     expected_error: float
     """Expectation of `squared_error` over the noise."""
 
 
 class AirChannel:
-    """A LinkMode. Fading and noise depend on seed, round and node alone, so that a round that is played again has the same draws."""
+    """The `LinkMode` in which all nodes with a strong enough channel transmit at once.
+
+    Fading and noise depend only on the seed, the round and the node, so a repeated round gets the same draws.
+    """
 
     def __init__(self, model: CellModel, seed: int) -> None:
         assert model.air is not None
@@ -44,13 +50,13 @@ class AirChannel:
         self._noise_w = self._channel.noise_w + model.up_interference_w
         self._min_gain = model.air.cutoff * float(self._channel.gain(model.radius_m))
         self.nodes: dict[int, GrantCandidate] = {}
-        """Slot -> the newest facts of its node."""
+        """The latest estimates for each slot's node."""
         self.idle_s = 2 * model.latency_s
         self.silent: dict[int, set[int]] = {}
-        """Round -> slots whose channel was too weak."""
+        """For each round, the slots whose channel was too weak."""
 
     def coefficient(self, round_number: int, node: str, distance_m: float) -> complex:
-        """h of a node in a round: circular Gaussian, and its mean square is the path's gain."""
+        """Draw a node's channel coefficient h for a round, a circular Gaussian whose mean square is the path gain."""
         rng, deviation = (
             Random(f"air-{self._seed}-{round_number}-{node}"),
             math.sqrt(self._channel.gain(distance_m) / 2),
@@ -58,12 +64,15 @@ class AirChannel:
         return complex(rng.gauss(0.0, deviation), rng.gauss(0.0, deviation))
 
     def noise(self, round_number: int, symbols: int) -> Array:
-        """z of a round: complex, (symbols,); its mean square is the power of noise and interference on a block."""
+        """Draw a round's complex noise z, whose mean square is the power of noise and interference on one block."""
         rng = np.random.default_rng(Random(f"air-{self._seed}-{round_number}").getrandbits(64))
         return rng.normal(0.0, math.sqrt(self._noise_w / 2), 2 * symbols).view(np.complex128)
 
     def grants(self, round_number: int, candidates: Sequence[GrantCandidate]) -> list[Grant]:
-        """No grant has bytes or a block of its own: the reports take the shared band."""
+        """Grant every node whose channel is above the cutoff.
+
+        The grants have no bytes or dedicated block, because the nodes' reports use the shared band.
+        """
         self.nodes |= {candidate.slot: candidate for candidate in candidates}
         weak = {
             candidate.slot
@@ -78,9 +87,11 @@ class AirChannel:
         ]
 
     def superpose(self, round_number: int, signals: Mapping[int, tuple[float, Array]]) -> tuple[Array, AirTransmission]:
-        """The sum of n x values as the eNB receives it. signals: slot of a granted node -> (n, values (d,)); at least one.
+        """Return the weighted sum of the signals as the base station receives it, and a record of the transmission.
 
-        Node i sends p_i s_i with p_i = eta / h_i and s_i = n_i x values; eta is the largest that keeps all within the power limit.
+        `signals` maps each granted slot to its weight n and its vector of values, and must not be empty. Node i sends
+        p_i s_i, where p_i = eta / h_i inverts its channel and s_i = n_i x values. eta is the largest factor that keeps
+        every node within the power limit.
         """
         size = len(next(iter(signals.values()))[1])
         symbols = (size + 1) // 2
@@ -111,7 +122,7 @@ class AirChannel:
 
 
 def _to_symbols(n: float, values: Array) -> Array:
-    """n x values as complex symbols, (ceil(d / 2),)."""
+    """Pack n x values into complex symbols of two values each, padding an odd length with a zero."""
     padded = np.zeros(len(values) + len(values) % 2)
     padded[: len(values)] = values
     return (n * padded).view(np.complex128)

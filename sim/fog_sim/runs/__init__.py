@@ -1,1 +1,1 @@
-"""Results of simulated runs, stored for reuse. Read `store.py` first."""
+"""Executes simulated runs, and caches their results for reuse. Read `store.py` first."""

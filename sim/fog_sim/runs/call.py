@@ -1,7 +1,8 @@
-"""A run of an experiment as a call: `functools.partial(function, …)`, which another process can make and whose result can be stored.
+"""Represents a run of an experiment as a `functools.partial`, so that it can run in another process and be cached.
 
-The function stands at the top of a module, or is a method of a Struct. Its result depends on its arguments alone, and its return annotation is a
-type that msgspec decodes. Arguments are values that msgspec encodes, or such calls.
+The function must be defined at module level, or be a method of a Struct. Its result must depend only on its arguments,
+and its return annotation must be a type that msgspec can decode. The arguments are values that msgspec can encode, or
+other calls of this kind.
 """
 
 from __future__ import annotations
@@ -22,12 +23,15 @@ _T = TypeVar("_T")
 
 class RunResult(msgspec.Struct, frozen=True):
     value: bytes
-    """As MessagePack, which keeps every bit of a float."""
+    """The return value as MessagePack, which keeps every bit of a float."""
     duration_s: float = field(name="took_s")
 
 
 def call_identity(value: Any) -> str:
-    """A text that differs between calls of different functions or arguments. TypeError for a lambda, a closure, or an argument such as an array."""
+    """Return a string that identifies a call by its function and arguments, for use as a cache key.
+
+    Raises TypeError for a lambda, a closure, or an argument that msgspec cannot encode, such as an array.
+    """
     if isinstance(value, partial):
         arguments = [
             *map(call_identity, value.args),
@@ -45,13 +49,13 @@ def call_identity(value: Any) -> str:
 
 
 def perform_call(call: partial[Any], on_progress: Callable[[float], None]) -> RunResult:
-    """Make the call. on_advance: gets the fractions that the run reports."""
+    """Run the call, and return its encoded result. `on_progress` receives the fractions that the run reports."""
     started_at = time.monotonic()
     with progress_listener(on_progress):
         return RunResult(msgspec.msgpack.encode(call()), time.monotonic() - started_at)
 
 
 def decode_result(call: partial[_T], result: RunResult) -> _T:
-    """The value as the type that the function declares. msgspec.DecodeError if it has another."""
+    """Decode a result as the function's declared return type. Raise msgspec.DecodeError if it does not match."""
     value: _T = msgspec.msgpack.decode(result.value, type=get_type_hints(call.func)["return"])
     return value

@@ -1,4 +1,7 @@
-"""Processes that make runs side by side. They are spawned, because torch does not survive a fork, and end with their parent."""
+"""Pools that execute runs in parallel.
+
+The processes of `RunPool` are spawned, because torch does not survive a fork. They exit with their parent.
+"""
 
 from __future__ import annotations
 
@@ -27,14 +30,15 @@ class Pool(Protocol):
     def results(
         self, calls: Mapping[str, partial[Any]], report: Callable[[dict[str, float]], None]
     ) -> Iterator[tuple[str, RunResult]]:
-        """(key, result) in the order in which the runs end. report: gets the fractions of the runs under way, by key.
+        """Execute the calls, and yield each key with its result in order of completion.
 
-        Raises the error of a run. A run whose worker dies is made again; JobFailed if that fails too.
+        `report` receives the progress of the running calls, as fractions by key. An error in a run is raised here. A
+        run whose worker dies is retried once, and JobFailed is raised if that fails too.
         """
 
 
 class ExecutorPool:
-    """A user's executor, which stays open. It cannot tell how far a run is."""
+    """A pool on top of a user's executor, which it leaves open. It cannot report progress within a run."""
 
     def __init__(self, executor: Executor) -> None:
         self._executor = executor
@@ -69,12 +73,15 @@ class ExecutorPool:
 
 
 class RunPool:
-    """At most `size` processes, each started when it is first needed. Each has an executor of its own, which its death breaks."""
+    """A pool of up to `size` processes, each of which is started when it is first needed.
+
+    Each process has a separate executor, so that its death breaks no other run.
+    """
 
     def __init__(self, size: int) -> None:
         self._context = multiprocessing.get_context("spawn")
         self._fractions = self._context.RawArray("d", size)
-        """Progress of the runs under way, each of which has a slot."""
+        """Shared memory with the progress of the running calls, one entry per process."""
         self._executors: dict[int, ProcessPoolExecutor] = {}
         self._children: set[BaseProcess] = set()
 
@@ -125,7 +132,7 @@ class RunPool:
 
 
 def _ignore_progress(fraction: float) -> None:
-    """Progress that nobody can be told."""
+    """Discard a progress report, which cannot be sent back through a user's executor."""
 
 
 def _init_child(parent: int, fractions: Any) -> None:

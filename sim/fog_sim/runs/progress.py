@@ -1,4 +1,4 @@
-"""Progress of runs: within one run, and of all that an experiment has handed over."""
+"""Reports progress, both within one run and across a batch of runs."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ _listener: Final[ContextVar[Callable[[float], None]]] = ContextVar("listener", d
 
 
 class RunsProgress(Struct, frozen=True):
-    """Progress of the runs that were handed over together."""
+    """The progress of a batch of runs that were submitted together."""
 
     title: str
     finished: int
     total: int
     reused: int
-    """Part of `finished` that an earlier command or another experiment made."""
+    """How many of the finished runs came from an earlier command or another experiment."""
     running: tuple[tuple[str, float], ...] = ()
-    """(label, fraction done)."""
+    """The label and the completed fraction of each run that is under way."""
 
     @property
     def fraction(self) -> float:
@@ -29,7 +29,7 @@ class RunsProgress(Struct, frozen=True):
 
 
 def report_progress(fraction: float) -> None:
-    """Report how much of the present run is done, 0 to 1, so that there is an estimate before it ends. No effect outside a run."""
+    """Report the completed fraction of the current run, from 0 to 1. This has no effect outside a run."""
     _listener.get()(min(0.99, fraction))  # only its result ends a run
 
 

@@ -1,6 +1,6 @@
-"""Performs the independent runs of experiments: each once, here or in a pool, unless its result is stored.
+"""Executes the independent runs of experiments, each at most once, and reuses stored results.
 
-Every result passes through its encoding, so that an experiment sees the same values wherever and whenever a run was made.
+Every result is encoded and decoded, so an experiment sees the same values wherever and whenever the run took place.
 """
 
 from __future__ import annotations
@@ -24,20 +24,26 @@ class FinishedRun(Struct, frozen=True):
     label: str
     result: RunResult
     resumed: bool = False
-    """An earlier command made the run."""
+    """Whether the result was stored by an earlier command."""
 
 
 class Runner:
-    """fresh: write to the store, but do not resume from it. Without a pool the runs are made in this process."""
+    """Executes runs in a pool, or in this process if there is none, and caches their results.
+
+    With `fresh`, results are written to the store but not read from it.
+    """
 
     def __init__(self, store: RunStore | None = None, pool: Pool | None = None, fresh: bool = False) -> None:
         self._store, self._pool, self._fresh = store, pool, fresh
         self.finished: dict[str, FinishedRun] = {}
-        """By the identity of the call, oldest first."""
+        """The finished runs, keyed by the identity of their call, with the oldest first."""
         self.on_progress: Callable[[RunsProgress], None] = lambda progress: None
 
     def results(self, title: str, runs: Sequence[tuple[str, partial[_T]]]) -> list[_T]:
-        """The results of (label, call) pairs, in their order. Raises the error of a run; the runs that ended before it are stored."""
+        """Return the results of the (label, call) pairs in their order.
+
+        An error in a run is raised here. The runs that finished before it have been stored.
+        """
         keyed = [(call_identity(call), label, call) for label, call in runs]
         labels = {key: label for key, label, _ in keyed}
         if self._store is not None and not self._fresh:

@@ -1,7 +1,7 @@
-"""Results of finished runs on disk, one MessagePack file each, from which a stopped command resumes.
+"""Stores the results of finished runs on disk, one MessagePack file each, so that a stopped command can resume.
 
-A file's name is a digest of all that its result depends on: the call, foglearn's source, the versions of the libraries that compute, and the data
-files. A result of other settings, other code or other data is therefore never found.
+A file's name is a digest of everything that its result depends on: the call, foglearn's source, the versions of the
+numerical libraries, and the data files. A result from different settings, code or data is therefore never found.
 """
 
 from __future__ import annotations
@@ -27,11 +27,16 @@ RETENTION_S: Final = 30 * 86_400
 
 
 class RunStore:
-    """Several commands may share a folder."""
+    """A folder of cached results, which several commands may share."""
 
     def __init__(self, folder: Path, data: Sequence[Path] = (), source: Sequence[Path] = ()) -> None:
-        """data: files or folders that runs read, compared by size and time of change. source: folders of the code, compared by content; by
-        default those of PACKAGES. OSError if the folder cannot be made."""
+        """Open the store, or raise OSError if its folder cannot be created.
+
+        Args:
+            folder: Where the results are kept.
+            data: The files or folders that the runs read. They are compared by size and modification time.
+            source: The folders of the code, by default those of PACKAGES. They are compared by content.
+        """
         folder.mkdir(parents=True, exist_ok=True)
         self.folder = folder
         self._source = _list_files(source or package_folders(PACKAGES))
@@ -42,7 +47,7 @@ class RunStore:
         ).digest()
 
     def get(self, call: str) -> RunResult | None:
-        """call: its identity. None if the result is missing or damaged."""
+        """Return the result for a call's identity, or None if it is missing or damaged."""
         try:
             digest, body = msgspec.msgpack.decode(self._path(call).read_bytes(), type=tuple[bytes, bytes])
             return msgspec.msgpack.decode(body, type=RunResult) if blake3(body).digest() == digest else None
@@ -50,14 +55,18 @@ class RunStore:
             return None
 
     def put(self, call: str, result: RunResult) -> None:
-        """Store a result, unless the source has changed meanwhile: a module that was imported late may be of either version. OSError."""
+        """Store a result, or raise OSError.
+
+        Nothing is stored if the source has changed since the store was opened, because a module that was imported late
+        could be of either version.
+        """
         if _file_stats(self._source) == self._source_stats:
             body = msgspec.msgpack.encode(result)
             self.folder.mkdir(parents=True, exist_ok=True)
             self._path(call).write_bytes(msgspec.msgpack.encode((blake3(body).digest(), body)))
 
     def discard(self, calls: Iterable[str]) -> None:
-        """Remove the results of these calls, all that are older than RETENTION_S, and the folder if it is empty then."""
+        """Remove the results of these calls, any older than RETENTION_S, and the folder if that leaves it empty."""
         paths = set(map(self._path, calls))
         for path in self.folder.glob("*.run"):
             with contextlib.suppress(OSError):
@@ -71,7 +80,7 @@ class RunStore:
 
 
 def source_digest(packages: Sequence[str]) -> str:
-    """Of the Python files of these packages, wherever they are installed."""
+    """Return a digest of the Python files of these packages, which does not depend on where they are installed."""
     return blake3(
         repr(
             _content_digests(
@@ -105,7 +114,7 @@ def _list_files(roots: Sequence[Path]) -> list[Path]:
 
 
 def _file_stats(files: Sequence[Path]) -> list[tuple[str, int, int]]:
-    """(path, size, time of change) of those files that exist."""
+    """Return the path, size and modification time of each file that exists."""
     stats = []
     for file in files:
         with contextlib.suppress(OSError):

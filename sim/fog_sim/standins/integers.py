@@ -1,8 +1,9 @@
-"""A backend without torch, for tests of everything but learning: whole numbers, so that every mean can be checked.
+"""A backend that computes on integers instead of tensors, so that tests can check every mean exactly.
 
-A value is an `array('q')` of `size` numbers. `train` adds `training_increment(slot, round)` to each, `examples(slot)` is its
-weight, `mean` divides and rounds down. A consensus among neighbours (`pair`, `mix`, `settle`) that has come to an end gives the same number as
-`mean`. Ops of one model over several sources are digests (fog_sim.standins.vertical).
+A value is an `array('q')` of `size` integers. `train` adds `training_increment(slot, round)` to each, the update's
+weight is `examples(slot)`, and `mean` divides and rounds down. A consensus among neighbours (`pair`, `mix` and
+`settle`) that has converged gives the same result as `mean`. The ops of vertical learning compute digests instead (see
+fog_sim.standins.vertical).
 """
 
 from __future__ import annotations
@@ -25,18 +26,18 @@ from fog_sim.standins import vertical
 
 MAGIC: Final = b"standin1"
 _HEADER: Final = struct.Struct("<8sqq")
-"""magic, n (0: weights; else Σ of the weights' scaled n, the value is a sum), count."""
+"""The header of an encoded value: the magic bytes, `Value.n`, and the number of integers that follow."""
 DEFAULT_SIZE: Final = 256
 WEIGHT_SCALE: Final = 1024
-"""All n count in 1/1024, since that of a late update is a fraction."""
+"""Aggregation weights are fixed-point numbers in units of 1/1024, because a late update has a fractional weight."""
 CONSENSUS_SCALE: Final = 1 << 20
-"""A consensus counts in 1/FINE; what its turns lose by rounding stays below 1/SCALE in the weights."""
+"""The fixed-point scale of a consensus. It keeps the rounding error of all iterations below 1 / WEIGHT_SCALE."""
 MAX_MAGNITUDE: Final = 1 << 60
-"""Of a number that a neighbour sends."""
+"""The largest absolute value that is accepted from a neighbour."""
 
 
 def training_increment(slot: int, round: int) -> int:
-    """The number that training of a slot adds in a round."""
+    """Return the number that a slot's training adds to every element in a round."""
     return (slot + 1) * 1000 + round
 
 
@@ -45,7 +46,7 @@ def examples(slot: int) -> int:
 
 
 class Value:
-    """weights (n = 0), or a sum of weights with n = Σ n · SCALE."""
+    """Model weights if `n` is 0. Otherwise a weighted sum of models, whose total weight is `n` / WEIGHT_SCALE."""
 
     __slots__ = ("n", "values")
 
@@ -59,7 +60,7 @@ class Value:
 
 
 class StandinBackend(BackendDefaults):
-    """size: numbers in a value (8 B each). options: of TorchBackend, ignored."""
+    """The integer backend. A value has `size` integers of 8 bytes each, and TorchBackend's options are ignored."""
 
     def __init__(
         self, job: JobFile, slots: Mapping[str, int], roster_size: int, *, size: int = DEFAULT_SIZE, **options: Any
@@ -93,7 +94,7 @@ class StandinBackend(BackendDefaults):
             case "vet":
                 self._check_shape(inputs)
                 return {}, {}
-            case "combine":  # every rule is the median
+            case "combine":  # the median stands in for every robust rule
                 rows = [inputs[f"add{i}"].values for i in range(int(params["updates"]))]
                 return {
                     "weights": Value(array("q", [sorted(column)[len(rows) // 2] for column in zip(*rows, strict=True)]))
@@ -161,7 +162,7 @@ class StandinBackend(BackendDefaults):
         return content
 
     def decode(self, content: bytes | bytearray | memoryview) -> Value:
-        """WireError for bytes that are not a value."""
+        """Decode a value, or raise WireError if the bytes are not one."""
         if len(content) < _HEADER.size:
             raise WireError(f"a stand-in value needs {_HEADER.size} B, this has {len(content)}")
         magic, n, count = _HEADER.unpack_from(content)
@@ -197,7 +198,7 @@ class StandinBackend(BackendDefaults):
         return {"value": value, "sent": value}, {"change": 0.0}
 
     def _advance(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> Value:
-        """Every rule is the mean."""
+        """Add the weighted mean of the changes to the model, whichever aggregation rule the job names."""
         updates, total = range(int(params["updates"])), None
         for i in updates:
             total = self._accumulate(

@@ -1,10 +1,12 @@
-"""Serving without onnxruntime, for tests of everything but models: an answer is a digest of the file and the row, so that each can be checked.
+"""A serving backend without onnxruntime, for tests of everything except the models themselves.
 
-Any file is a model, and all agree on the class of a row, and on its values within 1 %, unless the file contains one of these:
+An answer is derived from digests of the model file and the row, so a test can check each one. Any file counts as a
+model. All models agree on a row's class, and on its values to within 1 %, unless the file contains one of these
+markers:
 
     standin:broken    it does not load
-    standin:contrary  it names another class
-    standin:slow      it is timed at twice as long
+    standin:contrary  it predicts another class
+    standin:slow      it is timed as taking twice as long
     standin:failing   it passes its self-test, and fails on requests
 """
 
@@ -37,7 +39,7 @@ class StandinSessions(SessionBackend):
 
 
 def standin_outputs(content: bytes, signature: Signature, inputs: Sequence[InferTensor]) -> InferTensors:
-    """The right answer of the file with this content."""
+    """Return the outputs that a model file with this content is expected to give."""
     arrays = _StandinSession(content, signature).run([], feed_of(inputs))
     return tuple(
         InferTensor(spec.name, spec.datatype, array.shape, array.tobytes())

@@ -1,4 +1,4 @@
-"""Ops on lists of numbers as the backend of a simulated fleet: the final weights show the share of every slot's training."""
+"""A backend for the ops of `shares_ops`, whose final weights show how much each slot's training contributed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from fog_sim.standins.shares_ops import OPS
 
 
 class SharesBackend(BackendDefaults):
-    """options: of TorchBackend, ignored."""
+    """Runs ops on plain lists of numbers. It accepts and ignores TorchBackend's options."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int, **options: Any) -> None:
         self.job = job

@@ -1,7 +1,8 @@
-"""Tensor ops on plain lists of numbers, for schedules of methods that average among neighbours.
+"""Stand-in ops on plain lists of numbers, for testing methods that average among neighbours.
 
-Weights are [parameter, share of slot 0, share of slot 1, …]: training of a slot halves the parameter, adds `gain(slot)` and sets the
-shares to that slot alone, so that any mean shows the share of every slot's training.
+The weights are [parameter, share of slot 0, share of slot 1, …]. Training on a slot halves the parameter, adds
+`training_increment(slot)`, and sets the shares to a one-hot vector for that slot. Any mean of such weights therefore
+shows how much each slot contributed.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def _train(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
 
 
 def _evaluate_local(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
-    """The accuracy names the slot, and the loss the model."""
+    """Return an accuracy that identifies the slot, and a loss that identifies the model."""
     slot = int(params["slot"])
     return {}, {
         "accuracy": abs(training_increment(slot)),
@@ -68,7 +69,7 @@ def _mean(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
 
 def _pair(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
     gain, before = params.get("gain", 1.0), inputs["before"] if "before" in inputs else inputs["weights"]
-    # what gradient tracking adds stands behind the weights and has no value from before
+    # Gradient tracking appends values to the weights. They have no earlier value, so they are paired with 0.
     value = [(old + gain * (w - old)) * params["n"] for w, old in zip_longest(inputs["weights"], before, fillvalue=0.0)]
     return {"value": value, "sent": value}, {}
 
@@ -126,18 +127,18 @@ OPS: dict[str, Any] = {
 
 
 def expected_shares(slots: range | list[int]) -> list[float]:
-    """The shares in a mean over these slots, each counted once by its examples."""
+    """Return the shares in a mean that counts each of these slots once, weighted by its examples."""
     total = sum(examples(slot) for slot in slots)
     return [examples(slot) / total if slot in slots else 0.0 for slot in range(SLOTS)]
 
 
 def expected_accuracy(slots: Collection[int]) -> float:
-    """The accuracy of a federated evaluation that counts each of these slots once."""
+    """Return the accuracy of a federated evaluation that counts each of these slots once."""
     return sum(examples(slot) * abs(training_increment(slot)) for slot in slots) / sum(map(examples, slots))
 
 
 def expected_fedavg_parameter(rounds: int, slots: int) -> float:
-    """The parameter after so many rounds of federated averaging over slots 0, 1, …"""
+    """Return the parameter after `rounds` rounds of federated averaging over the first `slots` slots."""
     w, total = 0.0, sum(examples(slot) for slot in range(slots))
     for _ in range(rounds):
         w = sum(examples(slot) * (0.5 * w + training_increment(slot)) for slot in range(slots)) / total

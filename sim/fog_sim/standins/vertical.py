@@ -1,6 +1,11 @@
-"""The stand-in's ops of one model over several sources (those on tensors: fog_learning.research.vertical.ops.training), and what a job with them must end with.
+"""Stand-in ops for vertical federated learning, and a single-process reference for the result of a job with them.
 
-Each number is a digest of all that it was computed from: a step too few or too many, or one on other features, changes all that follow.
+The real ops are in fog_learning.research.vertical.ops.training. Each data source runs a branch of the model, and the
+shared rest is split into segments. The first segment starts with the junction, which joins the branches and has a
+column of weights for each source.
+
+Every number here is a digest of all that it was computed from. A missing or extra step, or a step on the wrong
+features, therefore changes every later number.
 """
 
 from __future__ import annotations
@@ -12,7 +17,7 @@ from typing import Any, Final
 
 DigestInputs = Mapping[str, Sequence[int]]
 Digests = dict[str, list[int]]
-"""Weights of a branch or a segment and, after its first step, their optimiser state; or outputs of an op."""
+"""Either the outputs of an op, or the weights of a branch or segment with its optimiser state once it has one."""
 DigestOpResult = tuple[Digests, dict[str, float]]
 
 OPS: Final = {
@@ -26,12 +31,16 @@ _BITS: Final = 56
 
 
 def digest(*values: int) -> int:
-    """A number below 2^56 that depends on all these and their order."""
+    """Return a number below 2^56 that depends on all values and on their order."""
     return int.from_bytes(blake2b(array("q", values).tobytes(), digest_size=_BITS // 8).digest(), "little")
 
 
 def run(op: str, inputs: DigestInputs, params: Mapping[str, Any], slots: int) -> DigestOpResult:
-    """One of OPS. slots: of the whole job. Weights of the first segment: [blocks, column of slot 0, column of slot 1, …]; of others: [blocks]."""
+    """Run one of OPS. `slots` is the number of slots in the whole job.
+
+    The weights of the first segment are [blocks, column of slot 0, column of slot 1, …]. Those of any other segment are
+    [blocks].
+    """
     weights, step = inputs.get("weights", ()), int(params.get("step", 0))
     match op:
         case "branch_init":
@@ -84,7 +93,7 @@ def _indices(by_name: Mapping[str, Any], prefix: str) -> list[int]:
 
 
 def _output(weights: Sequence[int], inputs: DigestInputs, step: int) -> int:
-    """Features of an absent source count as 0, and so do those behind a column of 0."""
+    """Return a segment's output. A source contributes 0 if it is absent or if its column is 0."""
     blocks, *columns = weights
     if not columns:
         return digest(blocks, step, *inputs["features0"])
@@ -96,14 +105,14 @@ def _output(weights: Sequence[int], inputs: DigestInputs, step: int) -> int:
 
 
 def _backward(inputs: DigestInputs, graph: Sequence[int], gradient: int, params: Mapping[str, Any]) -> Digests:
-    """graph: [output, places of what came in]."""
+    """Run a backward pass. `graph` holds the forward output and the indices of the inputs that were present."""
     output, *indices = graph
     step_outputs = {"grads": [gradient, *graph]} if params.get("defer") else _optimiser_step(inputs, gradient, *graph)
     return {**step_outputs, **{f"gradient{index}": [digest(output, gradient, index)] for index in indices}}
 
 
 def _optimiser_step(inputs: DigestInputs, gradient: int, output: int, *indices: int) -> Digests:
-    """A column of 0 stays so while its source is absent: its gradient is 0."""
+    """Update the weights. A column of 0 stays 0 while its source is absent, because its gradient is 0."""
     weights = inputs["weights"]
     frozen = [number == 0 and index - 1 not in indices for index, number in enumerate(weights)]
     opt = [
@@ -115,7 +124,10 @@ def _optimiser_step(inputs: DigestInputs, gradient: int, output: int, *indices: 
 
 
 def _full_model(parts: DigestInputs) -> list[int]:
-    """Branches by slot, then segments, without the columns of slots that have no branch: no output depends on them."""
+    """Concatenate the branches, in order of slot, and the segments.
+
+    The columns of slots without a branch are left out, because no output depends on them.
+    """
     slots, (blocks, *columns) = _indices(parts, "branch"), parts["segment0"]
     others = [number for index in _indices(parts, "segment") if index for number in parts[f"segment{index}"]]
     return [*(parts[f"branch{slot}"][0] for slot in slots), blocks, *(columns[slot] for slot in slots), *others]
@@ -124,10 +136,15 @@ def _full_model(parts: DigestInputs) -> list[int]:
 def train_reference(
     rounds: Sequence[Collection[int]], method: Mapping[str, Any], slots: int
 ) -> tuple[list[int], list[tuple[float, float]]]:
-    """(the whole model, the loss and the accuracy of each round) of one process in which these slots take part in the rounds.
+    """Train in a single process, to get the result that a distributed job must match.
 
-    method: the `method` section of the job, without sources.forget_after. slots: of the whole job. The model has the branches of all slots that
-    ever took part.
+    Args:
+        rounds: The slots that take part in each round.
+        method: The job's `method` section, which must not use `sources.forget_after`.
+        slots: The number of slots in the whole job.
+
+    Returns:
+        The full model, with the branches of all slots that ever took part, and the loss and accuracy of each round.
     """
     steps, share_every = int(method["round_steps"]), int(method.get("share_branches_every", 0))
     branches: dict[int, Digests] = {}
@@ -163,7 +180,7 @@ def train_reference(
 
 
 def _train(step: int, branches: Mapping[int, Digests], segments: Sequence[Digests], slots: int) -> float:
-    """One step of all, in place; its loss. slots: of the whole job."""
+    """Run one training step of all branches and segments in place, and return its loss."""
     forward = {
         slot: run(
             "branch_forward", {"weights": branch["weights"], "ids": [ALL_IDS]}, {"slot": slot, "step": step}, slots
