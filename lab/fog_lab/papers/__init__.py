@@ -1,4 +1,7 @@
-"""The table of experiments that put a paper's figures beside ours. Each is one file with `run(settings) -> Outcome`. Read `base.py` first."""
+"""The table of experiments that compare foglearn's results with those of published papers.
+
+Each experiment is a module with a function `run(settings) -> ExperimentOutcome`. Read `base.py` first.
+"""
 
 from __future__ import annotations
 
@@ -236,7 +239,7 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
 
 
 def data_paths(env: Mapping[str, str]) -> list[Path]:
-    """Places of all data sets that experiments read from files."""
+    """Return the search paths of all data sets that the experiments read from files."""
     from fog_learning.data import dataset_search_paths
 
     names = {"digits", *(name for each in EXPERIMENTS.values() for group in each.data for name in group)}
@@ -244,7 +247,7 @@ def data_paths(env: Mapping[str, str]) -> list[Path]:
 
 
 def find_experiment(name: str) -> Experiment:
-    """By its name or its short name. ConfigError (exit 2) for an unknown name."""
+    """Return the experiment with this name or alias. Raise ConfigError (exit code 2) if there is none."""
     from fog_common.config import unknown_name_message
 
     by_name = {each.alias: each for each in EXPERIMENTS.values() if each.alias} | EXPERIMENTS

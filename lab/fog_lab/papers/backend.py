@@ -1,4 +1,7 @@
-"""The op backend of an experiment's runs. Each data set is read once for all runs, because some take longer to unpack than to train on."""
+"""Opens the backend that runs an experiment's ops (named tensor computations, such as `train`).
+
+A data set is read once for all runs, because some take longer to unpack than to train on.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +19,13 @@ from fog_sim.costs import OpCosts, model_costs
 from fog_sim.exact_consensus import ExactBackend
 
 _cached_dataset: Final[dict[tuple[str, LoadOptions], Dataset]] = {}
-"""The last data set read; experiments use one after the other."""
+"""The data set that was read last. One is enough, because experiments use their data sets one after the other."""
 
 
 def load_dataset_cached(
     name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions = LoadOptions()
 ) -> Dataset:
-    """The data set of load_dataset, kept in memory until another one is read."""
+    """Load a data set like `load_dataset`, and keep it in memory until another one is read."""
     columns = replace(columns, read_mode="whole", input_shape=())
     if (name, columns) not in _cached_dataset:
         _cached_dataset.clear()
@@ -31,14 +34,17 @@ def load_dataset_cached(
 
 
 def open_torch_backend(job: JobFile, roster_size: int) -> TorchBackend:
-    """The ops of a job, for an experiment that calls them itself."""
+    """Open a job's backend for an experiment that calls the ops itself. `roster_size` is the number of data slots."""
     return TorchBackend(job, {}, roster_size, device="cpu", threads=1, evaluates=True, read=load_dataset_cached)
 
 
 def open_backend(
     job: JobFile, slots: dict[str, int], roster_size: int, kind: type[TorchBackend] = ExactBackend, device: str = "cpu"
 ) -> tuple[Backend, OpCosts]:
-    """The OpenBackend of the experiments. kind: one that watches or changes some ops."""
+    """Return the backend of a simulated run, and the modelled costs of its ops.
+
+    `kind` may be a subclass of TorchBackend that observes or alters some ops.
+    """
     backend = kind(job, slots, roster_size, device=device, threads=1, evaluates=True, read=load_dataset_cached)
     return backend, model_costs(
         job, backend.models.spec, backend.rows.test_count() if method_of(job).reads_data else 0, roster_size

@@ -1,4 +1,8 @@
-"""Types of all experiments: settings, rows beside the paper's, tables, plots, outcome."""
+"""The types and statistics that all paper experiments share.
+
+An experiment takes ExperimentSettings and returns an ExperimentOutcome, which holds our results beside the paper's,
+further tables, plots and verdicts. A verdict is a sentence that says whether a claim holds, and gives the evidence.
+"""
 
 from __future__ import annotations
 
@@ -24,27 +28,36 @@ _T = TypeVar("_T")
 
 
 class ExperimentSettings(Struct, frozen=True, kw_only=True):
+    """The options with which the user runs an experiment."""
     quick: bool = False
-    """Fewer steps, seeds and points, for minutes on two cores. The bars apply to the full run."""
+    """Whether to use fewer steps, seeds and points, so as to finish in minutes on two cores. The pass criteria are
+    meant for the full run.
+    """
     seeds: int | None = None
-    """Number of repetitions; None: the experiment's own."""
+    """The number of repetitions, or None for the experiment's default."""
     log: Callable[[str], None] = field(default=lambda text: None, name="say")
-    """Called with a line for a person about the present step."""
+    """Receives a line that tells the user about the current step."""
     env: Mapping[str, str] = field(default_factory=lambda: os.environ)
     run_live: Callable[[dict[str, Any], int, int], dict[str, Any]] | None = field(default=None, name="live")
-    """Runs a job on real processes of this machine: (job, agents, sites with a broker of their own) -> its STATUS at the end. None: no live
-    run."""
+    """Runs a job on real processes of this machine and returns its final status. None means that nothing runs live. Its
+    arguments are the job, the number of agents, and the number of sites that have their own broker.
+    """
     runner: Runner = field(default_factory=Runner)
 
     def seed_range(self, full: int, quick: int = 2) -> range:
-        """The seeds to run."""
+        """Return the seeds to run. `full` and `quick` are the experiment's default counts for the two modes."""
         return range(self.seeds if self.seeds is not None else quick if self.quick else full)
 
     def run_all(self, runs: Mapping[_Case, partial[_T]], title: str = "") -> dict[_Case, _T]:
-        """The results of independent runs, which may be made in other processes or come from a command that was stopped.
+        """Execute independent runs, and return their results under the same keys.
 
-        A key is a text or a tuple, and names its run for a person; fog_sim.runs.call has the rules for a value. Each call of this method has
-        its own estimate of the time left, so an experiment hands over all that it can at once. title: tells several calls apart.
+        A run may execute in another process, or its result may be reused from an interrupted command. Each call
+        estimates its remaining time separately, so an experiment should pass as many runs at once as it can.
+
+        Args:
+            runs: The calls to make, which must follow the rules in `fog_sim.runs.call`. A key is a string or a tuple,
+                and labels its run for the user.
+            title: Distinguishes this batch of runs from the experiment's other batches.
         """
         return dict(
             zip(
@@ -57,7 +70,10 @@ class ExperimentSettings(Struct, frozen=True, kw_only=True):
     def run_per_seed(
         self, cases: Mapping[_Case, partial[_T]], seeds: Sequence[int], title: str = ""
     ) -> dict[_Case, list[_T]]:
-        """As `run_all`, with one run per case and seed: `run_per_seed({"fog": partial(play, job)}, seeds)` calls `play(job, seed=seed)`."""
+        """Run every case once per seed through `run_all`, and return each case's results in the order of the seeds.
+
+        For example, `run_per_seed({"fog": partial(play, job)}, seeds)` calls `play(job, seed=seed)`.
+        """
         results = self.run_all(
             {(case, f"seed {seed}"): partial(call, seed=seed) for seed in seeds for case, call in cases.items()}, title
         )
@@ -69,7 +85,11 @@ def _case_label(case: object) -> str:
 
 
 class TableRow(Struct, frozen=True, kw_only=True):
-    """One figure of ours beside the paper's. None: the paper has no such figure, or it was not run (`note` gives the reason)."""
+    """One of our results beside the paper's.
+
+    `paper` is None if the paper has no such value. `ours` is None if the case was not run, and `note` then gives the
+    reason.
+    """
 
     row: str
     column: str
@@ -79,7 +99,7 @@ class TableRow(Struct, frozen=True, kw_only=True):
     unit: str = ""
     note: str = ""
     extra_json: dict[str, Any] = field(default={}, name="more")
-    """Further keys of the row in JSON."""
+    """Additional keys for this row in the JSON report."""
 
     def as_json(self) -> dict[str, Any]:
         fields = {name: getattr(self, name) for name in ("row", "column", "paper", "ours", "std", "unit", "note")}
@@ -87,7 +107,7 @@ class TableRow(Struct, frozen=True, kw_only=True):
 
 
 class ResultTable(Struct, frozen=True):
-    """A table of the report, beside the rows."""
+    """An additional table of the report, whose cells are already formatted."""
 
     title: str
     columns: Sequence[str]
@@ -98,10 +118,11 @@ class PlotLine(Struct, frozen=True):
     label: str
     points: Sequence[tuple[float, float]]
     dashed: bool = False
-    """A line of the paper."""
+    """Whether the line is dashed, which marks a reference such as the paper's values."""
 
 
 class Plot(Struct, frozen=True, kw_only=True):
+    """A line chart of the report. `x` and `y` are the labels of its axes."""
     name: str
     """Part of the file's name."""
     title: str
@@ -112,6 +133,7 @@ class Plot(Struct, frozen=True, kw_only=True):
 
 
 class HeatMap(Struct, frozen=True):
+    """A picture of a matrix that has one value for each pair of nodes."""
     name: str
     """Part of the file's name."""
     pairs: PairMatrixInfo
@@ -126,10 +148,11 @@ class ImageGallery(Struct, frozen=True):
     """Part of the file's name."""
     title: str
     rows: Mapping[str, Sequence[bytes]]
-    """Label -> square images, one byte for each grey pixel."""
+    """The square greyscale images of each labelled row, with one byte per pixel."""
 
 
 class Animation(Struct, frozen=True):
+    """An animation of one recorded episode of UAV flight."""
     name: str
     """Part of the file's name."""
     title: str
@@ -137,7 +160,7 @@ class Animation(Struct, frozen=True):
 
 
 class ExperimentOutcome(Struct, kw_only=True):
-    """Content of a report. Every sentence is for a person."""
+    """The content of an experiment's report. Its strings are shown to the user as they are."""
 
     rows: list[TableRow] = []
     tables: list[ResultTable] = []
@@ -148,13 +171,17 @@ class ExperimentOutcome(Struct, kw_only=True):
     assumptions: list[str] = []
     """Our choices where the paper leaves them open."""
     simulated: list[str] = []
-    """Parts that are real, simulated or modelled."""
+    """Sentences that say which parts of the experiment are real, simulated or modelled."""
     findings: list[str] = []
-    """Bars and shapes with their verdicts."""
+    """The pass criteria and the paper's qualitative claims, each with its verdict."""
 
 
 class Experiment(Struct, frozen=True):
-    """An experiment of the table; module: its file in this package, with `run(settings) -> Outcome`."""
+    """An entry in the table of experiments.
+
+    `source` cites the paper. `module` names the module of this package that defines `run(settings) ->
+    ExperimentOutcome`.
+    """
 
     name: str
     title: str
@@ -163,16 +190,15 @@ class Experiment(Struct, frozen=True):
     data: tuple[tuple[str, ...], ...] = ()
     """Groups of data sets; the experiment needs the files of one set of each group."""
     has_live_run: bool = field(default=False, name="live")
-    """A part of the experiment can also run live, see `ExperimentSettings.run_live`."""
+    """Whether a part of the experiment can also run on real processes. See `ExperimentSettings.run_live`."""
     alias: str = field(default="", name="short")
-    """A further name by which it is run."""
+    """Another name by which the experiment can be run."""
     has_animations: bool = field(default=False, name="animated")
-    """Its outcome has animations."""
     always_writes_plots: bool = field(default=False, name="pictures")
-    """Its pictures are the result, so they are written even if no folder is named."""
+    """Whether the pictures are the main result, and so are written even if the user names no folder."""
 
     def check_settings(self, settings: ExperimentSettings) -> None:
-        """ConfigError for missing data files, or a live run that does not exist."""
+        """Raise ConfigError if data files are missing, or if a live run is requested and this experiment has none."""
         if settings.run_live is not None and not self.has_live_run:
             raise ConfigError(
                 f"--live: {self.name} runs in the simulator only; fog-vs-fl and split-inference have live parts"
@@ -181,14 +207,18 @@ class Experiment(Struct, frozen=True):
             find_dataset(group, settings.env)
 
     def run(self, settings: ExperimentSettings) -> ExperimentOutcome:
-        """Run the experiment; errors as `check_settings`."""
+        """Run the experiment. Raise ConfigError if `check_settings` refuses the settings."""
         self.check_settings(settings)
         outcome: ExperimentOutcome = import_module(f"fog_lab.papers.{self.module}").run(settings)
         return outcome
 
 
 def find_dataset(names: Sequence[str], env: Mapping[str, str]) -> str:
-    """The first of these data sets whose files exist. ConfigError names the files that are needed, and their folder."""
+    """Return the first of these data sets whose files exist.
+
+    Raises:
+        ConfigError: None of them exists. The message names the required files and their folder.
+    """
     from fog_learning.data import dataset_search_paths
 
     present = [name for name in names if any(path.exists() for path in dataset_search_paths(name, {}, env))]
@@ -209,7 +239,7 @@ def find_dataset(names: Sequence[str], env: Mapping[str, str]) -> str:
 
 
 def mean_std(values: Sequence[float]) -> tuple[float, float | None]:
-    """(mean, sample standard deviation or None for a single value)."""
+    """Return the mean and the sample standard deviation, which is None for a single value."""
     return fmean(values), stdev(values) if len(values) > 1 else None
 
 
@@ -222,7 +252,10 @@ def mean_row(
     note: str = "",
     extra_json: Mapping[str, Any] = {},
 ) -> TableRow:
-    """The row of one value for each seed: their mean and standard deviation, and in JSON the values after the keys of `extra_json`."""
+    """Return a row with the mean and standard deviation of `values`, which has one value per seed.
+
+    The row's JSON also lists the values themselves, after the keys of `extra_json`.
+    """
     mean, std = mean_std(values)
     return TableRow(
         row=row,
@@ -237,7 +270,7 @@ def mean_row(
 
 
 def format_verdict(claim: str, holds: bool, evidence: str) -> str:
-    """One line of `findings`. what: the claim; how: the figures."""
+    """Return a line of `findings` that says whether `claim` holds, and quotes the measurements in `evidence`."""
     return f"{'holds' if holds else 'DOES NOT HOLD'}: {claim} ({evidence})"
 
 
@@ -246,7 +279,10 @@ STUDENT_T_QUANTILES: Final = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 
 
 
 def paired_difference(ours: Sequence[float], others: Sequence[float]) -> tuple[float, float, float]:
-    """(mean, lower, upper end) of the paired differences with their 95 % interval by Student's t, which is infinite for one pair."""
+    """Return the mean of the paired differences, and the lower and upper end of its 95 % confidence interval.
+
+    The interval uses Student's t, and is infinite for a single pair.
+    """
     differences = [a - b for a, b in zip(ours, others, strict=True)]
     if len(differences) < 2:
         return differences[0], float("-inf"), float("inf")
@@ -259,13 +295,13 @@ def paired_difference(ours: Sequence[float], others: Sequence[float]) -> tuple[f
 
 
 def format_mean_interval(values: Sequence[float], digits: int = 3) -> str:
-    """'0.94 ± 0.01': the mean and half of its 95 % interval."""
+    """Format the mean and the half-width of its 95 % confidence interval, as in '0.94 ± 0.01'."""
     mean, _, high = paired_difference(values, [0.0] * len(values))
     return f"{mean:.{digits}g}" + (f" ± {high - mean:.2g}" if len(values) > 1 else "")
 
 
 def mean_row_with_interval(row: str, column: str, values: Sequence[float], unit: str = "") -> TableRow:
-    """As `mean_row`, with the 95 % interval of the mean."""
+    """Return a `mean_row` whose note gives the 95 % confidence interval of the mean."""
     _, low, high = paired_difference(values, [0.0] * len(values))
     return mean_row(row, column, values, unit, note=f"95 % interval {low:.4g} to {high:.4g}" if len(values) > 1 else "")
 
@@ -273,7 +309,11 @@ def mean_row_with_interval(row: str, column: str, values: Sequence[float], unit:
 def verdict_above(
     claim: str, ours: Sequence[float], others: Sequence[float], unit: str = "", scale: float = 1.0, margin: float = 0.0
 ) -> str:
-    """Verdict that `ours` is above `others` by more than `least`, with the whole interval; one seed is judged by its difference."""
+    """Return a verdict on the claim that `ours` exceeds `others` by more than `margin`.
+
+    The values are paired by seed, and their differences are multiplied by `scale`. The claim holds if the entire 95 %
+    confidence interval lies above the margin. A single seed is judged by its difference alone.
+    """
     mean, low, high = (scale * each for each in paired_difference(ours, others))
     if len(ours) < 2:
         return format_verdict(claim, mean > margin, f"{mean:+.3g}{unit}, one seed")
@@ -285,5 +325,5 @@ def verdict_above(
 def verdict_accuracy_above(
     claim: str, ours: Sequence[float], others: Sequence[float], margin_points: float = 0.0
 ) -> str:
-    """As `verdict_above`, for accuracies. least: in points."""
+    """Return `verdict_above` for accuracies between 0 and 1, with the margin in percentage points."""
     return verdict_above(claim, ours, others, " points", 100.0, margin_points)

@@ -1,7 +1,9 @@
-"""A job on a given placement, in virtual time: the real hosts, transfer, machines and ops; modelled links and nodes.
+"""Runs a job on a fixed placement of tasks, in virtual time.
 
-There is neither coordinator nor agent, because no node fails and the tree or star must be exactly the paper's. Each node has up to
-two interfaces: one inside its site (`d2d` topics) and one for all other messages.
+The workers, transfer layer, state machines and ops are the real ones, while links and nodes are modelled. There is
+neither a coordinator nor an agent, because no node fails and the topology must be exactly the paper's. Each node has up
+to two network interfaces: a "near" one for the device-to-device (`d2d`) topics inside its site, and a "far" one for all
+other messages.
 """
 
 from __future__ import annotations
@@ -40,7 +42,11 @@ CLOUD_NODE = NodeModel(flops=50e9, disk_bytes_s=200e6)
 
 
 class FixedTask(Struct, frozen=True):
-    """A seat of the stage: one node per task."""
+    """A task of a FixedFleet. It runs alone on a node of the same name.
+
+    `slot` numbers the task's share of the training data, and is -1 for a task without data. `parent` names the task
+    above it in the star or tree.
+    """
 
     name: str
     role: str
@@ -49,9 +55,9 @@ class FixedTask(Struct, frozen=True):
     tier: str = "edge"
     site: str = "home"
     rows: int = 0
-    """Training rows that the table tells of its slot; 0: unknown."""
+    """The number of training rows that the placement table lists for the task's slot, or 0 if it is unknown."""
     link: NodeLink = NodeLink()
-    """The link that the table tells of its node."""
+    """The link that the placement table lists for the task's node."""
 
 
 class InterfaceTraffic(Struct, frozen=True):
@@ -60,7 +66,7 @@ class InterfaceTraffic(Struct, frozen=True):
     sent: int = 0
     received: int = 0
     transfer_j: float = 0.0
-    """Joules of the radio for these bytes and their time on air."""
+    """The joules that the radio spends on these bytes and their time on air."""
 
     @property
     def total(self) -> int:
@@ -76,7 +82,7 @@ class NoCoordinatorBroker(SimBroker):
 
 
 class FixedFleetResult(Struct, frozen=True):
-    """Results of one run."""
+    """The round history, traffic and energy of one run of a FixedFleet."""
 
     history: tuple[RoundRecord, ...]
     virtual_s: float
@@ -86,25 +92,43 @@ class FixedFleetResult(Struct, frozen=True):
     near: dict[str, InterfaceTraffic]
     """Node -> bytes through its interface inside its site."""
     op_joules: dict[str, float]
+    """The joules that each node spent on computing."""
     sent: dict[str, int]
-    """Published payload bytes by plane: up, down, d2d, cast (a cast counts once)."""
+    """The published payload bytes by kind of traffic: up, down, d2d and cast (a broadcast, which counts once)."""
     ideal_bytes: int
-    """Bytes of tensors alone, each counted once per message or cast."""
+    """The bytes of the tensors alone, counted once per message or broadcast."""
     ideal_cast_bytes: int
-    """Part of `ideal_bytes` that casts carried."""
+    """The part of `ideal_bytes` that was broadcast."""
     ideal_root_bytes: int = 0
     """Part of `ideal_bytes` that the root has sent."""
     parts: dict[ByteUse, int] = {}
-    """The bytes of `sent` by use."""
+    """The bytes of `sent` by purpose, such as payload, headers or acknowledgements."""
 
     def accuracy(self) -> float:
         return float(self.history[-1].numbers["accuracy"])
 
 
 class FixedFleet:
-    """A job on a given placement. links: (far, near or None) of a task's node, far also as a terminal of a cell; model: of its node;
-    redraw_s: seconds between two draws of the nodes' speeds from [1 - spread, 1 + spread]; 0: the model's speeds. buddy: the task
-    whose node keeps copies of the root's Saves; '': none. cell: has the nodes with data, in place of their `links`."""
+    """A simulated fleet that runs one job, with one node for each given task.
+
+    `run` first assigns the tasks and waits until every worker is ready or has refused the job. It then starts the job,
+    and advances virtual time until the root (the task that closes rounds) has finished. Nodes never fail, and a failed
+    op ends the run.
+
+    Args:
+        spec: The content of the job file.
+        tasks: The placement.
+        links: Returns the far link and the near link (or None) of a task's node. The far link may be a terminal of a
+            radio cell.
+        node_model: Returns the hardware model of a task's node.
+        backend: Opens the backend that all nodes share. The default is `open_backend`.
+        seed: Seeds the simulated network and nodes.
+        redraw_s: The seconds between two random draws of the data nodes' speeds. With 0 they keep the speeds of their
+            models.
+        spread: Speed factors are drawn from [1 - spread, 1 + spread].
+        replica_holder: The task whose node keeps replicas of the root's checkpoints. If empty, there are no replicas.
+        cell: A radio cell that connects the data nodes in place of their `links`.
+    """
 
     fleet = "stage"
 
@@ -142,12 +166,12 @@ class FixedFleet:
         method, _ = resolve_method(self.job)
         self.root = next(task.name for task in tasks if task.role == method.root)
         self.on_round: Callable[[int], None] = lambda round_number: None
-        """Called when the root's Save of a round is on its disk, before the next round's first byte leaves."""
+        """Called once the root's checkpoint of a round is on its disk, before the next round's first byte is sent."""
         self._replica_holders = {self.root: replica_holder} if replica_holder else {}
         self._started_at = 0.0
         self._shared_backend: SharedBackend | None = None
         self.backend: Any = None
-        """The ops of all nodes, once the run has begun."""
+        """The backend that runs the ops of all nodes. It is None until the run has begun."""
         self._closed_rounds: list[RoundRecord] = []
         self.workers: dict[str, SimWorker] = {}
         for task in self._tasks:
@@ -194,8 +218,13 @@ class FixedFleet:
     def run(
         self, limit_s: float = 1e6, should_stop: Callable[[tuple[RoundRecord, ...]], bool] = lambda history: False
     ) -> FixedFleetResult:
-        """Run until the root has finished, or done(history) is true. JobFailed with the root's reason, ConfigError with the workers' problems,
-        TimedOut after limit_s virtual seconds."""
+        """Run the job until the root has finished or `should_stop(history)` is true.
+
+        Raises:
+            ConfigError: A worker refused the job.
+            JobFailed: An op failed, or the root reported a failure.
+            TimedOut: The job did not end within `limit_s` virtual seconds.
+        """
         self._assign_tasks(1, live=False)
         self._run_until(
             60.0, lambda: all(worker.core.phase in ("ready", "refused") for worker in self.workers.values())
@@ -223,7 +252,7 @@ class FixedFleet:
         return self.results_so_far()
 
     def results_so_far(self) -> FixedFleetResult:
-        """The results up to now; the history may lack the newest rounds."""
+        """Return the results up to now. The history may lack the newest rounds."""
         workers = self.workers.values()
         return FixedFleetResult(
             history=tuple(self._closed_rounds),
@@ -250,7 +279,7 @@ class FixedFleet:
         return True
 
     def root_state(self) -> TaskState:
-        """The root's state, after its closed rounds were taken over."""
+        """Move the root's newly closed rounds into this fleet's history, and return the root's state."""
         host = self.workers[self.root].core.host
         assert host is not None
         while True:
@@ -264,6 +293,7 @@ class FixedFleet:
             host.on_history_seen(state.history[-1].round)
 
     def _assign_tasks(self, view: int, live: bool) -> None:
+        """Give every worker version `view` of the placement table. `live` marks all peers as running."""
         peers = tuple(
             Peer(
                 task.name,
@@ -309,12 +339,14 @@ def _interface_traffic(lane: NetworkInterface | None) -> InterfaceTraffic:
 
 
 def first_round_reaching(accuracy: float, history: Sequence[RoundRecord]) -> RoundRecord | None:
-    """The first round that reaches this accuracy."""
+    """Return the first round that reaches this accuracy, or None if no round does."""
     return next((record for record in history if record.numbers.get("accuracy", 0.0) >= accuracy), None)
 
 
 def star_tasks(spec: dict[str, Any], nodes: int) -> list[FixedTask]:
-    """Tasks of a star: the method's root in the cloud, and its data roles on each of `nodes` nodes of one site."""
+    """Return the tasks of a star: the method's root in the cloud, and each of its data roles for `nodes` slots on one
+    site.
+    """
     method, _ = resolve_method(job_from(spec, "the experiment's job"))
     root = method.root
     data_roles = [role for role in method.roles if role.bound == "slot"]

@@ -1,4 +1,7 @@
-"""Reports of an outcome as JSON, Markdown and plots. matplotlib (extra `plot`) is imported only to draw; the report tells if it is missing."""
+"""Writes the outcome of an experiment as JSON, Markdown and plots.
+
+matplotlib (the extra `plot`) is imported only for drawing. If it is missing, the report is written without plots.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,10 @@ def as_json(
     date: str,
     runs: Sequence[FinishedRun] = (),
 ) -> dict[str, Any]:
-    """The content of the .json file, which `fogctl paper run --json` prints as `data`. took_s: of this command, without resumed runs."""
+    """Return the content of the JSON report, which `fogctl paper run --json` prints as `data`.
+
+    `took_s` is the duration of this command, and excludes the runs that it reused from an earlier one.
+    """
     resumed_seconds = [run.result.duration_s for run in runs if run.resumed]
     return {
         "experiment": experiment.name,
@@ -89,7 +95,7 @@ def as_markdown(experiment: Experiment, outcome: ExperimentOutcome, data: dict[s
 
 
 def row_cells(rows: Sequence[TableRow]) -> list[list[str]]:
-    """Cells of each row: row, column, paper, ours ± std, unit, note."""
+    """Return the cells of each row: row, column, paper, ours ± std, unit and note."""
     return [[row.row, row.column, format_number(row.paper), format_our_value(row), row.unit, row.note] for row in rows]
 
 
@@ -100,7 +106,8 @@ def format_our_value(row: TableRow) -> str:
 
 
 def format_number(value: float | None) -> str:
-    """Four significant digits; '-' for None."""
+    """Format a number with four significant digits, or in full from 10 000 up. A missing or non-finite one becomes '-'.
+    """
     if value is None or not isfinite(value):
         return "-"
     return f"{value:,.0f}" if abs(value) >= 10_000 else f"{value:.4g}"
@@ -120,9 +127,12 @@ def _markdown_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> st
 def write_report(
     folder: Path, experiment: Experiment, outcome: ExperimentOutcome, data: dict[str, Any], gif: bool = False
 ) -> tuple[list[Path], str | None]:
-    """Write NAME.md, NAME.json, NAME-PLOT.png and NAME-ANIMATION.svg to `folder`, which is made if it is missing. gif: each animation as .gif too.
+    """Write NAME.md, NAME.json, NAME-PLOT.png and NAME-ANIMATION.svg to `folder`, creating it if necessary.
 
-    Returns (files, reason without plots or None).
+    `data` is the result of `as_json`. With `gif`, each animation is also written as a GIF.
+
+    Returns:
+        The written files, and the reason why the plots were left out (None if they were not).
     """
     folder.mkdir(parents=True, exist_ok=True)
     markdown_file, json_file = folder / f"{experiment.name}.md", folder / f"{experiment.name}.json"
@@ -152,7 +162,10 @@ def partial_file(folder: Path, experiment: Experiment) -> Path:
 
 
 def write_partial(folder: Path, experiment: Experiment, command: str, runs: Sequence[FinishedRun]) -> Path:
-    """Write the finished runs of an experiment that did not end, without means or verdicts, which need all runs; returns the file."""
+    """Write the finished runs of an incomplete experiment, and return the file.
+
+    The file has no means or verdicts, because those need all runs.
+    """
     results = [
         {
             "part": run.title,
@@ -170,7 +183,7 @@ def write_partial(folder: Path, experiment: Experiment, command: str, runs: Sequ
 
 
 def draw_plot(plot: Plot | HeatMap | ImageGallery, file: Path) -> Path:
-    """Draw a plot as PNG, without a display; returns the file."""
+    """Draw a plot as a PNG file, without needing a display, and return the file."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 

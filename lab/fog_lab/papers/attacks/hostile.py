@@ -1,4 +1,7 @@
-"""Four of twenty nodes are hostile: the accuracy of each aggregation rule beside that of the plain mean without them."""
+"""Measures how well each aggregation rule withstands four hostile (Byzantine) nodes out of twenty.
+
+The baseline is the accuracy of the plain mean when no node is hostile.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +38,10 @@ ROBUST_RULES: Final = ("trimmed_mean", "multi_krum", "median")
 
 
 class HostileFleet(Struct, frozen=True, kw_only=True):
+    """The parameters of the federated averaging job that is attacked."""
     nodes: int = 20
     hostile: int = 4
-    """The first slots, whatever the seed and the rule."""
+    """The number of hostile nodes. They hold the first data slots, whatever the seed and the rule."""
     rounds: int = 15
     steps: int = 5
     batch: int = 32
@@ -58,7 +62,7 @@ class HostileFleet(Struct, frozen=True, kw_only=True):
         return job_from(spec, "the experiment's job")
 
     def accuracy(self, rule: Rule, attack: Attack, partition: str, seed: int) -> float:
-        """On the test part, after the last round."""
+        """Train under one attack by calling the ops directly, and return the test accuracy after the last round."""
         job = self.job(rule, partition, seed)
         backend = HostileBackend(job, {}, self.nodes, device="cpu", threads=1, evaluates=True, read=load_dataset_cached)
         backend.attack, backend.hostile_slots = attack, self.hostile
@@ -94,7 +98,7 @@ class HostileFleet(Struct, frozen=True, kw_only=True):
 
 
 class HostileBackend(TorchBackend):
-    """The ops of a job whose first `hostile` slots give false updates."""
+    """A backend whose first `hostile_slots` data slots return poisoned updates."""
 
     attack: Attack = "none"
     hostile_slots: int = 0
@@ -124,7 +128,7 @@ class HostileBackend(TorchBackend):
 def run(
     settings: ExperimentSettings, fleet: HostileFleet | None = None, rules: Sequence[Rule] = RULES
 ) -> ExperimentOutcome:
-    """fleet, rules: for tests."""
+    """Run the experiment. Tests override `fleet` and `rules`."""
     fleet = fleet or HostileFleet()
     seeds = settings.seed_range(full=5, quick=1)
     outcome = ExperimentOutcome(
@@ -174,7 +178,7 @@ def run(
 
 
 def _verdicts(accuracy_lost: Mapping[tuple[str, str, str], float], rules: Sequence[Rule]) -> list[str]:
-    """lost: (partition, attack, rule) -> accuracy below that of the clean mean."""
+    """Return the findings. `accuracy_lost` maps (partition, attack, rule) to the drop from the unattacked baseline."""
     worst = {
         (partition, rule): max(accuracy_lost[partition, attack, rule] for attack in ATTACKS)
         for partition in PARTITIONS

@@ -1,4 +1,8 @@
-"""What leaks: a node's images, rebuilt from its update without and with each defence, and from the activations at a cut of fcddt."""
+"""Measures how many of a node's training images an observer can reconstruct.
+
+One attack uses the node's update, without a defence and with each defence. The other uses the activations that the node
+sends at a cut point in split training (the method `fcddt`).
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ NO_DEFENCE, MASKED, DP_PER_ROW = "no defence", "secure aggregation: its masked u
 SECURE_SUMS: Final = {f"secure aggregation: the sum of {nodes}": nodes for nodes in (3, 10, 32)}
 DP_PER_NODE: Final = "DP per node, ε 3: the model of 3"
 NODES_BY_SCENARIO: Final = {NO_DEFENCE: 1, MASKED: 3, **SECURE_SUMS, DP_PER_ROW: 1, DP_PER_NODE: 3}
-"""What the observer sees -> the nodes that train."""
+"""The number of nodes that train in each scenario. A scenario is named after what the observer sees."""
 CODECS: Final = {
     "plain": None,
     "quantize 8": Scheme("quantize", 8),
@@ -48,7 +52,7 @@ CODECS: Final = {
     "topk 0.05": Scheme("topk", 0.05),
 }
 CUTS: Final = ("c1", "c2", "f1", "f2")
-"""The last block of LeNet-5 that stays on the node."""
+"""The cut points, each named after the last block of LeNet-5 that stays on the node."""
 PIXEL_MEAN, PIXEL_STD = 33.32, 78.57
 
 
@@ -57,12 +61,15 @@ def _standardise(images: Tensor) -> Tensor:
 
 
 def _flatten(arrays: Arrays) -> Tensor:
-    """In the order of a masked update."""
+    """Concatenate the arrays into one vector, in the order that a masked update uses."""
     return torch.from_numpy(np.concatenate([arrays[name].ravel() for name in sorted(arrays)]))
 
 
 class CuriousObserver(Struct, frozen=True, kw_only=True):
-    """Follows the protocol, and studies what it receives."""
+    """An honest-but-curious attacker, which follows the protocol and studies what it receives.
+
+    At a cut point it trains a decoder on `own_images` images of its own, and attacks `cut_images` private ones.
+    """
 
     batch_size: int = 8
     matching_steps: int = 1500
@@ -169,7 +176,7 @@ class CuriousObserver(Struct, frozen=True, kw_only=True):
 
 @lru_cache(maxsize=1)
 def _train_split_model(observer: CuriousObserver, seed: int) -> tuple[Any, Any]:
-    """(backend, weights) of a job of fcddt. Its model is the same wherever it is cut."""
+    """Train an `fcddt` job, and return its backend and weights. The model is the same wherever it is cut."""
     sections = {
         "method": {"name": "fcddt"},
         "model": {"name": "lenet5"},
@@ -181,7 +188,7 @@ def _train_split_model(observer: CuriousObserver, seed: int) -> tuple[Any, Any]:
 
 
 def run(settings: ExperimentSettings, observer: CuriousObserver | None = None) -> ExperimentOutcome:
-    """observer: for tests."""
+    """Run the experiment. Tests override `observer`."""
     require_opacus()
     observer = observer or (
         CuriousObserver(matching_steps=400, decoder_steps=300) if settings.quick else CuriousObserver()

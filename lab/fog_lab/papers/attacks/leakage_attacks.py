@@ -1,4 +1,4 @@
-"""Two published ways to rebuild training images, and their score. Pixels are in [0, 1]."""
+"""Two published attacks that reconstruct training images, and a score for their success. Pixels are in [0, 1]."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ class ReconstructionScore(Struct, frozen=True):
     identified: float
     """The share of the private images that some reconstruction resembles more than any other image of the pool."""
     psnr_db: float
-    """Of each private image's best reconstruction, on average."""
+    """The mean peak signal-to-noise ratio of each private image's best reconstruction."""
     images: list[bytes]
-    """The best reconstructions of the first few."""
+    """The best reconstructions of the first IMAGES_SHOWN private images."""
     originals: list[bytes]
 
 
@@ -64,7 +64,10 @@ def invert_activations(auxiliary_activations: Tensor, auxiliary_images: Tensor, 
 def score_reconstructions(
     reconstructions: Tensor, private_images: Tensor, other_images: Tensor, paired: bool = False
 ) -> ReconstructionScore:
-    """others: the rest of the pool. paired: guess i is for private image i, and counts for no other."""
+    """Score the reconstructions against a pool that consists of the private images and `other_images`.
+
+    With `paired`, reconstruction i belongs to private image i, and counts for no other.
+    """
     reconstructions, private_images = reconstructions.flatten(1), private_images.flatten(1)
     normalised, pool = (
         normalize(each - each.mean(1, keepdim=True))

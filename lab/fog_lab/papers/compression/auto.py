@@ -1,4 +1,7 @@
-"""Nodes on a local network, WiFi and LTE in one job: the time to an accuracy with `compression.up: auto` beside each single codec."""
+"""Compares `compression.up: auto`, which picks a codec for each node, with using one codec for all nodes.
+
+The job mixes nodes on LAN, WiFi and LTE, and the measure is the simulated time to a target accuracy.
+"""
 
 from __future__ import annotations
 
@@ -19,30 +22,34 @@ from fog_sim.links import LAN, PRESETS, WIRED, LinkModel, NodeModel
 
 WIFI, LTE = (link for name in ("wifi", "lte") if (link := PRESETS[name].link))
 CELL_EDGE_LTE: Final = replace(LTE, up_bytes_s=12_500, down_bytes_s=25_000)
-"""At the edge of a cell: 100 kbit/s up."""
+"""An LTE link at the edge of a cell, with an uplink of 100 kbit/s."""
 FLEETS: Final[Mapping[str, Sequence[LinkModel]]] = {
     "LAN, WiFi, LTE": (*[LAN] * 4, *[WIFI] * 3, *[LTE] * 3),
     "one LTE node at 100 kbit/s": (*[LAN] * 4, *[WIFI] * 3, *[LTE] * 2, CELL_EDGE_LTE),
 }
 NODE: Final = NodeModel(flops=2e9)
-"""A round's training takes 0.2 s."""
+"""A node on which a round's training takes 0.2 s."""
 AUTO_UNANNOUNCED: Final = "auto, rates not announced"
 
 
 class TargetRunResult(Struct, frozen=True):
-    """A run until its target, or until its last round."""
+    """The result of a run that ends at its target accuracy (`arrived` is true) or after its last round."""
 
     arrived: bool
     rounds: int
     seconds: float
     note: str
-    """Of the server."""
+    """The server's status note."""
 
 
 def run_to_target(
     setup: CompressionSetup, links: Sequence[LinkModel], uplink_codec: str, target: float, seed: int
 ) -> TargetRunResult:
-    """up: as `str(Scheme)`, auto or UNTOLD."""
+    """Simulate a job until it reaches the target accuracy.
+
+    `uplink_codec` is a `str(Scheme)`, "auto", or AUTO_UNANNOUNCED, in which case the nodes do not declare their link
+    rates.
+    """
     spec = setup.spec(CodecPair("auto" if uplink_codec == AUTO_UNANNOUNCED else uplink_codec), seed)
     tasks = [
         task
@@ -71,7 +78,7 @@ def run(
     target: float = 0.95,
     fleets: Mapping[str, Sequence[LinkModel]] = FLEETS,
 ) -> ExperimentOutcome:
-    """setting, target, fleets: for tests."""
+    """Run the experiment. Tests override `setup`, `target` and `fleets`."""
     setup, seeds = setup or CompressionSetup(rounds=80), settings.seed_range(full=3, quick=1)
     single_codecs = [str(scheme) for scheme in ROUNDS_BY_SCHEME]
     cases = {

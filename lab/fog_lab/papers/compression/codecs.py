@@ -1,4 +1,7 @@
-"""Rounds and bytes that compressed federated averaging needs for an accuracy, and the accuracy with which it ends."""
+"""Compares codecs for federated averaging by rounds and bytes to a target accuracy, and by final accuracy.
+
+"Dense" is the uncompressed baseline. A saving is the factor by which a codec sends fewer bytes than that baseline.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ from fog_lab.papers.base import (
 from fog_lab.papers.compression.runs import DENSE, CodecPair, CompressionSetup, RunHistory
 
 SURVEY_SAVING: Final = 2000
-"""The saving that the survey names."""
+"""The saving that the survey of distributed learning over wireless networks reports."""
 ACCURACY_TOLERANCE: Final = 0.01
 SIMULATION_NOTES: Final = [
     "Training, codecs, state machines, transfer and messages are those of a fleet; the network is simulated, and loses nothing.",
@@ -36,14 +39,18 @@ SIMULATION_NOTES: Final = [
 
 
 class CodecComparison(Struct, frozen=True):
-    """A partition with its target. goal: least saving in payload. prototype: codecs -> (rounds, saving) of plain scripts, where they are known."""
+    """A comparison of codecs on one data partition, up to a target accuracy.
+
+    The best codec must save at least the factor `min_saving` in payload. `prototype` has the codecs to compare, each
+    with the rounds and the saving that a standalone prototype measured, where they are known.
+    """
 
     partition: Literal["iid", "shards"]
     target: float
     min_saving: float
     prototype: Mapping[CodecPair, tuple[float | None, float | None]]
     divide: float | None = None
-    """As of CompressionSetup, for all codecs but dense."""
+    """The value of `CompressionSetup.divide` for all codecs except the dense baseline."""
 
     @property
     def name(self) -> str:
@@ -54,7 +61,7 @@ class CodecComparison(Struct, frozen=True):
 
 
 TCS: Final = CodecPair("tcs 0.011", "union")
-"""The setting of Ozfatura et al."""
+"""Time-correlated sparsification with the setting of Ozfatura et al."""
 SPARSE_TCS: Final = CodecPair("tcs 0.002", "union")
 SPARSE_TOPK: Final = CodecPair("topk 0.0005", "union")
 COMPARISONS: Final = (
@@ -105,7 +112,10 @@ def run(
     comparisons: Sequence[CodecComparison] = COMPARISONS,
     survey_codecs: Sequence[CodecPair] = SURVEY_CODECS,
 ) -> ExperimentOutcome:
-    """The runs of all rounds have the first seed only, unless `--seeds` is given."""
+    """Run each codec once to its target accuracy and once for all rounds.
+
+    The full-length runs use only the first seed, unless `--seeds` is given.
+    """
     if settings.quick:
         comparisons, survey_codecs = (
             [
@@ -154,7 +164,7 @@ def run(
 
 
 def _cifar_setup(settings: ExperimentSettings) -> CompressionSetup | None:
-    """The star on CIFAR-10, with the four local steps of Ozfatura et al.; None without the files."""
+    """Return the setup for CIFAR-10, with the four local steps of Ozfatura et al., or None if its files are missing."""
     try:
         return CompressionSetup(
             data=find_dataset(("cifar10", "cifar10-subset"), settings.env),
@@ -172,7 +182,10 @@ def _cifar_setup(settings: ExperimentSettings) -> CompressionSetup | None:
 def _report_runs_to_target(
     outcome: ExperimentOutcome, comparison: CodecComparison, histories: Mapping[CodecPair, Sequence[RunHistory]]
 ) -> None:
-    """Add the rows, the table and the verdict of a race. A saving is a ratio of means, and only of codecs with which every seed arrives."""
+    """Add the rows, tables and verdict of one comparison.
+
+    A saving is a ratio of means, and is reported only for codecs with which every seed reaches the target.
+    """
     dense, cells, byte_use_rows, savings = histories[DENSE], [], [], {}
     for codecs, runs in histories.items():
         name, (rounds, saving) = f"{comparison.name}, {codecs}", comparison.prototype[codecs]
@@ -239,7 +252,7 @@ def _report_full_runs(
     histories: Mapping[CodecPair, Sequence[RunHistory]],
     survey_codecs: Sequence[CodecPair],
 ) -> None:
-    """Add the table, the plot and the verdicts of the runs of all rounds."""
+    """Add the table, plot and verdicts of the full-length runs."""
     dense = histories[DENSE]
     accuracy = {codecs: fmean(history.accuracies[-1] or 0.0 for history in runs) for codecs, runs in histories.items()}
     saving = {
@@ -309,7 +322,7 @@ _BYTE_USE_TITLES: Final[dict[ByteUse, str]] = {
 
 
 def _mean_bytes(histories: Sequence[RunHistory], kind: str) -> float:
-    """Mean of a field of LinkBytes at the end of these runs."""
+    """Return the mean of the LinkBytes field `kind` at the end of these runs."""
     return fmean(getattr(history.link_bytes[-1], kind) for history in histories)
 
 

@@ -1,4 +1,8 @@
-"""Federated distillation beside plain and compressed averaging: accuracy, and the bytes of all devices per epoch (the figure of the slides)."""
+"""Compares federated distillation with plain and compressed averaging, by accuracy and by bytes per epoch.
+
+It reproduces a figure from the slides on distributed learning over wireless networks. The distillation variants are FD,
+which needs no public data, and FedMD and DS-FL, which exchange predictions on a public data set.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ IID, LABELS_MISSING, TWO_LABELS = PARTITIONS
 MIXED_MODELS: Final = "two architectures"
 MIN_ACCURACY: Final = 0.80
 MAX_BYTES_SHARE: Final = 0.06
-"""Of DS-FL with 4 labels missing; the bytes as a share of those of plain FedAvg."""
+"""With 4 labels missing, DS-FL must reach MIN_ACCURACY with at most this share of plain FedAvg's bytes."""
 PROTOTYPE_ACCURACIES: Final = {
     (IID, LOCAL): 0.874,
     (IID, FD): 0.884,
@@ -50,14 +54,16 @@ PROTOTYPE_ACCURACIES: Final = {
     (TWO_LABELS, LOCAL): 0.247,
     (TWO_LABELS, FD): 0.247,
 }
-"""Accuracies of a prototype in plain scripts, which gives .906 to .910 for both variants with equal data. The slides have no numbers."""
+"""The accuracies of a standalone prototype, which serve as a reference because the slides give no numbers. On IID data
+it reaches 0.906 to 0.910 with FedMD and DS-FL.
+"""
 
 RunsByCase = Mapping[tuple[str, str], Sequence[DistillationResult]]
-"""(data, method) -> one run for each seed."""
+"""Maps (partition, method) to one result per seed."""
 
 
 def run(settings: ExperimentSettings, setup: DistillationSetup | None = None) -> ExperimentOutcome:
-    """room: for tests."""
+    """Run the experiment. Tests override `setup`."""
     setup = setup or (
         replace(DistillationSetup(), rounds=8, every=4, test_rows=1000) if settings.quick else DistillationSetup()
     )
@@ -102,7 +108,7 @@ def run(settings: ExperimentSettings, setup: DistillationSetup | None = None) ->
 
 
 def _methods(setup: DistillationSetup) -> dict[str, dict[str, Any]]:
-    """Name -> arguments of `DistillationSetup.spec`."""
+    """Return the arguments of `DistillationSetup.spec` for each method."""
     return {
         LOCAL: {"method": {"name": "distill", "gamma": 0.0}},
         FD: {"method": {"name": "distill"}},
@@ -159,7 +165,7 @@ def _mixed_table(results: RunsByCase, setup: DistillationSetup) -> ResultTable:
 
 
 def _plots(plot_number: int, partition: str, results: RunsByCase) -> list[Plot]:
-    """Means over the seeds."""
+    """Plot the mean accuracy over the seeds, once by epoch and once by bytes."""
     by_epoch, by_bytes = [], []
     for name, each in ((name, each) for (run_partition, name), each in results.items() if run_partition == partition):
         accuracies = {epoch: fmean(result.accuracies[epoch] for result in each) for epoch in each[0].accuracies}
@@ -198,7 +204,7 @@ def _verdict_fd_no_worse(partition: str, results: RunsByCase) -> str:
 
 
 def _verdict_accuracy_and_bytes(name: str, results: RunsByCase, setup: DistillationSetup, public_rows: int) -> str:
-    """public_rows: their bytes count, too."""
+    """Judge a method by MIN_ACCURACY and MAX_BYTES_SHARE, including the bytes to distribute `public_rows` rows."""
     each = results[LABELS_MISSING, name]
     bytes_share = (_mean_payload(each) + setup.public_bytes(public_rows)) / _mean_payload(
         results[LABELS_MISSING, FEDAVG]

@@ -1,4 +1,4 @@
-"""One run of the experiment `distill`: a star on the stage, with the accuracy and the bytes of all devices after each round."""
+"""One run of the experiment `distill`: a simulated star that records accuracy and bytes after each round."""
 
 from __future__ import annotations
 
@@ -21,14 +21,16 @@ PARTITIONS: Final[dict[str, dict[str, Any]]] = {
 
 
 class DistillationResult(Struct, frozen=True):
-    """The course of a run. Bytes are those through the links of all trainers, up and down; a cast counts at each of them."""
+    """The history of a run. Bytes are summed over all trainers' links in both directions, and a broadcast counts at
+    each receiver.
+    """
 
     accuracies: dict[int, float]
-    """Rated round -> mean over the nodes."""
+    """The mean accuracy of the nodes in each evaluated round."""
     by_slot: list[float]
-    """Of the last round; [] if all nodes have one model."""
+    """Each node's accuracy in the last round. It is empty if all nodes share one model."""
     payload: list[int]
-    """Bytes of tensors until each round has closed, and at the end of the job."""
+    """The cumulative bytes of tensors when each round closed, followed by the total at the end of the job."""
     wire: int
     """All bytes at the end: with headers, topics and acknowledgements."""
 
@@ -38,7 +40,11 @@ class DistillationResult(Struct, frozen=True):
 
 
 class DistillationSetup(Struct, frozen=True, kw_only=True):
-    """rows: of a node; a round is one pass over them. test_rows: of the common test set. every: rounds between two ratings."""
+    """The parameters that all compared methods share.
+
+    Each node has `rows` training rows, and a round is one pass over them. The models are evaluated on a common test set
+    of `test_rows` rows, once in `every` rounds. In the case with two architectures, `other_slots` train `other_model`.
+    """
 
     data: str = "mnist"
     model: dict[str, Any] = field(default_factory=lambda: {"name": "mlp", "hidden": [128]})
@@ -56,7 +62,7 @@ class DistillationSetup(Struct, frozen=True, kw_only=True):
     test_rows: int = 2500
 
     def public_bytes(self, rows: int) -> int:
-        """Bytes of so many public rows on all nodes, as stored: one for each value."""
+        """Return the bytes that `rows` public rows take on all nodes together, at one byte per value."""
         return self.nodes * rows * prod(DATASETS[self.data].input_shape)
 
     def spec(
@@ -85,7 +91,7 @@ class DistillationSetup(Struct, frozen=True, kw_only=True):
         return {**job, "seed": seed, **sections}
 
     def simulate(self, spec_arguments: dict[str, Any], partition: str, seed: int) -> DistillationResult:
-        """Run all rounds. keys: arguments of `spec`."""
+        """Run all rounds of the job that `spec` builds from `spec_arguments`."""
         spec = self.spec(partition=partition, seed=seed, **spec_arguments)
         fixed_fleet = FixedFleet(spec, star_tasks(spec, self.nodes), links=lambda task: (LAN, None), seed=seed)
         payload: dict[int, int] = {}

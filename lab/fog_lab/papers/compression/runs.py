@@ -1,4 +1,4 @@
-"""One run of the experiment `compression`: a star on the stage, with accuracy and bytes after each round."""
+"""One run of the experiment `compression`: a simulated star that records accuracy and bytes after each round."""
 
 from __future__ import annotations
 
@@ -12,11 +12,13 @@ from fog_learning.job.compression_scheme import Scheme
 from fog_sim.links import LAN, NodeModel
 
 SLOW_NODE: Final = NodeModel(op_overhead_s=0.5)
-"""The stage looks once a second whether a run may stop, so that shorter rounds would be computed in vain."""
+"""A deliberately slow node. FixedFleet checks once per virtual second whether to stop, so shorter rounds would waste
+computation after the target is reached.
+"""
 
 
 class CodecPair(Struct, frozen=True):
-    """up, down: as `str(Scheme)`; down '': as up."""
+    """The uplink and downlink codecs, each written as `str(Scheme)`. An empty `down` means the same codec as `up`."""
 
     up: str
     down: str = ""
@@ -51,14 +53,15 @@ def _scheme_title(text: str) -> str:
 
 
 class LinkBytes(Struct, frozen=True):
-    """Bytes through the link of one trainer's node since the job began, as a mean over these nodes. A cast counts at each of them."""
+    """The mean bytes through one trainer's link since the job began. A broadcast counts at each receiver."""
 
     up: float
     """Tensors that the trainer has sent."""
     down: float
     """Tensors for the trainer, full models included."""
     wire: float
-    """All bytes in both directions: with headers, topics, acknowledgements and copies of the root's Saves."""
+    """All bytes in both directions, including headers, topics, acknowledgements and replicas of the root's checkpoints.
+    """
 
     @property
     def payload(self) -> float:
@@ -66,7 +69,7 @@ class LinkBytes(Struct, frozen=True):
 
 
 class RunHistory(Struct, frozen=True):
-    """The course of a run; entry i of a list is the state after round i + 1."""
+    """The history of a run. Entry i of each list describes the state after round i + 1."""
 
     accuracies: list[float | None]
     link_bytes: list[LinkBytes]
@@ -74,7 +77,7 @@ class RunHistory(Struct, frozen=True):
     """Bytes that all nodes have published until the last of these rounds, by use."""
 
     def rounds_to_accuracy(self, accuracy: float) -> int | None:
-        """The first round that reaches the accuracy; None if there is none."""
+        """Return the number of the first round that reaches the accuracy, or None if no round does."""
         return next(
             (
                 index + 1
@@ -86,7 +89,10 @@ class RunHistory(Struct, frozen=True):
 
 
 class CompressionSetup(Struct, frozen=True, kw_only=True):
-    """Federated averaging. every: rounds between two ratings. divide: of the inputs, which are not shifted; None: they are standardised."""
+    """The parameters of the federated averaging job on which codecs are compared.
+
+    If `divide` is set, the inputs are divided by it and not shifted. Otherwise they are standardised.
+    """
 
     data: str = "mnist"
     model: dict[str, Any] = field(default_factory=lambda: {"name": "mlp", "hidden": [128]})

@@ -1,1 +1,1 @@
-"""The tables and figures of the paper on decomposed training (FCDDT). Read `training.py` first."""
+"""The tables and figures of the FCDDT paper on decomposed (split) training. Read `training.py` first."""

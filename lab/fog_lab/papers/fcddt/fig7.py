@@ -25,7 +25,7 @@ QUICK_STEPS, STEPS = 120, 600
 def run(
     settings: ExperimentSettings, setup: TrainingSetup | None = None, batches: tuple[int, ...] | None = None
 ) -> ExperimentOutcome:
-    """setup, batches: for tests."""
+    """Run the experiment. Tests override `setup` and `batches`."""
     batch_sizes = batches or (QUICK_BATCHES if settings.quick else BATCHES)
     seeds, steps = settings.seed_range(full=3, quick=1), QUICK_STEPS if settings.quick else STEPS
     base = setup or TrainingSetup(

@@ -1,4 +1,7 @@
-"""FCDDT, Fig. 8: accuracy by straggler rate and batch size. p = 20 nodes: the paper's "even with four FNs" fits 20 at a rate of 0.8."""
+"""Reproduces Fig. 8 of the FCDDT paper on split training: accuracy by straggler rate and batch size.
+
+It uses p = 20 nodes, because the paper's "even with four FNs" (fog nodes) fits 20 nodes at a straggler rate of 0.8.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ def run(
     batches: tuple[int, ...] = BATCHES,
     rates: tuple[float, ...] | None = None,
 ) -> ExperimentOutcome:
-    """setup, batches, rates: for tests."""
+    """Run the experiment. Tests override `setup`, `batches` and `rates`."""
     straggler_rates, seeds = (
         rates or ((0.0, 0.4, 0.8) if settings.quick else STRAGGLER_RATES),
         settings.seed_range(full=3, quick=1),

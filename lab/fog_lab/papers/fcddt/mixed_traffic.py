@@ -1,9 +1,14 @@
-"""Critical and learning traffic on one network, in virtual time: a small deterministic model for FCDDT's Table 4.
+"""A small deterministic network model for Table 4 of the FCDDT paper, in virtual time.
 
-    FN_i ==access== switch ==trunk== cloud        all links full duplex, each direction a queue, first in first out
+It measures how much learning traffic delays the critical traffic (periodic requests and replies) on the same network.
+FN is the paper's word for a fog node. FCDDT is split training, FL is federated learning, and CC is centralised
+training.
 
-A message is cut into frames that enter the sender's queue at once; a frame enters the next queue when it has arrived whole and the
-switch has processed it (store and forward). Without priorities a critical frame waits behind all earlier frames.
+    FN_i ==access== switch ==trunk== cloud
+
+All links are full duplex, and each direction is a FIFO queue. A message is cut into frames, which all enter the
+sender's queue at once. A frame enters the next queue when it has fully arrived and the switch has processed it (store
+and forward). There are no priorities, so a critical frame waits behind all earlier frames.
 """
 
 from __future__ import annotations
@@ -25,6 +30,7 @@ STEP_MS: Final = 1000
 BASE_PERIOD_MS: Final = 100
 """Common divisor of all periods."""
 HYPERPERIOD_S: Final = lcm(*PERIODS_MS, CLOUD_PERIOD_MS, STEP_MS) / 1000
+"""The hyperperiod: the least common multiple of all periods, after which the schedule repeats."""
 STEPS_PER_HYPERPERIOD: Final = round(1000 * HYPERPERIOD_S) // STEP_MS
 """Steps of learning in a hyperperiod."""
 REQUEST_BYTES: Final = 1400
@@ -42,13 +48,15 @@ class Network(Struct, frozen=True, kw_only=True):
     """Time from the arrival of a frame's last bit until the frame may leave."""
     frame_bytes: int = 1500
     learning_frame_bytes: int = 9000
-    """Jumbo frames, for fewer events; with first in, first out the delay of others hardly depends on their size."""
+    """Learning uses jumbo frames, to save simulation events. With FIFO queues their size hardly affects the delay of
+    other traffic.
+    """
     overhead_bytes: int = 38
     """Overhead of each frame: preamble, header, check sum, gap."""
 
 
 class LearningTraffic(Struct, frozen=True, kw_only=True):
-    """A two-layer MLP on MNIST, cut behind its hidden layer."""
+    """The traffic of training a two-layer MLP on MNIST, which is cut after its hidden layer."""
 
     batch: int = 200
     hidden: int = 64
@@ -65,7 +73,10 @@ class LearningTraffic(Struct, frozen=True, kw_only=True):
 
     @property
     def sync_cycle(self) -> int:
-        """Hyperperiods after which syncs fall on the same steps again; a mean over a multiple of them has the right share of syncs."""
+        """The number of hyperperiods after which weight syncs fall on the same steps again.
+
+        A mean over a multiple of this number contains the right share of syncs.
+        """
         return self.sync_every // gcd(STEPS_PER_HYPERPERIOD, self.sync_every)
 
     @property
@@ -87,7 +98,10 @@ class LearningTraffic(Struct, frozen=True, kw_only=True):
                 return 0
 
     def bytes_up_down(self, method: Method, step: int) -> tuple[int, int]:
-        """(bytes up, bytes down) of one FN in this step (1, 2 …). FCDDT syncs the fronts in every sync_every-th step."""
+        """Return the bytes that one FN sends and receives in this step, counted from 1.
+
+        FCDDT synchronises the layers before the cut once in `sync_every` steps.
+        """
         sync = self.local_parameters if step % self.sync_every == 0 else 0
         up, down = {
             "none": (0, 0),
@@ -111,7 +125,9 @@ class TrafficResult(Struct, frozen=True):
     load: float
     """Bytes offered to all links divided by their capacity."""
     busiest: float
-    """The same for the busiest direction of a link. Above 1 its queue grows without end, and the delay is that of the first hyperperiod only."""
+    """The load of the busiest direction of any link. Above 1 its queue grows without bound, and the delay is that of
+    the first hyperperiod only.
+    """
     mbit_s: float
     """Bytes that entered the network, per second."""
     messages: int
@@ -146,7 +162,9 @@ class _NetworkModel:
         self.offered_bytes = self.learning_bytes = self.header_bytes = 0
 
     def send(self, source: int, target: int, size: int, on_arrival: Callable[[], None] | None, critical: bool) -> None:
-        """Send a message from FN `source` to FN `target`; -1 is the cloud. arrived: called when its last bit has arrived."""
+        """Send a message from FN `source` to FN `target`, where -1 is the cloud. Call `on_arrival` when its last bit
+        arrives.
+        """
         first_hop = self.from_cloud if source < 0 else self.up[source]
         second_hop = self.to_cloud if target < 0 else self.down[target]
         released_at, remaining_bytes = self.kernel.now, size
@@ -174,6 +192,7 @@ class _NetworkModel:
         on_arrival: Callable[[], None] | None,
         critical: bool,
     ) -> None:
+        """Queue a frame on its second hop. Only the last frame of a message has a `released_at`."""
         end = queue.enqueue(self.kernel.now, size)
         if released_at is None:
             return
@@ -183,7 +202,7 @@ class _NetworkModel:
             self.kernel.at(end, on_arrival)
 
     def schedule_exchange(self, source: int, target: int, reply_bytes: int, period_s: float, phase_s: float) -> None:
-        """Send requests of REQUEST bytes, each answered at once, from phase_s on within one hyperperiod."""
+        """Schedule one hyperperiod of periodic requests, starting at `phase_s`. Each is answered at once."""
 
         def release() -> None:
             self.send(source, target, REQUEST_BYTES, lambda: self.send(target, source, reply_bytes, None, True), True)
@@ -192,9 +211,11 @@ class _NetworkModel:
             self.kernel.at(phase_s + k * period_s, release)
 
     def schedule_learning(self, nodes: int, learning: LearningTraffic, method: Method, previous_steps: int) -> None:
-        """Run a step every second, the first at 0: the cloud asks all FNs at once; when all have answered, it sends each its part.
+        """Schedule one learning step per second, starting at time 0.
 
-        done: steps before this hyperperiod, because sync steps are counted over the whole run.
+        In a step, the cloud sends a request to all FNs at once. When all have answered, it sends each its reply.
+        `previous_steps` is the number of steps before this hyperperiod, because sync steps are counted over the entire
+        run.
         """
 
         def step(step_number: int) -> None:
@@ -224,11 +245,12 @@ class _NetworkModel:
 
 
 class ExchangePhases:
-    """Periods and phases of the critical exchanges, the same for all methods: a function of (seed, nodes, samples).
+    """The periods and phases of the critical exchanges.
 
-    All periods and the step of learning are multiples of BASE_PERIOD_MS, so that only the place of a phase within the beat matters. Over
-    the `samples` hyperperiods of a mean each exchange takes each of `samples` parts of the beat once (a Latin hypercube), so that
-    rare collisions with the short bursts of learning occur in their right proportion.
+    They depend only on (seed, nodes, samples), and so are the same for all methods. All periods and the learning step
+    are multiples of BASE_PERIOD_MS, so only a phase's offset within that base period matters. The base period is
+    divided into `samples` strata, and over `samples` hyperperiods each exchange uses each stratum once (Latin hypercube
+    sampling). Rare collisions with the short bursts of learning thus occur in the right proportion.
     """
 
     def __init__(self, seed: int, nodes: int, samples: int) -> None:
@@ -260,8 +282,10 @@ def simulate(
     seed: int = 0,
     samples: int = 60,
 ) -> TrafficResult:
-    """The mean over `samples` hyperperiods, each from an empty network and with other phases. Bytes are exact if `samples` is a multiple of
-    `learning.cycle`."""
+    """Return the mean over `samples` hyperperiods, each of which starts from an empty network with different phases.
+
+    The byte counts are exact if `samples` is a multiple of `learning.sync_cycle`.
+    """
     phases = ExchangePhases(seed, nodes, samples)
     results = [_simulate_hyperperiod(nodes, method, learning, network, phases, sample) for sample in range(samples)]
     return TrafficResult(

@@ -1,4 +1,7 @@
-"""FCDDT, Table 2: a two-layer MLP and a two-layer CNN on MNIST, trained centrally (CC), federated (FL) and decomposed (FCDDT)."""
+"""Reproduces Table 2 of the FCDDT paper: the accuracy of a two-layer MLP and a two-layer CNN on MNIST.
+
+Each model is trained centrally (CC), by federated learning (FL) and by decomposed, or split, training (FCDDT).
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ MODELS: Final[dict[str, dict[str, Any]]] = {"MLP": {"name": "mlp", "hidden": [64
 STEPS: Final = 300
 QUICK_STEPS: Final = 150
 EVALUATIONS: Final = 6
-"""Points of a curve."""
+"""The number of points on an accuracy curve."""
 COLUMNS: Final[tuple[Column, ...]] = ("CC", "FL", "FCDDT")
 
 
@@ -36,7 +39,7 @@ def run(
     steps: int | None = None,
     models: tuple[str, ...] = ("MLP", "CNN"),
 ) -> ExperimentOutcome:
-    """data, steps, models: for tests."""
+    """Run the experiment. Tests override `data`, `steps` and `models`."""
     step_count = steps or (QUICK_STEPS if settings.quick else STEPS)
     seeds = settings.seed_range(full=5)
     row_count = count_training_rows(data, settings)

@@ -1,4 +1,7 @@
-"""FCDDT, Table 3: LeNet-5 on the CPU and, with a GPU, VGG-16 on CIFAR-10, trained centrally, federated and decomposed."""
+"""Reproduces Table 3 of the FCDDT paper: accuracy on CIFAR-10 with centralised, federated and split training.
+
+LeNet-5 runs on the CPU. VGG-16 runs only if there is a GPU.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ NEEDS_GPU = "not run: needs a GPU"
 
 
 def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOutcome:
-    """steps: for tests."""
+    """Run the experiment. Tests override `steps`."""
     data = find_dataset(("cifar10", "cifar10-subset"), settings.env)
     row_count, seeds = count_training_rows(data, settings), settings.seed_range(full=3)
     step_count = steps or (QUICK_STEPS if settings.quick else STEPS)

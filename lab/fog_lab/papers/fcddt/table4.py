@@ -1,4 +1,10 @@
-"""FCDDT, Table 4: delay of critical traffic beside learning traffic, for 4 to 18 fog nodes, and the region in which the methods' order holds."""
+"""Reproduces Table 4 of the FCDDT paper: how much learning traffic delays critical traffic, for 4 to 18 fog nodes
+(FNs).
+
+The paper finds that split training (FCDDT) costs less than federated learning (FL), which costs less than centralised
+training (CC). This module also finds the batch sizes B and hidden widths h for which that order holds. The network is
+modelled in `mixed_traffic.py`.
+"""
 
 from __future__ import annotations
 
@@ -40,9 +46,13 @@ SYNC_INTERVALS: Final = (1, 2, 5, 10)
 LONGER_SYNC_INTERVALS: Final = (5, 10)
 """Further values of sync_every that are simulated at every size."""
 BASE_LOAD_NETWORK: Final = Network(access_bits_s=1.12e6, trunk_bits_s=11.2e6)
-"""The default network with both rates divided by one factor, fitted so that critical traffic takes the paper's 20 %, as a mean over the sizes."""
+"""The default network with both rates divided by one factor. The factor is fitted so that critical traffic alone takes
+the paper's 20 % of the bandwidth, averaged over the fleet sizes.
+"""
 BASE_LOAD_TRAFFIC: Final = {"whole tensors": LearningTraffic(), "scaled tensors": LearningTraffic(scale=0.027)}
-"""Learning traffic on BASE_LOAD_NETWORK. The scale is fitted so that CC takes the paper's mean bandwidth; FL, FCDDT and all delays are not fitted."""
+"""The learning traffic on BASE_LOAD_NETWORK. The scale is fitted so that CC takes the paper's mean bandwidth. FL, FCDDT
+and all delays are not fitted.
+"""
 
 
 class TrafficCase(Struct, frozen=True):
@@ -58,7 +68,7 @@ class MeanCost(NamedTuple):
 
     delay_us: float
     load: float
-    """Percent."""
+    """The bandwidth used, in per cent."""
 
 
 def traffic_cases(learning: LearningTraffic) -> list[TrafficCase]:
@@ -151,7 +161,10 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
 
 
 def hyperperiod_count(settings: ExperimentSettings, nodes: int) -> int:
-    """Hyperperiods per mean, a multiple of all cycles of SYNCS; fewer nodes exchange fewer messages and need more of them."""
+    """Return how many hyperperiods to average over, as a multiple of the sync cycles of all SYNC_INTERVALS.
+
+    A smaller fleet exchanges fewer messages, and so needs more hyperperiods.
+    """
     cycle = lcm(*(LearningTraffic(sync_every=every).sync_cycle for every in SYNC_INTERVALS))
     return cycle * ceil((60 if settings.quick else 100) * 18 / nodes / cycle)
 
@@ -201,7 +214,7 @@ def _report_mean_cost(
 
 
 def _report_ratios(outcome: ExperimentOutcome, means: dict[tuple[int, str], MeanCost], fcddt: str) -> None:
-    """Add the ratios between the methods. fcddt: the column that stands for FCDDT."""
+    """Add the ratios between the methods. `fcddt` names the column that stands for FCDDT."""
     table_rows, pairs = [], (("FL", "FCDDT"), ("CC", "FCDDT"), ("CC", "FL"))
     for nodes, paper in PAPER.items():
         cells = [str(nodes)]
@@ -308,7 +321,7 @@ def _report_bytes(outcome: ExperimentOutcome) -> None:
 
 
 def _report_order_region(outcome: ExperimentOutcome, settings: ExperimentSettings, network: Network) -> None:
-    """Add the region by formula on a grid with its bounds, and simulations at points on both sides of them."""
+    """Report by formula where FCDDT < FL < CC holds, and check this by simulation on both sides of the bounds."""
     rows, seeds = [], range(1 if settings.quick else 2)
     for sync in SYNC_INTERVALS:
         for hidden in WIDTHS:
@@ -375,7 +388,9 @@ def _report_order_region(outcome: ExperimentOutcome, settings: ExperimentSetting
 
 
 def batch_size_bounds(hidden: int, sync_every: int) -> tuple[float, float]:
-    """(lower, upper) bound of B: above the lower FL < CC, below the upper FCDDT < FL."""
+    """Return the lower and upper bound of the batch size. FL < CC holds above the lower one, and FCDDT < FL below the
+    upper one.
+    """
     learning = LearningTraffic(hidden=hidden)
     return 2 * learning.total_parameters / learning.inputs, (
         learning.total_parameters - learning.local_parameters / sync_every
@@ -386,7 +401,9 @@ def batch_size_bounds(hidden: int, sync_every: int) -> tuple[float, float]:
 
 
 def report_base_load(outcome: ExperimentOutcome, settings: ExperimentSettings, seeds: range, hyperperiods: int) -> None:
-    """Add the table on links that critical traffic alone fills as in the paper, once for each learning traffic of BASE_LOAD_TRAFFIC."""
+    """Add a table for each traffic of BASE_LOAD_TRAFFIC, on links that critical traffic alone loads as much as in the
+    paper.
+    """
     methods: tuple[Method, ...] = ("none", *COMPARED_METHODS)
     runs = {
         (name, f"{nodes} FNs", method): partial(

@@ -1,4 +1,8 @@
-"""FCDDT beside its baselines on one star: the same partition, the same batches step by step, the same number of steps."""
+"""Trains FCDDT (decomposed, or split, training) and its baselines on one simulated star.
+
+The baselines are centralised training (CC) and federated learning (FL), and each of the three is a `Column` of the
+paper's tables. All use the same partition, the same batch in each step, and the same number of steps.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +29,12 @@ FLOAT_BYTES: Final = 4
 
 
 class TrainingSetup(Struct, frozen=True, kw_only=True):
-    """One configuration of the three columns. steps: optimiser steps; ratings: approximate number of evaluations on the whole test set, at the
-    same steps in all columns, including the last."""
+    """The configuration that the three methods share.
+
+    `steps` counts optimiser steps. `evaluations` is the approximate number of evaluations on the full test set. They
+    take place at the same steps for all methods, including the last step. `redraw_s` and `spread` vary the nodes'
+    speeds, as FixedFleet describes.
+    """
 
     data: str
     model: dict[str, Any]
@@ -81,7 +89,9 @@ class TrainingSetup(Struct, frozen=True, kw_only=True):
         }
 
     def steps_per_round(self, column: Column) -> int:
-        """Steps in a round: the largest divisor of all steps up to 50; for FL 1."""
+        """Return the steps in a round: 1 for FL, and otherwise the largest divisor of `steps` up to 50 that fits
+        `sync_every`.
+        """
         return 1 if column == "FL" else self._longest_round_steps()
 
     def _longest_round_steps(self) -> int:
@@ -91,14 +101,14 @@ class TrainingSetup(Struct, frozen=True, kw_only=True):
         )
 
     def accuracy_curve(self, column: Column, run: FixedFleetResult) -> list[tuple[float, float]]:
-        """(step, accuracy) of each rating."""
+        """Return the step and the accuracy of each evaluation."""
         step_accuracies = (
             (self.steps_per_round(column) * record.round, record.numbers.get("accuracy")) for record in run.history
         )
         return [(float(step), accuracy) for step, accuracy in step_accuracies if accuracy is not None]
 
     def setting(self, seeds: Sequence[int], nodes_key: str = "nodes") -> dict[str, Any]:
-        """For the report of a figure."""
+        """Return the parameters to list in the report."""
         training = {"steps": self.steps, "learning rate": self.lr, "momentum": self.momentum}
         return {"data": self.data, "model": self.model["name"], nodes_key: self.nodes, **training, "seeds": list(seeds)}
 
@@ -123,7 +133,7 @@ class TrainingSetup(Struct, frozen=True, kw_only=True):
 
 
 class StepBytes(Struct, frozen=True):
-    """Bytes of one step through the nodes' own links (sent and received; a cast counts at each receiver)."""
+    """The bytes that the data nodes send and receive in one step. A broadcast counts at each receiver."""
 
     measured: float
     """All bytes, with headers, acknowledgements and repairs."""
@@ -144,7 +154,9 @@ class StepBytes(Struct, frozen=True):
 
 
 def bytes_per_step(setup: TrainingSetup, column: Column, run: FixedFleetResult, rows: int) -> StepBytes:
-    """Bytes of a run per step. rows: training rows of all nodes together."""
+    """Return a run's measured and predicted bytes per step. `rows` is the number of training rows of all nodes
+    together.
+    """
     spec, p = setup.model_spec(), setup.nodes
     batches = [min(setup.batch, rows // p)] * p
     devices = [name for name in run.far if not name.startswith(("center", "server", "trunk"))]
@@ -188,10 +200,10 @@ def mean_curve(curves: Sequence[Sequence[tuple[float, float]]]) -> list[tuple[fl
 
 
 class ByteTable:
-    """Bytes of an experiment's runs, for its table and its finding."""
+    """Collects the bytes of an experiment's runs, to report them as a table and a verdict."""
 
     def __init__(self, *columns: str) -> None:
-        """columns: titles of the parts of a run's name."""
+        """`columns` are the headings of the leading cells, which name a run."""
         self.columns = columns
         self.lines: list[tuple[tuple[str, ...], StepBytes]] = []
 
@@ -219,7 +231,7 @@ class ByteTable:
         return ResultTable("Bytes per step over the nodes' links, sent and received", columns, rows)
 
     def finding(self) -> str:
-        """Verdict whether the tensors are within 5 % of the formula, with the share of headers and acknowledgements."""
+        """Return a verdict on whether the tensors are within 5 % of the formula, and state the protocol's overhead."""
         deviation = {" ".join(name): step_bytes.tensors / step_bytes.formula - 1 for name, step_bytes in self.lines}
         worst = max(deviation, key=lambda name: abs(deviation[name]))
         headers = [step_bytes.measured / step_bytes.tensors - 1 for _, step_bytes in self.lines]

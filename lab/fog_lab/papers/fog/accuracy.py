@@ -1,7 +1,8 @@
-"""Accuracy by round of fog learning and of a star, from the jobs' ops in one process, without messages.
+"""Computes the accuracy by round of fog learning and of a star, by calling the job's ops in one process.
 
-A consensus is linear: after k turns member i holds the mean of the updates weighted by n_j (W^k)_ij. Graph and sampled member come from the
-head's own `ConsensusLeader`, so that the models are those of a run over nodes, to rounding.
+No messages are needed, because consensus is linear: after k iterations with the mixing matrix W, member i holds the
+mean of the updates weighted by n_j (W^k)_ij, where n_j counts member j's examples. The graph and the sampled member
+come from the cluster head's real `ConsensusLeader`, so the models equal those of a distributed run up to rounding.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from fog_learning.validation.job_reader import job_from
 
 
 def accuracy_by_round(workload: Workload, schedule: ClusterSchedule, seed: int) -> list[float]:
-    """Accuracy on the test part after each round of the cloud, until the target or the most trainings."""
+    """Return the test accuracy after each cloud round, until the target or `workload.most_trainings` is reached."""
     rounds, devices = workload.most_trainings // schedule.period, workload.clusters * schedule.size
     spec = workload.spec(schedule, rounds, seed)
     backend = open_torch_backend(job_from(spec, "the experiment's job"), devices)
@@ -76,7 +77,7 @@ def accuracy_by_round(workload: Workload, schedule: ClusterSchedule, seed: int) 
 
 
 def _mixing_weights(agreement: ConsensusLeader, members: list[str], round_number: int) -> dict[str, float]:
-    """The sampled member's row of W^turns, without the members that are too far from it to count."""
+    """Return the sampled member's row of W^k, omitting members that are more than k hops away from it."""
     graph = agreement.build_graph(len(members))
     mixing = np.array([[row.get(index, 0.0) for index in range(len(members))] for row in metropolis_weights(graph)])
     sampled = members.index(next(agreement.random_holders(members, round_number)))

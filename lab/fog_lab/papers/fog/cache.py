@@ -1,4 +1,7 @@
-"""Fog learning with rows that all nodes train on: how much of what is lost by unequal data a small sample of each node's rows wins back."""
+"""Measures how much of the accuracy lost to non-IID data is regained by sharing a small sample of each node's rows.
+
+The fog learning paper calls this caching. A task named "keeper" collects the samples, and all nodes train on them.
+"""
 
 from __future__ import annotations
 
@@ -13,20 +16,20 @@ from fog_lab.papers.fixed_fleet import FixedFleet, FixedFleetResult, FixedTask, 
 
 NON_IID_PARTITION: Final = {"kind": "shards", "shards_per_node": 2}
 SHARED_FRACTIONS: Final = (0.01, 0.05)
-"""Of each node's rows."""
+"""The fractions of each node's rows that are shared."""
 EVALUATE_EVERY: Final = 5
-"""Rounds from one rating to the next; an accuracy is the mean of the last three."""
+"""The rounds between two evaluations. A reported accuracy is the mean of the last three."""
 
 
 class CacheCase(Struct, frozen=True, kw_only=True):
-    """By default the job of examples/mnist-cnn.yaml on ten nodes."""
+    """The job's parameters. The defaults are those of examples/mnist-cnn.yaml, on ten nodes."""
 
     data: str = "mnist"
     model: dict[str, Any] = field(default_factory=lambda: {"name": "cnn", "channels": [16, 32], "hidden": 64})
     nodes: int = 10
     local_steps: int = 40
     rounds: tuple[int, ...] = (50, 300)
-    """After which the accuracies are compared."""
+    """The rounds after which the accuracies are compared."""
     shared_fractions: tuple[float, ...] = SHARED_FRACTIONS
 
     def spec(self, partition: dict[str, Any], shared_fraction: float, seed: int) -> dict[str, Any]:
@@ -44,7 +47,7 @@ class CacheCase(Struct, frozen=True, kw_only=True):
 
 
 def run(settings: ExperimentSettings, case: CacheCase | None = None) -> ExperimentOutcome:
-    """case: for tests."""
+    """Run the experiment. Tests override `case`."""
     case, seeds = (
         case or (CacheCase(rounds=(50,)) if settings.quick else CacheCase()),
         settings.seed_range(full=1, quick=1),

@@ -1,4 +1,8 @@
-"""A job's contributions on eight nodes: beside exact Shapley values under graded label noise, and with a node that does not train."""
+"""Checks a job's estimates of how much each of eight nodes contributes to the model.
+
+One part compares them with exact Shapley values under graded label noise. The other adds a free rider that does not
+train.
+"""
 
 from __future__ import annotations
 
@@ -57,6 +61,7 @@ def _job(rounds: int, seed: int, **sections: Any) -> JobFile:
 
 
 class NoisyBackend(TorchBackend):
+    """A backend that trains each slot with its share of wrong labels."""
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if op != "train":
             return super().run(op, task, inputs, params)
@@ -75,6 +80,7 @@ class NoisyBackend(TorchBackend):
 
 
 class UnchangedBackend(TorchBackend):
+    """A backend whose last slot returns the weights that it received."""
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         outputs, metrics = super().run(op, task, inputs, params)
         if op == "train" and params["slot"] == NODES - 1:
@@ -83,6 +89,7 @@ class UnchangedBackend(TorchBackend):
 
 
 class CopyBackend(TorchBackend):
+    """A backend whose last slot sends a copy of slot 0's update."""
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if op == "train" and params["slot"] == NODES - 1:
             outputs, metrics = super().run(op, task, inputs, {**params, "slot": 0})
@@ -96,7 +103,10 @@ BACKENDS: Final = {HONEST: TorchBackend, UNCHANGED: UnchangedBackend, COPY: Copy
 def reported_gains(
     rule: str, rounds: int, seed: int, last_node: str | None = None, partition: str = "iid"
 ) -> list[float]:
-    """Return each slot's gain as the job's root computes it. last_node: a key of BACKENDS, in place of the label noise."""
+    """Return each slot's gain as the job's root computes it.
+
+    If `last_node` is a key of BACKENDS, the last node behaves in that way and there is no label noise.
+    """
     backend = partial(open_backend, kind=NoisyBackend if last_node is None else BACKENDS[last_node])
     job = _job(rounds, seed, contributions=CONTRIBUTION_SECTIONS[rule], data={"partition": {"kind": partition}})
     history = run_local(job, NODES, backend).history
@@ -126,7 +136,7 @@ def shapley_by_retraining(rounds: int, seed: int) -> list[float]:
 
 
 def rank_correlation(one: Sequence[float], other: Sequence[float]) -> float:
-    """Spearman's, for values without ties."""
+    """Return Spearman's rank correlation of values without ties."""
     return correlation([sorted(one).index(each) for each in one], [sorted(other).index(each) for each in other])
 
 

@@ -1,4 +1,8 @@
-"""Bytes, seconds and joules at a point of the grid, from one simulated round: no node fails, so that all rounds cost the same."""
+"""Computes the bytes, seconds and joules of a point on the grid of `grid.py`.
+
+One simulated round is enough, because no node fails and so all rounds cost the same. A radio spends extra energy on
+waking up (promotion) and on staying awake after a transfer (the tail).
+"""
 
 from __future__ import annotations
 
@@ -17,24 +21,26 @@ LATENCY_S: Final[dict[LinkName, float]] = {"wifi": 0.003, "lan": 0.001, "lte": 0
 
 
 class RoundCost(Struct, frozen=True, kw_only=True):
-    """One round of the cloud. Bytes are whole frames in both directions, counted once per receiver; joules are those of all devices."""
+    """The cost of one cloud round. Bytes are full frames in both directions, counted once per receiver. Joules are
+    summed over the devices.
+    """
 
     seconds: float
     cloud_bytes: int
     above_device_bytes: int
-    """All but those between devices."""
+    """All bytes except those between two devices."""
     all_bytes: int
     work_j: float
-    """Ops, and the radios while bytes move."""
+    """The energy of computing, and of the radios while they transfer bytes."""
     lone_tail_j: float
-    """Promotions and whole tails of a round that finds the radios asleep."""
+    """The energy of promotions and full tails in a round that finds the radios asleep."""
     next_tail_j: float
-    """The part that a further round adds if it follows at once."""
+    """The promotion and tail energy that another round adds if it follows immediately."""
     idle_j: float
-    """The boards at rest."""
+    """The energy that the devices draw at rest."""
 
     def totals(self, rounds: int) -> dict[str, float]:
-        """Bytes by column of traffic and joules by energy model, of `rounds` >= 1 rounds."""
+        """Return the bytes by kind of traffic and the joules by energy model, for `rounds` >= 1 rounds."""
         with_radio_states_j = rounds * self.work_j + self.lone_tail_j + (rounds - 1) * self.next_tail_j
         return {
             "uplink": rounds * self.cloud_bytes,
@@ -118,7 +124,7 @@ def simulate_round_cost(workload: Workload, point: GridPoint) -> RoundCost:
 
 
 def _traffic(point: GridPoint, run: FixedFleetResult) -> tuple[int, int, int]:
-    """Bytes (to and from the cloud, above the devices, in all)."""
+    """Return the bytes to and from the cloud, those above the devices, and the total."""
     all_bytes = sum(traffic.received for traffic in (*run.far.values(), *run.near.values()))
     if point.wiring.shape == "star":
         return all_bytes, all_bytes, all_bytes

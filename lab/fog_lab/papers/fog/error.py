@@ -1,4 +1,8 @@
-"""Two layers of rings: the reported bound beside the true error of each round's model, and `turns: auto` beside fixed turns."""
+"""Measures the consensus error in a two-layer tree whose clusters are rings.
+
+It compares the reported error bound with the true error of each round's model. It also compares `turns: auto` with
+fixed values of `turns`, the job's key for the number of consensus iterations.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +64,7 @@ class ConsensusRun(Struct, frozen=True):
     d2d_mb: float
     seconds: float
     ratios: list[float]
-    """Bound over true error, by round."""
+    """The reported bound divided by the true error, for each round."""
 
 
 class RingFleet(Struct, frozen=True, kw_only=True):

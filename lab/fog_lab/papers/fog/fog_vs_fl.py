@@ -1,4 +1,8 @@
-"""Fog learning against federated learning: traffic, time and device energy until the same accuracy, at every point of a fixed grid."""
+"""Compares fog learning with federated learning by traffic, time and device energy up to the same accuracy.
+
+The comparison covers every point of the grid in `grid.py`. The goal is to reach both of the paper's savings,
+PAPER_SAVINGS.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +64,10 @@ class GridResults(Struct, frozen=True):
         return [len(curve) for curve in curves] if all(curve[-1] >= self.target for curve in curves) else []
 
     def savings_by_seed(self, point: GridPoint, reference: GridPoint) -> list[dict[str, float]]:
-        """Fractions saved until the target, by seed and by key of TRAFFIC and ENERGY; empty if either point missed it."""
+        """Return, for each seed, the fractions that `point` saves against `reference` up to the target.
+
+        The keys are those of TRAFFIC_HEADINGS and ENERGY_HEADINGS. The list is empty if either point missed the target.
+        """
         ours, theirs = (
             [self.costs[each].totals(rounds) for rounds in self.rounds_to_target(each)] for each in (point, reference)
         )
@@ -70,12 +77,12 @@ class GridResults(Struct, frozen=True):
         ]
 
     def mean_savings(self, point: GridPoint, reference: GridPoint | None = None) -> dict[str, float]:
-        """Means of `savings` over the seeds. against: None for the baseline."""
+        """Return the savings averaged over the seeds. `reference` defaults to the point's baseline."""
         return _means(self.savings_by_seed(point, reference or point.baseline))
 
 
 def meets_goal(saved: Mapping[str, float], energy_key: str = "energy_saved") -> bool:
-    """Whether savings reach both parts of the goal. energy: key of the energy model."""
+    """Whether the savings reach the paper's in both traffic and energy. `energy_key` selects the energy model."""
     return (
         bool(saved)
         and saved["above_device_saved"] >= PAPER_SAVINGS["above_device_saved"]
@@ -145,7 +152,7 @@ def _group_by_wiring(points: Iterable[GridPoint]) -> dict[Wiring, list[GridPoint
 
 
 def _rows(results: GridResults, point: GridPoint) -> list[TableRow]:
-    """The two figures of the goal; in JSON each row has all figures of its point."""
+    """Return a point's rows for traffic and energy saved. The JSON of each row has all of the point's metrics."""
     schedule, cost, savings = point.schedule, results.costs[point], results.savings_by_seed(point, point.baseline)
     ours, theirs = (fmean(curve[-1] for curve in results.curves[each.schedule]) for each in (point, point.baseline))
     extra_json = {
@@ -222,7 +229,7 @@ def _verdict(results: GridResults, wiring: Wiring, points: Sequence[GridPoint]) 
 
 
 def _describe_limits(results: GridResults, points: Sequence[GridPoint]) -> str:
-    """The paragraph on where the advantage ends."""
+    """Return the report's paragraph on where fog learning stops being better than a star."""
     saved = [results.mean_savings(point) for point in points]
     savings_vs_matched = [results.mean_savings(point, point.matched_star) for point in points]
     by_model = ", ".join(

@@ -23,18 +23,22 @@ PERIODS: Final = (1, 2, 5)
 GRAPH: Final = {"graph": "small_world", "degree": 4, "rewire": 0.5}
 """Four neighbours on average; with three or five members it is the full graph."""
 PAPER_SAVINGS: Final = {"above_device_saved": 0.8, "energy_saved": 0.5}
-"""The paper's savings, asked of all bytes above the devices, and of the devices' energy with radio states."""
+"""The paper's savings. We apply them to all bytes above the devices, and to the devices' energy including radio
+wake-ups and tails.
+"""
 
 
 class ClusterSchedule(Struct, frozen=True):
-    """The part of a point on which learning depends."""
+    """The parameters of a grid point that affect learning."""
 
     size: int
     """Devices in a cluster; a star has as many devices as all clusters."""
     iterations: int
-    """Turns of each consensus; 0: a star."""
+    """The iterations of each consensus (the job's key `turns`). 0 stands for a star."""
     period: int
-    """Trainings of a device per round of the cloud. A cluster averages after each, a star only after the last."""
+    """How often a device trains per cloud round. A cluster averages after each training, and a star only after the
+    last.
+    """
 
     def __str__(self) -> str:
         return (
@@ -43,11 +47,11 @@ class ClusterSchedule(Struct, frozen=True):
 
 
 class Wiring(Struct, frozen=True):
-    """The part of a point on which only costs depend."""
+    """The parameters of a grid point that affect only its costs."""
 
     shape: WiringShape
     link: LinkName
-    """Inside a cluster; in a star, from a device to the cloud."""
+    """The link inside a cluster or, in a star, from a device to the cloud."""
 
     def __str__(self) -> str:
         return (
@@ -69,7 +73,9 @@ class GridPoint(Struct, frozen=True):
 
     @property
     def matched_star(self) -> GridPoint:
-        """The star with the same period, whose devices have the link by which this point's reach their edge node."""
+        """The star with the same period, whose devices use the link by which this point's devices reach their edge
+        node.
+        """
         link = "lte" if self.wiring.shape == "edge behind LTE" else self.wiring.link
         return GridPoint(Wiring("star", link), ClusterSchedule(self.schedule.size, 0, self.schedule.period))
 
@@ -82,7 +88,10 @@ TREE_WIRINGS: Final = (
 
 
 def grid_points(quick: bool) -> list[GridPoint]:
-    """The points of fog learning. quick: one turn, and periods above 1 for the smallest clusters only."""
+    """Return the grid points of fog learning.
+
+    With `quick`, there is one consensus iteration, and only the smallest clusters get periods above 1.
+    """
     schedules = [ClusterSchedule(*each) for each in product(CLUSTER_SIZES, CONSENSUS_ITERATIONS, PERIODS)]
     chosen = [
         each
@@ -101,7 +110,7 @@ class Workload(Struct, frozen=True, kw_only=True):
     target: float = 0.9
     """Accuracy up to which costs count."""
     most_trainings: int = 400
-    """Trainings of a device after which the target counts as missed."""
+    """The maximum number of local trainings per device, after which the target counts as missed."""
     lr: float = 0.1
     batch: int = 16
     local_steps: int = 1
@@ -135,7 +144,10 @@ class Workload(Struct, frozen=True, kw_only=True):
         }
 
     def tree_tasks(self, size: int, on_site: bool = False) -> list[FixedTask]:
-        """Tasks of fog: a site per cluster, an edge node for each, the cloud. The edge nodes share a site, unless each is on that of its cluster."""
+        """Return the tasks of a fog tree: the cloud, and for each cluster an edge node and a site of `size` devices.
+
+        The edge nodes share one site, unless `on_site` puts each on the site of its cluster.
+        """
         tasks = [FixedTask("server", "server", tier="cloud", site="cloud")]
         for cluster in range(self.clusters):
             head, site = f"aggregator-{cluster}", f"cluster-{cluster}"

@@ -78,6 +78,8 @@ def report_live_runs(
 
 
 def _cloud_broker_bytes(status: dict[str, Any]) -> int:
-    """Payload bytes of the planes `to` and `cast` at the cloud's broker, including control messages of the fleet."""
+    """Return the payload bytes of direct messages (`to`) and broadcasts (`cast`) at the cloud's broker, including
+    control messages.
+    """
     broker_bytes = status["broker_bytes"]["cloud"]
     return int(broker_bytes["to"] + broker_bytes["cast"])

@@ -1,4 +1,7 @@
-"""Nodes that move through a cell: a star, clusters that stay as they began, and clusters that form anew. Then the same under faults."""
+"""Compares a star, fixed clusters and re-formed clusters while the nodes move through a radio cell.
+
+It also runs moving nodes under injected faults, and on unusual mobility traces.
+"""
 
 from __future__ import annotations
 
@@ -83,7 +86,8 @@ class MobileFleet(Struct, frozen=True, kw_only=True):
 
 
 def run_fault_campaign(count: int, seed: int) -> tuple[list[str], int]:
-    """Return the first violation of each schedule that has any, and the changes of trees."""
+    """Run `count` fault schedules. Return the first violation of each failing schedule, and the number of tree changes.
+    """
     results = chaos.campaign(seed * count, count, scenarios=chaos.MOBILE)
     return [f"{each.scenario} {each.seed}: {each.violations[0]}" for each in results if each.violations], sum(
         each.new_trees for each in results
@@ -98,7 +102,7 @@ TRACES: Final = {
 
 
 def check_trace(rows: str, seed: int) -> str:
-    """Return what is wrong with a short job on this trace; '' if all updates count."""
+    """Run a short job on this trace and return what went wrong, or an empty string if every update was counted."""
     fleet = MobileFleet(nodes=rows.count("\n"), rounds=3, hidden=16)
     with TemporaryDirectory() as folder:
         (trace := Path(folder, "trace.csv")).write_text(f"time_s,node,x_m,y_m\n{rows}", encoding="utf-8")

@@ -1,4 +1,8 @@
-"""`topology: auto` against all trees of small random fleets, and on fleets with planted groups."""
+"""Checks the tree search behind `topology: auto`.
+
+On small random fleets it is compared with a brute-force search over all trees. On fleets with planted groups of
+well-connected nodes it should find those groups.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,11 @@ def _tree_costs(node_profiles: Sequence[NodeProfile], roster: Sequence[str], hid
 
 
 def cost_ratios(fleet_index: int, max_nodes: int, seed: int) -> tuple[float, float]:
-    """Return the prices of the found tree and of the best star, each over that of the best tree. most: nodes of a fleet, the cloud included."""
+    """Return the costs of the found tree and of the best star on one random fleet, each divided by that of the best
+    tree.
+
+    `max_nodes` limits the size of the fleet, including the cloud.
+    """
     rng = Random(f"trees/{seed}/{fleet_index}")
     names, sites = (
         [f"node-{index}" for index in range(3 + fleet_index % (max_nodes - 3))],

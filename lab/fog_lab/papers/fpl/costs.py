@@ -1,4 +1,8 @@
-"""Parameters, bytes, time and energy of the methods that the FPL paper compares: by formula, and from epochs in a simulated LTE cell."""
+"""Computes the parameters, bytes, time and energy of the methods (arms) that the flexible parallel learning paper
+compares.
+
+Some costs follow from formulas. The others come from simulating epochs in an LTE cell.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +39,12 @@ SOURCE_ROLES: Final = ("source", "trainer")
 
 
 def full_model(setup: FiveSourceSetup) -> ModelSpec:
-    """The model as one node would have it."""
+    """Return the model as it would be on a single node."""
     return resolve_model(setup.job("SL").model, *(known_shape(setup.data) or (None, None)))
 
 
 def count_parameters(setup: FiveSourceSetup, arm: str) -> int:
-    """Of all nodes together."""
+    """Return the number of parameters on all nodes together."""
     spec, job = full_model(setup), setup.job(arm)
     _, plan = resolve_method(job)
     if isinstance(plan, JointSettings):
@@ -49,7 +53,10 @@ def count_parameters(setup: FiveSourceSetup, arm: str) -> int:
 
 
 def epoch_bytes(setup: FiveSourceSetup, arm: str, examples: int | None = None) -> float:
-    """Bytes of tensors of an epoch over the sources' links, up and down. examples: of a source in an epoch; None: all of the setup."""
+    """Return the bytes of tensors that cross the sources' links in an epoch, in both directions.
+
+    `examples` is the number of examples per source and epoch, and defaults to that of the setup.
+    """
     spec, job = full_model(setup), setup.job(arm)
     _, plan = resolve_method(job)
     if isinstance(plan, JointSettings):
@@ -71,7 +78,7 @@ def image_bytes(setup: FiveSourceSetup) -> float:
 
 
 def break_even_examples(setup: FiveSourceSetup, averaged_arm: str, joint_arm: str) -> float:
-    """Examples per source and epoch from which on `joint_arm` sends more in an epoch than `averaged_arm`."""
+    """Return the number of examples per source and epoch above which `joint_arm` sends more than `averaged_arm`."""
     return epoch_bytes(setup, averaged_arm) / epoch_bytes(setup, joint_arm, 1)
 
 
@@ -81,7 +88,7 @@ def break_even_examples(setup: FiveSourceSetup, averaged_arm: str, joint_arm: st
 class SimulatedCost(Struct, frozen=True, kw_only=True):
     seconds: float
     computing_s: float
-    """Seconds that the same takes on links without limits."""
+    """The seconds that the same work takes on unconstrained links."""
     bytes: float
     """Over the sources' links, up and down, with headers and acknowledgements."""
     computing_j: float
@@ -99,7 +106,7 @@ class SimulatedCost(Struct, frozen=True, kw_only=True):
 
 class TrainingCost(Struct, frozen=True):
     start: SimulatedCost
-    """What comes once."""
+    """The one-off cost, which does not depend on the number of epochs."""
     epoch: SimulatedCost
 
     def total_for_epochs(self, epochs: int) -> SimulatedCost:
@@ -107,9 +114,9 @@ class TrainingCost(Struct, frozen=True):
 
 
 class RepeatingBackend(ExactBackend):
-    """Gives the first results of each op again and again: bytes, seconds and joules depend on sizes and FLOPs alone.
+    """A backend that computes each op once and replays its result, because the costs depend only on sizes and FLOPs.
 
-    One value differs each time, because equal tensors would travel only once.
+    One value is changed each time, because identical tensors would be transferred only once.
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -142,7 +149,7 @@ class RepeatingBackend(ExactBackend):
 
 
 def simulate_training_cost(setup: FiveSourceSetup, arm: str, seed: int) -> TrainingCost:
-    """From the first two epochs. seed: of the places of the sources in the cell."""
+    """Estimate the one-off and per-epoch costs from the first two epochs. `seed` places the sources in the cell."""
     with progress_listener(lambda fraction: None):  # the progress of one stage is not that of all three
         one_epoch_run, two_epoch_run, wired_run = (
             _simulate_epochs(setup, arm, seed, 1),

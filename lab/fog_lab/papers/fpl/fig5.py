@@ -8,7 +8,7 @@ from fog_lab.papers.fpl.runs import JOINT_ARMS, loss_lines, new_outcome, train_a
 
 
 def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> ExperimentOutcome:
-    """setup: for tests."""
+    """Run the experiment. Tests override `setup`."""
     results = train_all_arms(settings, setup)
     outcome = new_outcome(results)
     epochs = {arm: results.values_by_seed(arm, lambda curve: float(curve.epochs)) for arm in ARMS}

@@ -1,4 +1,7 @@
-"""FPL, Fig. 6: accuracy, parameters, training time and network overhead. The paper gives no numbers in the text, only their order."""
+"""Reproduces Fig. 6 of the flexible parallel learning (FPL) paper: accuracy, parameters, training time and traffic.
+
+The paper's text gives no numbers, so the verdicts check the order of the methods (arms), which `learning.py` describes.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ ACCURACY_DEFINITIONS: Final[dict[str, Callable[[LearningCurve], float]]] = {
     "mean of the sources": lambda curve: curve.best.mean,
     "ensemble": lambda curve: curve.best.together,
 }
-"""Accuracy of a method whose sources answer for themselves."""
+"""Two ways to define the accuracy of a method in which each source makes its own prediction."""
 PER_SOURCE_ARMS: Final = ("transfer images", *AVERAGED_ARMS)
 NETWORK_NOTE: Final = (
     "Bytes, seconds and joules are those of epochs in the simulator: five sources in an LTE cell with a radius of 500 m "
@@ -48,7 +51,7 @@ NETWORK_NOTE: Final = (
 
 
 def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> ExperimentOutcome:
-    """setup: for tests."""
+    """Run the experiment. Tests override `setup`."""
     results = train_all_arms(settings, setup)
     outcome = new_outcome(results)
     outcome.simulated.append(NETWORK_NOTE)

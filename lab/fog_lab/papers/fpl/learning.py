@@ -1,6 +1,11 @@
-"""Five sources that see the same characters, each through its own view: the methods that the FPL paper compares, trained on the same rows.
+"""Trains the methods that the flexible parallel learning (FPL) paper compares, all on the same rows.
 
-The ops are those of the jobs; they run one after another in one process, and no message is sent.
+Five sources see the same handwritten characters, each through its own distortion (its view). An arm is one of the
+compared methods. In FPL each source runs the first layers (its branch), and a junction layer J merges their features
+before layer F1 or F2. SL is split learning, gFL is federated averaging of the named layers only, and "transfer images"
+is centralised training.
+
+The jobs' real ops run one after another in one process, and no message is sent.
 """
 
 from __future__ import annotations
@@ -44,7 +49,7 @@ ARMS: Final[dict[str, dict[str, Any]]] = {
 
 
 class FiveSourceSetup(Struct, frozen=True, kw_only=True):
-    """What all methods have in common."""
+    """The data, model and training parameters that all methods share."""
 
     data: str = "emnist-byclass-subset"
     channels: tuple[int, int] = (8, 16)
@@ -89,14 +94,14 @@ class FiveSourceSetup(Struct, frozen=True, kw_only=True):
 
 
 class ViewEvaluation(Struct, frozen=True):
-    """On the test part, after an epoch."""
+    """The loss and accuracy on the test set after an epoch."""
 
     loss: float
-    """Validation loss; with one answer per source the mean of theirs."""
+    """The validation loss. If each source makes its own prediction, this is the mean of their losses."""
     together: float
-    """Accuracy of the one answer, or of the mean of the sources' outputs."""
+    """The accuracy of the joint prediction, or of the ensemble that averages the sources' outputs."""
     alone: tuple[float, ...] = ()
-    """Accuracy of each source's own answer; () for a method with one answer."""
+    """The accuracy of each source's own prediction. It is empty for a method with one joint prediction."""
 
     @property
     def mean(self) -> float:
@@ -105,7 +110,7 @@ class ViewEvaluation(Struct, frozen=True):
 
 class LearningCurve(Struct, frozen=True):
     ratings: tuple[ViewEvaluation, ...]
-    """One per epoch."""
+    """The evaluation after each epoch."""
 
     @property
     def epochs(self) -> int:
@@ -119,14 +124,14 @@ class LearningCurve(Struct, frozen=True):
 
 class ArmModel(Protocol):
     def train(self, steps: range) -> None:
-        """Take these steps, from 0."""
+        """Run these training steps, which are numbered from 0."""
         ...
 
     def evaluate(self) -> ViewEvaluation: ...
 
 
 class JointModel:
-    """Branches on the sources and one segment behind them, each with its optimiser state."""
+    """A model with one branch per source and one shared segment after them. Each part has its own optimiser state."""
 
     def __init__(self, backend: TorchBackend) -> None:
         self._backend = backend
@@ -138,7 +143,7 @@ class JointModel:
         self._segment = backend.run("segment_init", "", {}, {"segment": 0})[0]
 
     def clone(self) -> JointModel:
-        """The same state on the same data."""
+        """Return a copy that has its own weights and optimiser state, and shares the data."""
         other = copy(self)
         other._branches, other._segment = deepcopy((self._branches, self._segment))
         return other
@@ -164,7 +169,9 @@ class JointModel:
         return ViewEvaluation(metrics["loss"], metrics["accuracy"])
 
     def test_metrics(self, with_contributions: bool) -> Metrics:
-        """On the test part; worth: with what each source is worth (fog_learning.core.source_contributions)."""
+        """Evaluate on the test set, optionally with each source's contribution (see
+        fog_learning.core.source_contributions).
+        """
         parts = {f"branch{slot}": branch["weights"] for slot, branch in enumerate(self._branches)}
         return self._backend.run(
             "joint_rate", "", {"segment0": self._segment["weights"], **parts}, {"worth": int(with_contributions)}
@@ -172,7 +179,8 @@ class JointModel:
 
 
 class SeparateModels:
-    """A model per source, of which some blocks are averaged after each epoch. The optimiser of a node begins anew with each epoch."""
+    """One model per source, of which some blocks are averaged after each epoch. The optimisers are reset every epoch.
+    """
 
     def __init__(self, backend: TorchBackend) -> None:
         self._backend, method = backend, backend.job.method
@@ -229,7 +237,8 @@ MODEL_CLASSES: Final[dict[str, Callable[[TorchBackend], ArmModel]]] = {
 
 
 def evaluate_per_source(backend: TorchBackend, models: Sequence[tuple[Any, ...]]) -> ViewEvaluation:
-    """models: slot -> its weights, as in Models.load."""
+    """Evaluate each source alone and all as an ensemble. `models` has each slot's weights, as `Models.load` takes them.
+    """
     module, loss, source_accuracies = backend.models.module().eval(), 0.0, []
     probabilities: list[Tensor] = []
     for slot, weights in enumerate(models):
@@ -253,7 +262,7 @@ def _accuracy(outputs: Tensor, y: Tensor) -> float:
 
 
 def _to_channels_last(weights: Weights) -> Weights:
-    """The same with convolutions in the memory format in which a CPU computes them faster."""
+    """Return the weights with convolutions in the channels-last layout, which is faster on a CPU."""
     return Weights(
         {
             name: tensor.to(memory_format=torch.channels_last) if tensor.dim() == 4 else tensor

@@ -1,4 +1,8 @@
-"""FPL, section II: the junction layer gives a source of low quality a lower weight. One source turns to noise half way."""
+"""Checks a claim of the flexible parallel learning (FPL) paper, section II: a poor source gets a lower weight.
+
+The weight is that in the junction layer, which merges the sources' features. One source turns to noise halfway through
+training.
+"""
 
 from __future__ import annotations
 
@@ -21,19 +25,19 @@ BEFORE_NOISE, WITH_NOISE, WITHOUT_NOISE = "before the noise", "after, with noise
 
 
 class SourceContribution(Struct, frozen=True):
-    """Of the source that turns to noise, after an epoch."""
+    """The contribution of the source that turns to noise, measured after an epoch."""
 
     share: float
-    """Part of the norms of the junction layer's columns."""
+    """The norm of the source's columns in the junction layer, as a share of the sum for all sources."""
     adds: float
-    """Accuracy lost if its features are 0."""
+    """The accuracy that is lost if the source's features are set to zero."""
     accuracy: float
 
 
 def run(
     settings: ExperimentSettings, setup: FiveSourceSetup | None = None, phase_epochs: int | None = None
 ) -> ExperimentOutcome:
-    """setup, half: for tests."""
+    """Run the experiment. Tests override `setup` and `phase_epochs`."""
     setup, phase_epochs = (
         setup or (QUICK_SETUP if settings.quick else FULL_SETUP),
         phase_epochs or (QUICK_EPOCHS_PER_PHASE if settings.quick else EPOCHS_PER_PHASE),
@@ -65,7 +69,7 @@ def run(
 def _train_noisy_and_clean(
     setup: FiveSourceSetup, arm: str, phase_epochs: int, seed: int
 ) -> tuple[list[SourceContribution], list[SourceContribution]]:
-    """The source's worth after each epoch: (with noise in the second half, without)."""
+    """Return the source's contribution after each epoch, once with noise in the second half and once without."""
     slot, backend = seed % len(SOURCES), open_arm_backend(setup, arm, seed)
     model = JointModel(backend)
     noisy = [_train_epoch(setup, model, epoch, slot) for epoch in range(phase_epochs)]

@@ -20,19 +20,19 @@ AVERAGED_ARMS: Final = tuple(arm for arm in ARMS if arm.startswith("gFL"))
 
 
 class FiveSourceRuns(Struct, frozen=True):
-    """What the reports are made of."""
+    """The learning curves from which the reports are built."""
 
     setup: FiveSourceSetup
     seeds: tuple[int, ...]
     curves: dict[str, list[LearningCurve]]
-    """By method, one per seed."""
+    """One curve per seed for each arm (compared method)."""
 
     def values_by_seed(self, arm: str, metric_of: Callable[[LearningCurve], float]) -> list[float]:
         return [metric_of(curve) for curve in self.curves[arm]]
 
 
 def train_all_arms(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> FiveSourceRuns:
-    """setup: for tests."""
+    """Train every method once per seed. Tests override `setup`."""
     setup = setup or (QUICK_SETUP if settings.quick else FULL_SETUP)
     seeds = tuple(settings.seed_range(full=10, quick=1))
     return FiveSourceRuns(
@@ -45,14 +45,14 @@ def train_all_arms(settings: ExperimentSettings, setup: FiveSourceSetup | None =
 def simulate_costs(
     settings: ExperimentSettings, results: FiveSourceRuns, arms: Iterable[str]
 ) -> dict[str, list[TrainingCost]]:
-    """Time, bytes and energy of these methods in the simulator, one per seed."""
+    """Return the simulated time, bytes and energy of these methods, once per seed."""
     return settings.run_per_seed(
         {arm: partial(simulate_training_cost, results.setup, arm) for arm in arms}, results.seeds, "network"
     )
 
 
 def new_outcome(results: FiveSourceRuns) -> ExperimentOutcome:
-    """An outcome with what all reports say."""
+    """Return an outcome with the setting and assumptions that these reports share."""
     setup = results.setup
     return ExperimentOutcome(
         setting={
@@ -80,7 +80,7 @@ def new_outcome(results: FiveSourceRuns) -> ExperimentOutcome:
 
 
 def loss_lines(results: FiveSourceRuns) -> list[PlotLine]:
-    """Mean validation loss by epoch, as far as all seeds went."""
+    """Return each method's mean validation loss, for the epochs that all seeds reached."""
     lines = []
     for arm, curves in results.curves.items():
         losses = zip(*([evaluation.loss for evaluation in curve.ratings] for curve in curves), strict=False)

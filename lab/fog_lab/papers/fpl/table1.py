@@ -20,12 +20,11 @@ PAPER: Final = {
 }
 """Method -> (kWh, g of CO2), from the lowest up."""
 JOULES_PER_KWH: Final = 3.6e6
-"""Joules."""
 GRAMS_PER_KWH: Final = 243.0
 
 
 def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> ExperimentOutcome:
-    """setup: for tests."""
+    """Run the experiment. Tests override `setup`."""
     results = train_all_arms(settings, setup)
     outcome = new_outcome(results)
     outcome.simulated.append(NETWORK_NOTE)
