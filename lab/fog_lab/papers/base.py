@@ -29,6 +29,7 @@ _T = TypeVar("_T")
 
 class ExperimentSettings(Struct, frozen=True, kw_only=True):
     """The options with which the user runs an experiment."""
+
     quick: bool = False
     """Whether to use fewer steps, seeds and points, so as to finish in minutes on two cores. The pass criteria are
     meant for the full run.
@@ -123,6 +124,7 @@ class PlotLine(Struct, frozen=True):
 
 class Plot(Struct, frozen=True, kw_only=True):
     """A line chart of the report. `x` and `y` are the labels of its axes."""
+
     name: str
     """Part of the file's name."""
     title: str
@@ -134,6 +136,7 @@ class Plot(Struct, frozen=True, kw_only=True):
 
 class HeatMap(Struct, frozen=True):
     """A picture of a matrix that has one value for each pair of nodes."""
+
     name: str
     """Part of the file's name."""
     pairs: PairMatrixInfo
@@ -153,6 +156,7 @@ class ImageGallery(Struct, frozen=True):
 
 class Animation(Struct, frozen=True):
     """An animation of one recorded episode of UAV flight."""
+
     name: str
     """Part of the file's name."""
     title: str

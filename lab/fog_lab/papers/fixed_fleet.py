@@ -154,7 +154,7 @@ class FixedFleet:
         self.job = job_from(spec, "the experiment's job")
         if (
             self.job.own_models is None and personalised_model_terms(self.job) is not None
-        ):  # an experiment counts the bytes of training
+        ):  # keep personalised models on their nodes, because an experiment counts only the bytes of training
             spec = {**spec, "own_models": {"to": "nowhere"}}
             self.job = job_from(spec)
         if backend is None:

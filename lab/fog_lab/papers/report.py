@@ -106,8 +106,7 @@ def format_our_value(row: TableRow) -> str:
 
 
 def format_number(value: float | None) -> str:
-    """Format a number with four significant digits, or in full from 10 000 up. A missing or non-finite one becomes '-'.
-    """
+    """Format a number with four significant digits, or in full from 10 000 up. A missing or non-finite one becomes '-'."""
     if value is None or not isfinite(value):
         return "-"
     return f"{value:,.0f}" if abs(value) >= 10_000 else f"{value:.4g}"

@@ -39,6 +39,7 @@ ROBUST_RULES: Final = ("trimmed_mean", "multi_krum", "median")
 
 class HostileFleet(Struct, frozen=True, kw_only=True):
     """The parameters of the federated averaging job that is attacked."""
+
     nodes: int = 20
     hostile: int = 4
     """The number of hostile nodes. They hold the first data slots, whatever the seed and the rule."""

@@ -60,7 +60,7 @@ class TrainingSetup(Struct, frozen=True, kw_only=True):
                 method |= {"local_steps": 1}
                 if (
                     self.momentum
-                ):  # a trainer's optimiser begins anew each round, so the server applies momentum to the mean step
+                ):  # a trainer's optimiser is reset each round, so the server applies momentum to the mean step
                     method |= {"server_optimizer": "momentum", "beta1": self.momentum}
             case "CC":
                 method |= {"round_steps": round_steps}

@@ -62,6 +62,7 @@ def _job(rounds: int, seed: int, **sections: Any) -> JobFile:
 
 class NoisyBackend(TorchBackend):
     """A backend that trains each slot with its share of wrong labels."""
+
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if op != "train":
             return super().run(op, task, inputs, params)
@@ -81,6 +82,7 @@ class NoisyBackend(TorchBackend):
 
 class UnchangedBackend(TorchBackend):
     """A backend whose last slot returns the weights that it received."""
+
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         outputs, metrics = super().run(op, task, inputs, params)
         if op == "train" and params["slot"] == NODES - 1:
@@ -90,6 +92,7 @@ class UnchangedBackend(TorchBackend):
 
 class CopyBackend(TorchBackend):
     """A backend whose last slot sends a copy of slot 0's update."""
+
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if op == "train" and params["slot"] == NODES - 1:
             outputs, metrics = super().run(op, task, inputs, {**params, "slot": 0})
@@ -147,7 +150,9 @@ def percent_shares(gains: Sequence[float]) -> list[float]:
 
 
 def free_rider_table(settings: ExperimentSettings, rounds: int, seeds: Sequence[int]) -> ResultTable:
-    """Compare the last node's share with the others', for each partition of the data and each thing that the node may do."""
+    """Compare the last node's share with the others', for each partition of the data and each thing that the node may
+    do.
+    """
     cases = {
         (partition, last_node, rule): partial(reported_gains, rule, rounds, last_node=last_node, partition=partition)
         for partition, last_node, rule in product(

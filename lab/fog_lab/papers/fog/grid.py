@@ -1,4 +1,6 @@
-"""The grid on which fog learning is compared with federated learning. It was fixed before its first run, as were goal and target accuracy.
+"""The grid of configurations on which fog learning is compared with federated learning.
+
+The grid, the goal and the target accuracy were all fixed before the first run. There are three wirings:
 
 star:              device ---- cloud
 edge behind LTE:   devices ==== each other; device --LTE-- edge node; edge nodes ==== each other; edge node -- cloud

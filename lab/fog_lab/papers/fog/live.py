@@ -18,7 +18,9 @@ def report_live_runs(
     log: Callable[[str], None],
     run_on_fleet: Callable[[dict[str, Any], int, int], dict[str, Any]],
 ) -> None:
-    """Run fedavg and fog on agents and brokers of this machine; add rows with the bytes of the jobs' status, and findings."""
+    """Run fedavg and fog on agents and brokers of this machine; add rows with the bytes of the jobs' status, and
+    findings.
+    """
     name = f"live: {LIVE_WORKLOAD.clusters} sites of {CLUSTER_SIZE}"
     devices = LIVE_WORKLOAD.clusters * CLUSTER_SIZE
     statuses: dict[str, dict[str, Any]] = {}

@@ -86,8 +86,7 @@ class MobileFleet(Struct, frozen=True, kw_only=True):
 
 
 def run_fault_campaign(count: int, seed: int) -> tuple[list[str], int]:
-    """Run `count` fault schedules. Return the first violation of each failing schedule, and the number of tree changes.
-    """
+    """Run `count` fault schedules. Return the first violation of each failing schedule, and the number of tree changes."""
     results = chaos.campaign(seed * count, count, scenarios=chaos.MOBILE)
     return [f"{each.scenario} {each.seed}: {each.violations[0]}" for each in results if each.violations], sum(
         each.new_trees for each in results

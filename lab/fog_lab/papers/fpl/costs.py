@@ -150,7 +150,7 @@ class RepeatingBackend(ExactBackend):
 
 def simulate_training_cost(setup: FiveSourceSetup, arm: str, seed: int) -> TrainingCost:
     """Estimate the one-off and per-epoch costs from the first two epochs. `seed` places the sources in the cell."""
-    with progress_listener(lambda fraction: None):  # the progress of one stage is not that of all three
+    with progress_listener(lambda fraction: None):  # one simulation's progress would misstate that of all three
         one_epoch_run, two_epoch_run, wired_run = (
             _simulate_epochs(setup, arm, seed, 1),
             _simulate_epochs(setup, arm, seed, 2),

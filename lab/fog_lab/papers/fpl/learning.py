@@ -179,8 +179,7 @@ class JointModel:
 
 
 class SeparateModels:
-    """One model per source, of which some blocks are averaged after each epoch. The optimisers are reset every epoch.
-    """
+    """One model per source, of which some blocks are averaged after each epoch. The optimisers are reset every epoch."""
 
     def __init__(self, backend: TorchBackend) -> None:
         self._backend, method = backend, backend.job.method
@@ -237,8 +236,7 @@ MODEL_CLASSES: Final[dict[str, Callable[[TorchBackend], ArmModel]]] = {
 
 
 def evaluate_per_source(backend: TorchBackend, models: Sequence[tuple[Any, ...]]) -> ViewEvaluation:
-    """Evaluate each source alone and all as an ensemble. `models` has each slot's weights, as `Models.load` takes them.
-    """
+    """Evaluate each source alone and all as an ensemble. `models` has each slot's weights, as `Models.load` takes them."""
     module, loss, source_accuracies = backend.models.module().eval(), 0.0, []
     probabilities: list[Tensor] = []
     for slot, weights in enumerate(models):

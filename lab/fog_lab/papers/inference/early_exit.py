@@ -1,4 +1,8 @@
-"""Early exit (BranchyNet): how many requests end before the cloud, what that costs in accuracy, and the bytes beside all other ways to serve."""
+"""Measures early exit (BranchyNet), in which a side head on the device or the edge answers the requests that it is sure
+of.
+
+It reports how many requests end before the cloud, what that costs in accuracy, and the bytes of each serving option.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,9 @@ from fog_lab.papers.inference.early_exit_runs import (
 )
 
 ENVELOPE_BYTES: Final = 573
-"""Envelope, acknowledgements and answer of one request that leaves the device: `cut_bytes` of `python -m bench --only cut`."""
+"""The bytes of envelope, acknowledgements and answer for one request that leaves the device. It is the `cut_bytes` that
+`python -m bench --only cut` measures.
+"""
 MIN_EARLY_SHARE: Final = 0.6
 JUDGED_PAYLOAD: Final[PayloadKind] = "activations int8"
 COLUMNS: Final = (
@@ -35,7 +41,7 @@ COLUMNS: Final = (
 
 
 def run(settings: ExperimentSettings, setups: Sequence[ExitSetup] = ()) -> ExperimentOutcome:
-    """setups: for tests. The bars apply to the first."""
+    """Run the experiment. Tests override `setups`. The pass criteria apply to the first setup."""
     setups = setups or [
         ExitSetup(data=data, rounds=2 if settings.quick else 15) for data in ("mnist", "emnist-byclass-subset")
     ]
@@ -111,7 +117,7 @@ def _rows(data: str, runs: Sequence[ExitRun], accuracy_without_heads: Sequence[f
 
 
 def _cells(runs: Sequence[ExitRun], exit_option: str, payload: PayloadKind) -> list[str]:
-    """Means over the seeds, in the order of COLUMNS."""
+    """Return the means over the seeds, in the order of COLUMNS."""
     metrics = [each.figures[exit_option][payload] for each in runs]
     accuracy = fmean(each.accuracy for each in metrics)
     shares = [f"{100 * fmean(each.ended[tier] for each in metrics):.1f}" for tier in (0, 1)]
@@ -128,7 +134,7 @@ def _cells(runs: Sequence[ExitRun], exit_option: str, payload: PayloadKind) -> l
 
 
 def _verdicts(setup: ExitSetup, runs: Sequence[ExitRun]) -> list[str]:
-    """By the worst seed, with the exit on the device alone."""
+    """Judge the pass criteria by the worst seed, with an exit on the device only."""
     metrics = [each.figures["device"][JUDGED_PAYLOAD] for each in runs]
     share = min(each.ended[0] for each in metrics)
     accuracy_lost = round(

@@ -1,4 +1,8 @@
-"""One run of `early-exit`: a simulated fleet trains and exports a model with two side heads, and the test rows pass through the exported files."""
+"""One run of the experiment `early-exit`.
+
+A simulated fleet trains and exports a model with two side heads (extra classifiers after early blocks). The test rows
+then pass through the exported files.
+"""
 
 from __future__ import annotations
 
@@ -42,11 +46,13 @@ PAYLOADS: Final[dict[PayloadKind, Coding]] = {
     "activations int8": "int8",
 }
 EXIT_OPTIONS: Final = {"none": (), "device": (0,), "edge": (1,), "both": (0, 1)}
-"""Where exits are open -> their tiers. The device has the model's first block, the edge the second, and the cloud all others."""
+"""The tiers at which a request may exit early under each option. The device (0) has the model's first block, the edge
+(1) has the second, and the cloud has the rest.
+"""
 
 
 class ExitMetrics(Struct, frozen=True):
-    """One way to serve, in the mean of the test rows."""
+    """The results of one serving option, averaged over the test rows."""
 
     accuracy: float
     ended: tuple[float, float]
@@ -57,18 +63,20 @@ class ExitMetrics(Struct, frozen=True):
 
 class ExitRun(Struct, frozen=True):
     figures: dict[str, dict[PayloadKind, ExitMetrics]]
-    """By the keys of PLACES."""
+    """The metrics for each key of EXIT_OPTIONS and each kind of payload."""
     exits: dict[str, tuple[EarlyExit, ...]]
-    """By the same keys: as the held-out training rows have decided."""
+    """The exits for each key of EXIT_OPTIONS, with the thresholds that were chosen on held-out training rows."""
     held_out_rows: int
     test_rows: int
 
 
 class ExitSetup(Struct, frozen=True, kw_only=True):
+    """The parameters of a run. `most_lost` is the maximum accuracy that the exits' thresholds may give up."""
+
     data: str
     model: dict[str, Any] = field(default_factory=lambda: {"name": "cnn"})
     exits: tuple[str, str] = ("c1", "c2")
-    """The first two blocks."""
+    """The blocks that get a side head, which are the model's first two."""
     nodes: int = 4
     rounds: int = 15
     local_steps: int = 100
@@ -76,7 +84,9 @@ class ExitSetup(Struct, frozen=True, kw_only=True):
     most_lost: float = 0.005
 
     def job(self, seed: int, with_side_heads: bool = True) -> dict[str, Any]:
-        """The job with side heads rates nothing, so that no test row is read before the thresholds are fixed."""
+        """Return the job file. A job with side heads is not evaluated, so no test row is read before the thresholds are
+        fixed.
+        """
         return {
             "name": NAME,
             "method": {"name": "fedavg", "local_steps": self.local_steps},
@@ -88,13 +98,13 @@ class ExitSetup(Struct, frozen=True, kw_only=True):
         }
 
     def accuracy_without_heads(self, seed: int) -> float:
-        """Of the same job without side heads, which trains on all training rows."""
+        """Return the accuracy of the same job without side heads, which trains on all training rows."""
         return float(
             _run_to_end(self._new_simulation(seed), self.job(seed, with_side_heads=False))["metrics"]["accuracy"]
         )
 
     def train_and_export(self, seed: int) -> ExportFiles:
-        """The float32 export as the registry has it after the two jobs."""
+        """Run a training job and an export job, and return the float32 export from the registry."""
         world, model = self._new_simulation(seed), {"registry": NAME, "precision": "float32"}
         _run_to_end(world, self.job(seed))
         _run_to_end(
@@ -141,7 +151,15 @@ class ExitSetup(Struct, frozen=True, kw_only=True):
 def serving_metrics(
     scores: Sequence[Array], labels: Array, tiers: Sequence[int], threshold: float, link_bytes: Sequence[int]
 ) -> ExitMetrics:
-    """scores: of the device's head, the edge's head and the whole model. tiers: whose exits are open. link_bytes: of one row behind device and edge."""
+    """Return the accuracy, exit shares and bytes of serving with these exits.
+
+    Args:
+        scores: The class scores of the device's head, the edge's head and the full model.
+        labels: The true classes.
+        tiers: The tiers whose exits are enabled.
+        threshold: The confidence that a request needs to exit.
+        link_bytes: The bytes of one row when it leaves the device, and when it leaves the edge.
+    """
     exit_tiers = exit_indices(
         [confidence(scores[tier]) if tier in tiers else np.zeros(len(labels)) for tier in (0, 1)], threshold
     )
@@ -155,13 +173,16 @@ def serving_metrics(
 
 
 def as_received(values: Array, payload: PayloadKind) -> Array:
-    """(rows, …) activations as the next tier computes with them; with a picture it has computed them itself."""
+    """Return a batch of activations as the next tier sees them after encoding and decoding.
+
+    If the payload is the image, that tier computes the activations itself, so they are exact.
+    """
     activations = payload.removeprefix("activations ") if payload.startswith("activations") else "float32"
     return unpack_rows(pack_rows(values, activations), TensorSpec("border", "FP32", values.shape), activations)
 
 
 def _head_scores(files: ExportFiles, cuts: Sequence[str], rows: Array, payload: PayloadKind) -> list[Array]:
-    """Of the side head before each cut, and of the whole model."""
+    """Return the class scores of the side head before each cut point, followed by those of the full model."""
     blocks = {name: ProbeSession(files.contents[file.digest]) for name, file in files.export.blocks.items()}
     heads = {name: ProbeSession(files.contents[files.export.exits[name].file.digest]) for name in cuts}
 
@@ -183,7 +204,7 @@ def _head_scores(files: ExportFiles, cuts: Sequence[str], rows: Array, payload: 
 
 
 def _run_to_end(world: Simulation, job: dict[str, Any]) -> dict[str, Any]:
-    """The STATUS at its end. JobFailed."""
+    """Run a job and return its final status. Raise JobFailed if it does not finish."""
     status = world.run(
         world.submit(job),
         LIMIT_S,

@@ -1,4 +1,7 @@
-"""The testbed of `split-inference` on this machine: agents that `duty` slows, behind links of the fault proxy. Requests go over HTTP."""
+"""The live testbed of `split-inference`, which runs real agents on this machine.
+
+The agents' key `duty` slows them to the modelled speeds, and the fault proxy shapes their links. Requests go over HTTP.
+"""
 
 from __future__ import annotations
 
@@ -50,10 +53,10 @@ HEADER_LENGTH_FIELD: Final = "Inference-Header-Content-Length"
 
 
 class LiveTestbed:
-    """A Testbed."""
+    """A Testbed of real processes."""
 
     def __init__(self, client: Client, links: Sequence[ProxyLink], model: str) -> None:
-        """links: of the devices."""
+        """`links` are the proxy links of the two devices."""
         self._client, self._links, self._file = client, links, upload(client, untrained_model_bytes(model))
         self._models: dict[ServingOption, str] = {}
         self._jobs: dict[str, ServingOption] = {}
@@ -128,7 +131,7 @@ class LiveTestbed:
 
 
 def measure_machine_flops() -> float:
-    """Of one core, by the shortest of some runs."""
+    """Return the FLOP/s of one core, from the fastest of 30 inferences."""
     files, seconds = export_of(BENCHMARK_MODEL), math.inf
     session, feed = ProbeSession(files.full_model_bytes), {"input": synthetic_image(BENCHMARK_MODEL, 0)}
     for _ in range(30):
@@ -140,7 +143,7 @@ def measure_machine_flops() -> float:
 
 @contextmanager
 def open_live_testbed(model: str) -> Iterator[Testbed]:
-    """An OpenTestbed. JobFailed if a process of the fleet ends."""
+    """Start a local fleet and yield its testbed. Raise JobFailed if one of the fleet's processes exits."""
     flops = measure_machine_flops()
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-live-") as folder,

@@ -1,4 +1,9 @@
-"""Split inference (Neurosurgeon): each way to serve a model over three links, and whether `auto` finds the best, and follows a link that changes."""
+"""Measures split inference (Neurosurgeon), in which a device runs a model's first blocks and another node runs the
+rest.
+
+Each serving option (a "way" in the report and in some fields) is measured over three links. The experiment checks that
+`cut: auto` finds the best cut point, and that it adapts when the link changes.
+"""
 
 from __future__ import annotations
 
@@ -45,29 +50,31 @@ OBJECTIVE_METRICS: Final[dict[str, tuple[str, Callable[[OptionMetrics], float]]]
     "energy": ("mJ", lambda each: 1000 * (each.all_j or 0.0)),
     "bytes": ("B", lambda each: each.all_bytes or 0.0),
 }
-"""Objective -> (unit, the figure that it is to make small)."""
+"""For each objective, its unit and a function that returns the metric to be minimised."""
 COLUMNS: Final = ("link", "way", "ms", "B of a request")
 SIMULATED_COLUMNS: Final = ("B with probes and heartbeats", "mJ device", "mJ all nodes", "mJ radio's tail")
 
 
 class SplitGrid(Struct, frozen=True, kw_only=True):
+    """The models, links and activation encodings whose combinations are measured."""
+
     models: tuple[str, ...] = tuple(INPUT_SHAPES)
     links: tuple[str, ...] = tuple(LINKS)
     activations: tuple[CutType, ...] = ("float32", "int8")
     requests: int = 60
-    """Of each way in the simulator."""
+    """The number of timed requests per serving option in the simulator."""
     turns: int = 25
-    """The same, live."""
+    """The number of timed requests per serving option in a live run."""
 
 
 class AutoComparison(Struct, frozen=True):
-    """`auto` beside the best fixed way that it could have taken."""
+    """A run of `auto` beside the best fixed option that it could have chosen."""
 
     model: str
     auto: OptionMetrics
     best_fixed_cut: OptionMetrics
     same_fixed_cut: OptionMetrics | None
-    """The fixed way that it has taken."""
+    """The fixed option with the route that `auto` chose, or None if there is no such option."""
 
     @property
     def title(self) -> str:
@@ -77,7 +84,7 @@ class AutoComparison(Struct, frozen=True):
         return OBJECTIVE_METRICS[self.auto.way.objective][1](metrics)
 
     def excess(self, metrics: OptionMetrics | None) -> float:
-        """Over the best, as a share of that."""
+        """Return the fraction by which `metrics` is worse than the best fixed option. It is infinite for None."""
         return (
             float("inf")
             if metrics is None
@@ -86,7 +93,7 @@ class AutoComparison(Struct, frozen=True):
 
 
 def run(settings: ExperimentSettings, grid: SplitGrid | None = None) -> ExperimentOutcome:
-    """grid: for tests."""
+    """Run the experiment. Tests override `grid`."""
     grid = grid or (SplitGrid(activations=("int8",), requests=15, turns=7) if settings.quick else SplitGrid())
     outcome = ExperimentOutcome(
         setting={name: getattr(grid, name) for name in grid.__struct_fields__}, assumptions=_assumptions()
@@ -123,7 +130,7 @@ def run(settings: ExperimentSettings, grid: SplitGrid | None = None) -> Experime
 
 
 def serving_options(model: str, activations: CutType, helpers: Sequence[str]) -> list[ServingOption]:
-    """Device, edge and cloud only, each cut before each of these nodes, and `auto` on both devices."""
+    """Return the options to compare: each tier alone, each cut point with each helper, and `auto` on both devices."""
     unsplit = [ServingOption(NONE), ServingOption(INPUT, EDGE), ServingOption(INPUT, CLOUD)]
     cuts = [
         ServingOption(block, helper, activations)
@@ -150,7 +157,7 @@ def _simulated_options(model: str, grid: SplitGrid) -> list[ServingOption]:
 
 
 def _report_live(outcome: ExperimentOutcome, settings: ExperimentSettings, grid: SplitGrid) -> None:
-    """Each run is gathered alone, so that none runs beside another."""
+    """Measure and report the live runs. They are submitted one at a time, so that they do not compete for the machine."""
     groups = []
     for model, activations in ((model, activations) for model in grid.models for activations in grid.activations):
         title, call = (
@@ -181,7 +188,7 @@ def _run_link_changes(settings: ExperimentSettings, grid: SplitGrid, testbed: Op
 
 
 def compare_auto_runs(model: str, metrics: Sequence[OptionMetrics]) -> list[AutoComparison]:
-    """One for each run of `auto`."""
+    """Return one comparison for each run of `auto`."""
     comparisons = []
     for auto in (each for each in metrics if each.way.cut == AUTO):
         fixed = [
@@ -203,7 +210,7 @@ def _could_auto_choose(auto: ServingOption, fixed: ServingOption) -> bool:
 
 
 def _normalise_route(route: str) -> str:
-    """The same text for both devices, and for a job without blocks."""
+    """Rewrite a route so that it reads the same for both devices, and also for a job that does not split its model."""
     return route.replace(PRIVATE_DEVICE, DEVICE) or f"all blocks on {DEVICE}"
 
 
@@ -213,7 +220,7 @@ def _report(
     groups: Sequence[tuple[str, str, list[OptionMetrics]]],
     adaptation: AdaptationMetrics | None,
 ) -> None:
-    """groups: (title, model, figures that may be compared)."""
+    """Add the tables, rows and verdicts of one environment. Each group is (title, model, comparable measurements)."""
     comparisons = [comparison for _, model, metrics in groups for comparison in compare_auto_runs(model, metrics)]
     for title, _, metrics in groups:
         columns = (*COLUMNS, *(SIMULATED_COLUMNS if metrics[0].all_j is not None else ()))
@@ -313,7 +320,7 @@ def _verdict_best_cut_changes(environment: str, latency_comparisons: Sequence[Au
 
 
 def verdict_near_best(subject: str, excesses: Sequence[tuple[AutoComparison, float]]) -> str:
-    """The verdict on bar WITHIN, by the worst setting."""
+    """Return a verdict on whether even the worst setting is within MAX_EXCESS of the best fixed cut."""
     (worst, max_excess), missed = (
         max(excesses, key=lambda pair: pair[1]),
         sum(excess > MAX_EXCESS for _, excess in excesses),
@@ -323,7 +330,7 @@ def verdict_near_best(subject: str, excesses: Sequence[tuple[AutoComparison, flo
 
 
 def verdict_adapts_in_time(environment: str, adaptation: AdaptationMetrics, best: dict[str, str]) -> str:
-    """best: link -> the way of its best fixed cut."""
+    """Return a verdict on whether `auto` follows each link change in time. `best` maps a link to its best fixed route."""
     in_time = all(
         move.after_s is not None and move.after_s <= MAX_ADAPTATION_S and move.taken == best[move.link]
         for move in adaptation.moves

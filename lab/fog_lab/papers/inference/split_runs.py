@@ -1,4 +1,7 @@
-"""The runs of `split-inference`: requests to real serving jobs on a testbed. Each answer is compared with that of the whole model."""
+"""The runs of `split-inference`, which send requests to real serving jobs on a testbed.
+
+Each answer is compared with that of the unsplit model. A route is the text that says which blocks run on which node.
+"""
 
 from __future__ import annotations
 
@@ -22,53 +25,59 @@ SETTLE_TIMEOUT_S: Final = 300.0
 POLL_INTERVAL_S: Final = 0.5
 WARM_UP_REQUESTS: Final = 3
 REQUEST_PERIOD_S: Final = 1.0
-"""Between two simulated requests."""
+"""The time between two simulated requests."""
 TOLERANCE: Final = {"float32": 1e-5, "float16": 1e-2, "int8": 3e-2}
-"""Of an answer, as a share of its largest score."""
+"""The allowed error of an answer for each activation encoding, as a share of its largest score."""
 ADAPTATION_TIMEOUT_S: Final = 90.0
 """Longest wait for a cut to move."""
 SECONDS_PER_LINK: Final = 5.0
 
 
 class OptionMetrics(Struct, frozen=True):
-    """Of the requests of one job over one link."""
+    """The measurements of one serving option (`way`) over one link."""
 
     link: str
     way: ServingOption
     taken: str
-    """As in ModelSplitInfo, at the end."""
+    """The route in use at the end, as ModelSplitInfo reports it."""
     requests: int
     wrong: int
-    """Requests without an answer, or with another than the whole model's."""
+    """The number of requests whose answer was missing or differed from the unsplit model's."""
     seconds: float
+    """The median latency."""
     request_bytes: float
-    """Both are medians; the bytes pass the device's link while the request is open."""
+    """The median of the bytes that cross the device's link while a request is in flight."""
     predicted_s: float | None = None
-    """By the coordinator."""
+    """The latency that the coordinator predicts."""
     all_bytes: float | None = None
+    """This and the following fields exist only in the simulator. Each is a total, including probes and heartbeats,
+    divided by the number of requests.
+    """
     device_j: float | None = None
     all_j: float | None = None
     tail_j: float | None = None
-    """Simulated only: sums over the whole time, with probes and heartbeats, for each request. tail_j: of the device's radio, in neither of the others."""
+    """The energy of the device's radio staying awake after transfers. Neither `device_j` nor `all_j` includes it."""
 
 
 class CutChange(Struct, frozen=True):
+    """How `auto` reacted to a change of link. `taken` is the route that it ended with."""
+
     link: str
     after_s: float | None
-    """From the change of the link until the status shows another way; None: not within ADAPTATION_TIMEOUT_S."""
+    """The seconds until the status showed another route, or None if it did not within ADAPTATION_TIMEOUT_S."""
     taken: str
 
 
 class AdaptationMetrics(Struct, frozen=True):
     first: str
-    """The way on the first link."""
+    """The route on the first link."""
     moves: list[CutChange]
     requests: int
     wrong: int
 
 
 class _RequestSender:
-    """To one job; no two have the same picture."""
+    """Sends requests to one job, each with a different image, and records the answers, latencies and bytes."""
 
     def __init__(self, testbed: Testbed, model: str, option: ServingOption, job: str) -> None:
         self._testbed, self._model, self._option, self.job = testbed, model, option, job
@@ -120,7 +129,7 @@ def is_close(answer: Array | None, scores: Array, tolerance: float) -> bool:
 
 
 def simulate_option(model: str, link: str, option: ServingOption, requests: int) -> OptionMetrics:
-    """A fleet with this job alone, so that all bytes and joules are the job's or the agents'."""
+    """Measure an option on a simulated fleet of its own, so that all bytes and joules belong to its job or the agents."""
     testbed = SimTestbed(model, link, option.entry)
     sender = _RequestSender(testbed, model, option, *_submit_and_settle(testbed, [option]))
 
@@ -142,7 +151,10 @@ def simulate_option(model: str, link: str, option: ServingOption, requests: int)
 def measure_interleaved(
     open_testbed: OpenTestbed, model: str, links: Sequence[str], options: Sequence[ServingOption], iterations: int
 ) -> list[OptionMetrics]:
-    """All jobs run side by side and are asked in turns, so that a busy machine slows them alike. `auto` begins anew on each link."""
+    """Measure all options side by side with interleaved requests, so that a busy machine slows them equally.
+
+    The `auto` jobs are submitted again for each link.
+    """
     metrics: list[OptionMetrics] = []
     fixed_options, auto_options = (
         [option for option in options if option.cut != AUTO],
@@ -164,7 +176,7 @@ def measure_interleaved(
 
 
 def measure_adaptation(open_testbed: OpenTestbed, model: str, links: Sequence[str]) -> AdaptationMetrics:
-    """One job with `cut: auto` and all defaults gets requests without a pause, while its link changes to each of the others."""
+    """Send continuous requests to a default job with `cut: auto` while its link changes through `links`."""
     option, moves = ServingOption(AUTO), []
     with open_testbed(model) as testbed:
         testbed.set_link(links[0])
@@ -189,12 +201,12 @@ def measure_adaptation(open_testbed: OpenTestbed, model: str, links: Sequence[st
 
 @contextmanager
 def open_simulated_testbed(model: str) -> Iterator[Testbed]:
-    """An OpenTestbed."""
+    """Yield a simulated testbed whose device starts on a LAN."""
     yield SimTestbed(model, "lan")
 
 
 def _submit_and_settle(testbed: Testbed, options: Sequence[ServingOption]) -> list[str]:
-    """Submit the jobs, and wait until each has its cut. TimedOut."""
+    """Submit the jobs and wait until each has settled on its cut point. Raise TimedOut after SETTLE_TIMEOUT_S."""
     jobs, deadline = [testbed.submit(option) for option in options], testbed.now() + SETTLE_TIMEOUT_S
     for option, job in zip(options, jobs, strict=True):
         while (cut := testbed.current_cut(job)) is None or not cut.settled:

@@ -1,4 +1,4 @@
-"""The setting of `split-inference`: nodes, links, models, the ways to serve them, and the fleet on which they run, simulated or live."""
+"""The setting of `split-inference`: its nodes, links, models and serving options, and the interface of its testbeds."""
 
 from __future__ import annotations
 
@@ -31,20 +31,24 @@ NODE_MODELS: Final = {
     "edge": NodeModel(flops=20e9, board="pi5"),
     "cloud": NodeModel(flops=50e9, board="server"),
 }
-"""The simulator's usual node, fog node and cloud."""
+"""The simulator's default node, fog node and cloud."""
 LINKS: Final = {name: link for name in ("lan", "wifi", "lte") if (link := PRESETS[name].link) is not None}
-"""From a device to the broker, which runs on the edge node."""
+"""The links from a device to the broker, which runs on the edge node."""
 WAN: Final = LinkModel(up_bytes_s=12.5e6, down_bytes_s=12.5e6, latency_s=0.01)
-"""From the broker to the cloud: 100 Mbit/s to a data centre of the region; assumed."""
+"""The link from the broker to the cloud. We assume 100 Mbit/s to a regional data centre."""
 PRIVATE_DEVICE_POLICY: Final = RowPolicies(rows_to=NodeAllowList(), activations_to=NodeAllowList(nodes=(EDGE, CLOUD)))
-"""The policy of PRIVATE."""
+"""The private device may send activations to the edge and the cloud, but may not send its inputs."""
 INPUT_SHAPES: Final = {"lenet5": (3, 32, 32), "alexnet": (3, 96, 96)}
 CLASSES: Final = tuple("0123456789")
 PATCH_PIXELS: Final = 8
 
 
 class ServingOption(Struct, frozen=True):
-    """One serving job. helper: the node behind a named cut."""
+    """One way to serve a model, which becomes one serving job.
+
+    `entry` is the node that receives requests. `cut` is a block's name, or NONE (all on the entry), INPUT (all on the
+    helper) or AUTO. `helper` is the node that runs the blocks after a fixed cut point.
+    """
 
     cut: str
     helper: str = ""
@@ -65,7 +69,7 @@ class ServingOption(Struct, frozen=True):
         return f"{TIER_OF.get(self.helper, 'device')} only"
 
     def job(self, name: str) -> dict[str, Any]:
-        """The job serves the model of its name. A named cut has no fallback, so that each answer has taken that cut."""
+        """Return a job that serves the model `name`. A fixed cut has no fallback, so every answer has used that cut."""
         method: dict[str, Any] = {"name": "serve", "cut": self.cut, "activations": self.activations}
         job = {
             "name": name,
@@ -81,37 +85,40 @@ class ServingOption(Struct, frozen=True):
 
 
 class Testbed(Protocol):
-    """The nodes of TIER_OF, with a model in the registry."""
+    """A simulated or live fleet with the nodes of TIER_OF, and a model in its registry."""
 
     def now(self) -> float: ...
 
     def wait(self, seconds: float) -> None: ...
 
     def set_link(self, link: str) -> None:
-        """Of both devices; a key of LINKS."""
+        """Switch both devices to this link, which is a key of LINKS."""
 
     def submit(self, option: ServingOption) -> str:
-        """Returns the job."""
+        """Submit a serving job and return its name."""
 
     def cancel(self, job: str) -> None: ...
 
     def current_cut(self, job: str) -> ModelSplitInfo | None:
-        """None while its entry does not answer. That of a job without blocks is settled and names no way."""
+        """Return how the job splits its model, or None while its entry node does not answer.
+
+        A job that does not split its model counts as settled, and has no route.
+        """
 
     def infer(self, job: str, image: Array) -> Array | None:
-        """The scores; None for any other reply."""
+        """Return the class scores, or None if the request fails."""
 
     def link_bytes(self) -> int:
-        """All bytes so far on the links of the devices, both ways."""
+        """Return all bytes that have crossed the devices' links so far, in both directions."""
 
 
 OpenTestbed = Callable[[str], AbstractContextManager[Testbed]]
-"""Takes the model's name."""
+"""A function that opens a testbed for the model with the given name."""
 
 
 @cache
 def untrained_model_bytes(model: str) -> bytes:
-    """The model with its first weights, as the result of a job."""
+    """Return the model's initial weights, encoded like the result of a job."""
     shape = INPUT_SHAPES[model]
     card = ModelCard(
         job=model, model={"name": model}, outputs=len(CLASSES), inputs=Inputs(shape, (127.5,), (64.0,), classes=CLASSES)
@@ -126,7 +133,10 @@ def export_of(model: str) -> ExportFiles:
 
 
 def synthetic_image(model: str, seed: int) -> Array:
-    """One row of whole numbers from 0 to 255. Patches of one colour make the scores of two pictures differ more than noise does."""
+    """Return a batch of one image with integer values from 0 to 255.
+
+    It consists of uniform patches, because these make the scores of two images differ more than noise does.
+    """
     channels, height, width = INPUT_SHAPES[model]
     patches = np.random.default_rng(seed).integers(0, 256, (1, channels, height // PATCH_PIXELS, width // PATCH_PIXELS))
     return patches.repeat(PATCH_PIXELS, 2).repeat(PATCH_PIXELS, 3).astype(np.float32)

@@ -28,7 +28,7 @@ from fog_sim.world import Simulation
 
 
 class SimTestbed:
-    """A Testbed with one of the two devices. Its radio stays that of the first link."""
+    """A simulated Testbed with only one of the two devices. The device keeps the radio model of its first link."""
 
     def __init__(self, model: str, link: str, entry: str = DEVICE) -> None:
         edge = TierModel(link=WIRED, node=NODE_MODELS["edge"])
@@ -83,12 +83,16 @@ class SimTestbed:
         return self._device.port.sent_bytes + self._device.port.received_bytes
 
     def totals(self) -> tuple[float, float, float, float]:
-        """So far: (link_bytes, joules of the device's ops and transfers, the same of all nodes, joules of the tails of the device's radio)."""
+        """Return the totals so far: link bytes, the device's joules, all nodes' joules, and the device's radio tail
+        joules.
+
+        The first two energies cover ops and transfers. The tail is the time that a radio stays awake after a transfer.
+        """
         joules = {node: node.op_joules + node.port.transfer_j for node in self._world.nodes.values()}
         return self.link_bytes(), joules[self._device], sum(joules.values()), self._device.port.tail_j(self.now())
 
 
 def entry_cut(serving: ServingInfo | None) -> ModelSplitInfo | None:
-    """See Testbed.current_cut."""
+    """Extract from a job's serving status what `Testbed.current_cut` returns."""
     entries = [server for server in (serving.nodes if serving is not None else ()) if server.state == "answering"]
     return (entries[0].cut or ModelSplitInfo(settled=True)) if entries else None

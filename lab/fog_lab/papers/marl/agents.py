@@ -1,4 +1,7 @@
-"""2 to 6 UAVs: one agent that chooses among all 5^n joint actions, beside value decomposition with an agent for each UAV."""
+"""Compares one central agent with value decomposition (VDN), which has one agent per UAV, for 2 to 6 UAVs.
+
+The central agent chooses among all 5^n joint actions.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ RANDOM_FLIGHT = "random flight"
 
 
 def run(settings: ExperimentSettings, team: UavTeam | None = None) -> ExperimentOutcome:
-    """team: for tests; its `agents` is the largest number."""
+    """Run the experiment. Tests override `team`, whose `agents` is the largest team size."""
     team, seeds = (
         team or (UavTeam(agents=4, rounds=20) if settings.quick else UavTeam(agents=6)),
         settings.seed_range(full=5),

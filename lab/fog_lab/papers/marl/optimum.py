@@ -1,4 +1,6 @@
-"""The best that any policy can serve in the environment `uav` on its grid, by dynamic programming over the cells of all UAVs."""
+"""The best that any policy can serve in the environment `uav` on its grid, by dynamic programming over the cells of all
+UAVs.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +17,11 @@ MAX_JOINT_POSITIONS: Final = 10**6
 
 
 def optimal_served_fraction(settings: UavSettings, agents: int) -> float | None:
-    """Expected served over expected asked requests of a planner that knows the users and steers all UAVs from their random starts.
+    """Return the expected served requests divided by the expected requests, for an optimal planner.
 
-    Requests are drawn after the move and independently, so no observation can add to it. None: more than MAX_JOINT_POSITIONS ways to place the
-    UAVs, or not the plain grid.
+    The planner knows the users, and steers all UAVs from their random starts. Requests are drawn independently and
+    after each move, so no observation could improve on it. Return None if the environment is not the plain grid, or if
+    the UAVs have more than MAX_JOINT_POSITIONS joint positions.
     """
     side, is_plain = (
         settings.side,

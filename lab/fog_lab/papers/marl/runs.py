@@ -1,4 +1,8 @@
-"""One run of the experiments `marl-uav` and `marl-agents`: a team of UAVs learns in the local mode, and then flies episodes that nobody has seen."""
+"""One run of the multi-agent reinforcement learning experiments `marl-uav` and `marl-agents`.
+
+A team of UAVs learns in one process (the local mode), and is then evaluated on unseen episodes. Its score is the
+fraction of the ground users' requests that it serves.
+"""
 
 from __future__ import annotations
 
@@ -41,11 +45,11 @@ LEARNERS: Final = {
     "vdn": {"mix": "vdn"},
     "qmix": {"mix": "qmix"},
 }
-"""Name -> keys of the job's method."""
+"""The keys of the job's method for each compared way of learning."""
 TUNED_KEYS: Final = {"discount": 0.9, "replay": 4000, "explore": {"last": 0.1, "over": 0.3}}
 """Keys of the method for all learners, as in examples/marl-uav.yaml."""
 SMOOTHING_ROUNDS: Final = 10
-"""Rounds of which a point of a curve is the mean."""
+"""The window, in rounds, of the moving average that smooths a curve."""
 EVALUATION_NOTE: Final = (
     "Served fraction and return are those of the last networks, without exploration, "
     "in episodes that were neither learned from nor evaluated before. Intervals are 95 % by Student's t over the seeds."
@@ -54,18 +58,22 @@ LOCAL_MODE_NOTE: Final = "Learning is real (torch, CPU), by the state machines a
 
 
 class TeamResult(Struct, frozen=True):
-    """served, returned: of the final networks in the unseen episodes; flight: the first of these."""
+    """The result of training one team.
+
+    `served` and `returned` are the served fraction and the mean return of the final networks in the unseen episodes.
+    `flight` records the first of those episodes.
+    """
 
     served: float
     returned: float
     curve: list[tuple[int, float]]
-    """(updates so far, served fraction of the rated episodes) by round."""
+    """For each round, the updates so far and the served fraction in the evaluation episodes."""
     cpu_s: float
-    """Of the whole job, with its episodes."""
+    """The CPU seconds of the entire job, including its episodes."""
     flight: FlightRecord
 
     def smoothed_curve(self) -> list[tuple[int, float]]:
-        """Each round with the mean of the last SMOOTHED rounds up to it."""
+        """Return the curve as a moving average over the last SMOOTHING_ROUNDS rounds."""
         values = [served for _, served in self.curve]
         return [
             (updates, fmean(values[max(0, end - SMOOTHING_ROUNDS) : end]))
@@ -73,23 +81,23 @@ class TeamResult(Struct, frozen=True):
         ]
 
     def updates_to_reach(self, share: float) -> int:
-        """Until the smoothed curve first reaches this share of its last value."""
+        """Return the number of updates until the smoothed curve first reaches this share of its last value."""
         curve = self.smoothed_curve()
         return next(updates for updates, served in curve if served >= share * curve[-1][1])
 
 
 class UpdateBytes(Struct, frozen=True):
-    """Of all nodes in a round with its episodes, divided by the round's updates."""
+    """The bytes that all nodes send in a round, including its episodes, divided by the round's updates."""
 
     measured: float
-    """Whole frames and their acknowledgements."""
+    """The bytes of full frames and their acknowledgements."""
     payload: float
     formulas: dict[str, float]
-    """As the method's `traffic` names them."""
+    """The predicted bytes, under the titles that the method's `traffic` gives them."""
 
 
 class UavTeam(Struct, frozen=True, kw_only=True):
-    """rounds: with updates; one without comes before them."""
+    """The parameters of a team's job. `rounds` counts the rounds with updates, which follow one round without any."""
 
     agents: int = 3
     rounds: int = 100
@@ -100,7 +108,7 @@ class UavTeam(Struct, frozen=True, kw_only=True):
     unseen_episodes: int = 500
 
     def spec(self, learners: str, seed: int) -> dict[str, Any]:
-        """The job file. learners: a name of LEARNERS."""
+        """Return the job file. `learners` is a key of LEARNERS."""
         return {
             "name": "marl",
             "method": {
@@ -117,7 +125,7 @@ class UavTeam(Struct, frozen=True, kw_only=True):
         }
 
     def train_and_evaluate(self, learners: str, seed: int) -> TeamResult:
-        """The unseen episodes are the same for all learners of a seed."""
+        """Train the team and evaluate it on unseen episodes, which are the same for all learners of a seed."""
         job, joint, started_at = job_from(self.spec(learners, seed)), learners == SINGLE_AGENT, time.process_time()
         run = run_local(job, on_round=lambda closed_rounds, rounds: report_progress(closed_rounds / rounds))
         cpu_s = time.process_time() - started_at
@@ -147,7 +155,7 @@ class UavTeam(Struct, frozen=True, kw_only=True):
         return sums.served_ratio or 0.0
 
     def measure_update_bytes(self, learners: str) -> UpdateBytes:
-        """Of the first round with updates, on the stage, with a node for each task."""
+        """Measure the bytes of the first round with updates, on a simulated fleet with one node per task."""
         spec = replace(self, rounds=1).spec(learners, 0)
         fixed_fleet = FixedFleet(
             spec, [*star_tasks(spec, job_from(spec).nodes.count or self.agents), FixedTask("world", "world")]
@@ -168,7 +176,7 @@ class UavTeam(Struct, frozen=True, kw_only=True):
         )
 
     def setting(self, seeds: Sequence[int]) -> dict[str, Any]:
-        """For the report."""
+        """Return the parameters to list in the report."""
         plan = to_builtins(team_plan(job_from(self.spec(TEAM_REWARD, 0))))
         keys = ("episodes", "rated_episodes", "discount", "target_every", "replay", "explore")
         return asdict(self) | {key: plan[key] for key in keys} | {"seeds": list(seeds)}

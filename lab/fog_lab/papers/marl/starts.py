@@ -1,4 +1,7 @@
-"""A team learns layouts that it has never seen, from three starts: meta-learned, simply trained on the same layouts, and random."""
+"""Measures how fast a team of UAVs learns unseen layouts of users from three initialisations ("starts").
+
+The initial weights are meta-learned, trained jointly on the same layouts, or random.
+"""
 
 from __future__ import annotations
 
@@ -28,26 +31,28 @@ from fog_sim.local import run_local
 
 META_LEARNED, JOINTLY_TRAINED, RANDOM_INIT = "meta-learned", "simply trained", "random"
 LAYOUTS_PER_SEED: Final = 1000
-"""Each seed has so many layouts of its own: the first half for training, the second one unseen."""
+"""The number of layouts reserved for each seed. The first half is for training, and the second half stays unseen."""
 LEARNING_RATES: Final = {META_LEARNED: 0.01, JOINTLY_TRAINED: 0.003, RANDOM_INIT: 0.01}
-"""Start -> the learning rate, in its training and on an unseen layout."""
+"""The learning rate of each initialisation, both in its own training and on an unseen layout."""
 Curves = Mapping[str, Sequence[Sequence[float]]]
-"""Start -> for each seed, the served fraction after each round."""
+"""For each initialisation and seed, the served fraction after each round."""
 
 
 class InitialisationStudy(Struct, frozen=True, kw_only=True):
+    """The parameters of the study. `step` is the step size of meta-learning (Reptile)."""
+
     layouts: int = 24
-    """In training, one trial each."""
+    """The number of training layouts. Meta-learning adapts to each of them once."""
     unseen: int = 5
     rounds: int = 6
-    """Of a trial, and on an unseen layout."""
+    """The rounds spent on one layout, both in meta-learning and on an unseen layout."""
     updates: int = 30
-    """Of each of these rounds but the first."""
+    """The updates in each of these rounds except the first."""
     step: float = 0.1
     episodes: int = 32
-    """Of a round that explore, and as many that are rated on an unseen layout."""
+    """The exploring episodes per round. On an unseen layout, as many more are played for evaluation."""
     steps: int = 25
-    """Of an episode."""
+    """The steps of an episode."""
 
     def job(self, initialisation: str, seed: int, layout: int, rounds: int, **method_keys: Any) -> JobFile:
         method = {
@@ -76,7 +81,10 @@ class InitialisationStudy(Struct, frozen=True, kw_only=True):
         )
 
     def served_fraction_curve(self, initialisation: str, seed: int) -> list[float]:
-        """After each round, in the mean of the unseen layouts. The trained starts have had the same number of updates."""
+        """Return the served fraction after each round, averaged over the unseen layouts.
+
+        Both trained initialisations get the same number of updates beforehand.
+        """
         training: dict[str, dict[str, Any]] = {
             META_LEARNED: {"rounds": self.layouts * self.rounds, "meta": {"rounds": self.rounds, "step": self.step}},
             JOINTLY_TRAINED: {"rounds": self.layouts * (self.rounds - 1) + 1, "target_every": 30},
@@ -99,7 +107,7 @@ class InitialisationStudy(Struct, frozen=True, kw_only=True):
 
 
 def run(settings: ExperimentSettings, study: InitialisationStudy | None = None) -> ExperimentOutcome:
-    """trial: for tests."""
+    """Run the experiment. Tests override `study`."""
     study = study or (InitialisationStudy(layouts=6, unseen=2, step=0.3) if settings.quick else InitialisationStudy())
     seeds, updates = settings.seed_range(full=6, quick=1), [index * study.updates for index in range(study.rounds)]
     curves = settings.run_per_seed(

@@ -1,4 +1,7 @@
-"""Three UAVs learn where to fly: each mix of the method marl, beside the survey's figures for value decomposition and QMIX (Chen et al. 2021)."""
+"""Three UAVs learn where to fly, once with each `mix` (way of learning together) of the method `marl`.
+
+The results are compared with those that Chen et al. 2021 report for value decomposition (VDN) and QMIX.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ from fog_lab.papers.marl.runs import (
 )
 
 PAPER_VDN_GAIN: Final = 54.0
-"""Per cent by which value decomposition is better than independent agents, whose reward the survey does not tell."""
+"""The percentage by which value decomposition beats independent agents. The survey does not state their reward."""
 PAPER_QMIX_SLOWDOWN: Final = 31.0
 """Per cent by which QMIX converges more slowly."""
 CONVERGENCE_SHARES: Final = (0.9, 0.95)
@@ -44,7 +47,7 @@ _Runs = Mapping[str, Sequence[TeamResult]]
 
 
 def run(settings: ExperimentSettings, team: UavTeam | None = None) -> ExperimentOutcome:
-    """team: for tests."""
+    """Run the experiment. Tests override `team`."""
     team, seeds = team or UavTeam(rounds=20 if settings.quick else 100), settings.seed_range(full=10)
     runs = settings.run_per_seed({name: partial(team.train_and_evaluate, name) for name in LEARNERS}, seeds)
     sizes = settings.run_all({name: partial(team.measure_update_bytes, name) for name in LEARNERS}, "bytes")

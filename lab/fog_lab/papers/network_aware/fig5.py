@@ -21,7 +21,7 @@ from fog_lab.papers.network_aware.runs import (
 def run(
     settings: ExperimentSettings, fleet: OffloadingFleet | None = None, sizes: Sequence[int] = (10, 20, 30, 40, 50)
 ) -> ExperimentOutcome:
-    """fleet, sizes: for tests."""
+    """Run the experiment. Tests override `fleet` and `sizes`."""
     fleet, seeds = fleet or OffloadingFleet(), settings.seed_range(full=5, quick=1)
     outcome = new_outcome(fleet, settings, seeds)
     outcome.setting |= {"nodes": list(sizes), "c_ij(t)": f"U(0, {fleet.link_cost:g}) and U(0, 1/n)"}

@@ -18,7 +18,6 @@ from fog_lab.papers.network_aware.runs import (
 )
 
 PAPER_BEST_PERIOD = 20
-"""The paper's best period."""
 
 
 def run(
@@ -26,7 +25,7 @@ def run(
     fleet: OffloadingFleet | None = None,
     periods: Sequence[int] = (2, 5, 10, PAPER_BEST_PERIOD, 50),
 ) -> ExperimentOutcome:
-    """fleet, periods: for tests."""
+    """Run the experiment. Tests override `fleet` and `periods`."""
     fleet, seeds = replace(fleet or OffloadingFleet(), process_within_period=True), settings.seed_range(full=5, quick=1)
     outcome = new_outcome(fleet, settings, seeds)
     outcome.setting["aggregation every"] = list(periods)

@@ -17,7 +17,7 @@ def run(
     fleet: OffloadingFleet | None = None,
     densities: Sequence[float] = (0, 0.1, 0.2, 0.3, 0.5, 0.7, 1),
 ) -> ExperimentOutcome:
-    """fleet, densities: for tests; the latter with 0, 0.2, 0.5 and 1."""
+    """Run the experiment. Tests override `fleet` and `densities`, which must include 0, 0.2, 0.5 and 1."""
     fleet, seeds = fleet or OffloadingFleet(), settings.seed_range(full=5, quick=1)
     outcome = new_outcome(fleet, settings, seeds)
     outcome.assumptions.append(

@@ -30,11 +30,11 @@ MEDIA: Final = {"LTE": "lte", "WiFi": "wifi"}
 TOPOLOGIES: Final = ("social", "hierarchical", "full")
 REWIRE_PROBABILITY: Final = 0.1
 DISCARD_COST_FACTOR: Final = 1.4
-"""f by the mean cost of processing, as 0.7 by 0.5."""
+"""The cost of discarding a point divided by the mean cost of processing one. It is 0.7 / 0.5, as in Table III."""
 
 
 def run(settings: ExperimentSettings, fleet: OffloadingFleet | None = None) -> ExperimentOutcome:
-    """fleet: for tests."""
+    """Run the experiment. Tests override `fleet`."""
     fleet = fleet or OffloadingFleet(nodes=30)
     outcome = ExperimentOutcome(simulated=[SYNTHETIC_COSTS_NOTE])
     processing_ms, transfer_ms = (
@@ -80,7 +80,7 @@ def _processing_ms(data: str) -> float:
 
 
 def _transfer_ms(preset: Fleet, data: str) -> tuple[float, float]:
-    """Milliseconds (up, down) of an example with its label, one byte a value."""
+    """Return the milliseconds to upload and to download an example with its label, at one byte per value."""
     shape = known_shape(data)
     assert shape is not None and preset.link is not None
     size = 1000 * (1 + float(np.prod(shape[0])))

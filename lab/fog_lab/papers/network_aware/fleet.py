@@ -1,4 +1,9 @@
-"""Fleets of the network-aware paper: what arrives where, what it costs, and the plans that its experiments compare. No training."""
+"""Generates the fleets of the network-aware learning paper, and the offloading plans that its experiments compare.
+
+In each time interval, data points (training examples) arrive at the nodes. A plan says which of them a node processes,
+sends to a neighbour or discards, and each choice has a cost. In array shapes, T counts intervals, n nodes and L links.
+Nothing is trained here.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +37,10 @@ SETTINGS: Final[dict[Setting, str]] = {
 
 
 class OffloadingFleet(Struct, frozen=True, kw_only=True):
-    """By default the paper's setup, with f and the largest cost of a transfer, which it leaves open or contradicts."""
+    """The parameters of a fleet, which default to the paper's setup.
+
+    `error_cost` and `link_cost` are our choices, because the paper leaves them open or contradicts itself.
+    """
 
     data: str = "mnist"
     rows: int = 60_000
@@ -40,15 +48,15 @@ class OffloadingFleet(Struct, frozen=True, kw_only=True):
     nodes: int = 10
     intervals: int = 100
     period: int = 10
-    """Intervals between aggregations, and those of a window of estimates."""
+    """The intervals between two aggregations. It is also the length of the window for estimates."""
     batch: int = 10
     lr: float = 0.01
     error_cost: float = 0.7
-    """f, of a discarded point."""
+    """The cost of discarding a point, which the paper calls f."""
     link_cost: float = 0.1
-    """Largest cost of sending a point; that of processing it is 1."""
+    """The maximum cost of sending a point. The maximum cost of processing one is 1."""
     static_costs: bool = False
-    """Costs are drawn once for each node and link, otherwise anew for each interval."""
+    """Whether costs are drawn once for each node and link, instead of again in each interval."""
     process_within_period: bool = False
     """Points are processed before the aggregation of their period, so that none is sent in its last interval."""
 
@@ -58,14 +66,18 @@ class OffloadingFleet(Struct, frozen=True, kw_only=True):
         return Arrivals(self.intervals, "uniform", 0.5)
 
     def arrivals(self, seed: int) -> Integers:
-        """[T, n] points."""
+        """Return how many points arrive in each interval at each node, with shape [T, n]."""
         return np.stack(
             [arrival_counts(self.rows // self.nodes, self.arrival_settings, seed, slot) for slot in range(self.nodes)],
             axis=1,
         )
 
     def draw_problem(self, seed: int, links: LinkEnds | None = None, with_capacities: bool = False) -> MovementProblem:
-        """links: [L, 2], by default between all nodes. limited: with the paper's capacities; all else is the same."""
+        """Draw the arrivals and costs of one planning problem.
+
+        `links` has shape [L, 2] and defaults to a full mesh. `with_capacities` adds the paper's capacities and changes
+        nothing else.
+        """
         ends = np.array(full_mesh(self.nodes)) if links is None else links
         rng, counts = np.random.default_rng((seed, self.nodes)), self.arrivals(seed)
         cost_draws = 1 if self.static_costs else self.intervals
@@ -89,7 +101,7 @@ class OffloadingFleet(Struct, frozen=True, kw_only=True):
         )
 
     def make_plan(self, setting: Setting, seed: int) -> tuple[MovementProblem, MovementPlan]:
-        """What the plan of a setting costs and does."""
+        """Return a drawn problem and its plan under one of the paper's SETTINGS."""
         problem = self.draw_problem(seed, with_capacities=setting == "D")
         if setting == "A":
             return problem, plan_without_offloading(problem)
@@ -97,13 +109,13 @@ class OffloadingFleet(Struct, frozen=True, kw_only=True):
 
 
 class PointCosts(Struct, frozen=True, kw_only=True):
-    """Of a plan, per point that arrived."""
+    """The costs of a plan per point that arrived. Their sum is the paper's unit cost."""
 
     process: float
     transfer: float
     discard: float
     offloaded: float
-    """Fraction of the points."""
+    """The fraction of the points that are sent to another node."""
     discarded: float
 
     @property
@@ -123,13 +135,15 @@ def mean_component(costs: list[PointCosts], component: str) -> float:
 
 
 def plan_without_offloading(problem: MovementProblem) -> MovementPlan:
-    """Each point is processed where it arrives."""
+    """Return the plan that processes each point where it arrives."""
     return build_plan(problem, np.zeros_like(problem.transfer_capacity), np.zeros_like(problem.arrivals))
 
 
 def plan_from_estimates(problem: MovementProblem, window: int) -> MovementPlan:
-    """Each window of intervals is planned with the averages of the one before; in the first, nothing moves. Nodes send and discard the planned
-    fractions of what arrives, as far as there is room."""
+    """Plan each window of intervals from the averages of the previous one. Nothing moves in the first window.
+
+    Nodes send and discard the planned fractions of what actually arrives, as far as capacities allow.
+    """
     offloaded, discarded = np.zeros_like(problem.transfer_capacity), np.zeros_like(problem.arrivals)
     for window_start in range(window, problem.intervals, window):
         plan = cheapest_plan(_averaged_problem(problem, slice(window_start - window, window_start)))
@@ -145,7 +159,7 @@ def plan_from_estimates(problem: MovementProblem, window: int) -> MovementPlan:
 
 
 def _averaged_problem(problem: MovementProblem, past_window: slice) -> MovementProblem:
-    """The same number of intervals again, each with the averages."""
+    """Return a problem as long as `past_window`, in which every interval has that window's averages."""
 
     def average(values: NDArray[Any]) -> NDArray[np.float64]:
         return np.asarray(values[past_window].mean(axis=0))
@@ -162,7 +176,7 @@ def _averaged_problem(problem: MovementProblem, past_window: slice) -> MovementP
 
 
 def _apportion(proportions: Integers, total: int) -> Integers:
-    """Whole numbers in the ratio of `proportions`, with this sum; all in the last one if there are no parts."""
+    """Split `total` into integers in the ratio of `proportions`. If these are all zero, the last entry gets everything."""
     if not proportions.any():
         proportions = np.eye(1, len(proportions), len(proportions) - 1, dtype=np.int64)[0]
     counts: Integers = np.diff(np.rint(np.cumsum(proportions) * (total / proportions.sum())), prepend=0).astype(
@@ -172,7 +186,9 @@ def _apportion(proportions: Integers, total: int) -> Integers:
 
 
 def _clip_to_capacity(problem: MovementProblem, offloaded: Integers, discarded: Integers) -> MovementPlan:
-    """What a link or a receiver cannot take stays with the sender, and what a node cannot process is discarded."""
+    """Make a plan feasible. What a link or receiver cannot take stays with the sender, and what a node cannot process
+    is discarded.
+    """
     free_capacity = problem.compute_capacity.copy()
     for t, sent in enumerate(offloaded):
         np.minimum(sent, problem.transfer_capacity[t], out=sent)
@@ -193,13 +209,16 @@ def _clip_to_capacity(problem: MovementProblem, offloaded: Integers, discarded: 
 
 
 def random_graph(nodes: int, density: float, seed: int) -> LinkEnds:
-    """Each link exists with this probability."""
+    """Return a graph in which each link exists with probability `density`."""
     mesh = np.array(full_mesh(nodes))
     return mesh[np.random.default_rng((seed, nodes)).random(len(mesh)) < density]
 
 
 def small_world(nodes: int, neighbours: int, rewire_probability: float, seed: int) -> LinkEnds:
-    """Watts and Strogatz: a ring in which each node has so many neighbours, and each link gets another end with probability `rewire_probability`."""
+    """Return a Watts-Strogatz graph.
+
+    It starts as a ring with `neighbours` neighbours per node, and each link is rewired with `rewire_probability`.
+    """
     rng, linked = np.random.default_rng((seed, nodes)), np.zeros((nodes, nodes), bool)
     ring = [(node, (node + step) % nodes) for step in range(1, neighbours // 2 + 1) for node in range(nodes)]
     for one, other in ring:
@@ -214,7 +233,7 @@ def small_world(nodes: int, neighbours: int, rewire_probability: float, seed: in
 
 
 def hierarchy(costs: NDArray[np.float64], seed: int) -> LinkEnds:
-    """The cheapest third of the nodes are parents, each of two others. costs: [n]."""
+    """Return a graph in which the cheapest third of the nodes each have two children. `costs` has one entry per node."""
     order, parents = np.argsort(costs), len(costs) // 3
     leaves = np.random.default_rng((seed, len(costs))).permutation(order[parents:])[: 2 * parents]
     parent_to_leaf = np.stack([np.repeat(order[:parents], 2), leaves], axis=1)

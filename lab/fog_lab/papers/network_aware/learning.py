@@ -1,4 +1,7 @@
-"""Training by a plan of movement: the ops of `network_aware`, one after another in one process, with the plan's whole numbers of rows."""
+"""Trains a model according to an offloading plan, which says where and when each row is processed.
+
+The ops of the method `network_aware` run one after another in one process, with exactly the plan's row counts.
+"""
 
 from __future__ import annotations
 
@@ -40,14 +43,16 @@ class PlannedTraining:
     def __init__(
         self, fleet: OffloadingFleet, model: str, seed: int, problem: MovementProblem, plan: MovementPlan
     ) -> None:
-        """problem: of the fleet and the seed."""
+        """`problem` must have been drawn from the same fleet and seed."""
         self._fleet, self._plan = fleet, plan
         self._backend = open_torch_backend(build_job(fleet, model, seed), fleet.nodes)
         self._weights = self._backend.run("init", "", {}, {})[0]["weights"]
         self._local_rows, self._received_rows = self._distribute_rows(problem, seed)
 
     def _distribute_rows(self, problem: MovementProblem, seed: int) -> tuple[list[Weights], list[Weights]]:
-        """(own rows that stay, rows that come from other nodes), by slot, as train_interval reads them."""
+        """Return for each slot the rows that it keeps and those that it receives, as the op `train_interval` reads
+        them.
+        """
         local_rows, slot_rows = [], []
         for slot in range(problem.nodes):
             rows, links = self._backend.rows.train(slot), np.flatnonzero(problem.senders == slot)
@@ -90,7 +95,10 @@ class PlannedTraining:
         return local_rows, received_rows
 
     def run(self) -> None:
-        """Train once on all rows, each in the interval in which the plan has it processed. What is sent in the last interval comes before the last aggregation."""
+        """Train once on all rows, each in the interval in which the plan processes it.
+
+        Rows that are sent in the last interval are processed before the final aggregation.
+        """
         run, slots, last_interval = self._backend.run, range(self._fleet.nodes), self._fleet.intervals + 1
         trained: list[dict[str, Any]] = [{} for _ in slots]
         metrics: list[dict[str, float]] = [{} for _ in slots]
@@ -126,14 +134,14 @@ class PlannedTraining:
                     self._weights = run("mean", "", {"sum": total}, {})[0]["weights"]
 
     def accuracy(self) -> float:
-        """On the test part."""
+        """Return the accuracy on the test set."""
         return self._backend.run("evaluate", "", {"weights": self._weights}, {})[1]["accuracy"]
 
 
 def train_and_evaluate(
     fleet: OffloadingFleet, model: str, seed: int, problem: MovementProblem, plan: MovementPlan
 ) -> float:
-    """After one pass."""
+    """Train for one pass according to the plan, and return the test accuracy."""
     training = PlannedTraining(fleet, model, seed, problem, plan)
     training.run()
     return training.accuracy()

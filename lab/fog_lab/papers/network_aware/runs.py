@@ -1,4 +1,7 @@
-"""What the experiments of the network-aware paper have in common: costs over many seeds, accuracies over few, and how they are reported."""
+"""Helpers that the experiments of the network-aware learning paper share.
+
+They measure and report the costs of offloading plans over many seeds, and the resulting accuracies over a few.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +27,9 @@ from fog_lab.papers.network_aware.learning import train_and_evaluate
 from fog_learning.protocols.offload.movement.problem import MovementPlan, MovementProblem
 
 PlanFactory = partial[tuple[MovementProblem, MovementPlan]]
-"""Lacks only the seed."""
+"""A call that returns a problem and its plan once it is given a seed."""
 COST_COMPONENTS: Final = ("process", "transfer", "discard", "unit", "offloaded", "discarded")
-"""Of PointCosts."""
+"""The attributes of PointCosts that are reported."""
 TRAINING_NOTE: Final = (
     "Training is real: the ops of `network_aware`, one after another in one process, with the rows and the whole numbers of the plan. "
     "No message is sent."
@@ -35,12 +38,12 @@ SYNTHETIC_COSTS_NOTE: Final = "Costs are synthetic, as in the paper; plans are t
 
 
 def cost_seeds(settings: ExperimentSettings) -> range:
-    """Costs need no training."""
+    """Return the seeds for measuring costs. There can be many, because costs need no training."""
     return range(10 if settings.quick else 50)
 
 
 def new_outcome(fleet: OffloadingFleet, settings: ExperimentSettings, seeds: Sequence[int]) -> ExperimentOutcome:
-    """An outcome with what all reports say. seeds: of the trainings."""
+    """Return an outcome with the setting and assumptions that these reports share. `seeds` are those used for training."""
     return ExperimentOutcome(
         setting={
             "data": fleet.data,
@@ -80,7 +83,10 @@ def sweep_costs(
     cases: Mapping[str, PlanFactory],
     title: str = "",
 ) -> dict[str, list[PointCosts]]:
-    """Costs per point of each case, over many seeds; adds rows, a table, and a plot if the cases are numbers. x: name of the cases."""
+    """Return each case's costs per point over many seeds, and add them to the outcome as rows and a table.
+
+    If the cases' names are numbers, a plot is added too. `axis_name` names the quantity that varies between the cases.
+    """
     title_suffix = f", {title}" if title else ""
     runs = settings.run_per_seed(
         {f"{axis_name} {case}": partial(planned_costs, make_plan) for case, make_plan in cases.items()},
@@ -133,7 +139,7 @@ def sweep_accuracy(
     seeds: Sequence[int],
     model: str,
 ) -> dict[str, list[float]]:
-    """Accuracy of each case, one per seed; adds rows."""
+    """Return each case's accuracy for each seed, and add the rows to the outcome."""
     runs = settings.run_per_seed(
         {
             f"{axis_name} {case}": partial(planned_accuracy, fleet, model, make_plan)
@@ -150,7 +156,7 @@ def sweep_accuracy(
 
 
 def verdict_trend(subject: str, costs: Mapping[str, list[PointCosts]], component: str, rises: bool = False) -> str:
-    """Verdict that the part is lower in the last case than in the first; rises: higher."""
+    """Return a verdict on whether `component` is lower in the last case than in the first, or higher if `rises` is set."""
     names = list(costs)
     first, last = ([getattr(each, component) for each in costs[case]] for case in (names[0], names[-1]))
     claim = f"{subject} {'rises' if rises else 'falls'} from {names[0]} to {names[-1]}"

@@ -1,4 +1,6 @@
-"""Network-aware learning: seconds and memory of planning by the number of nodes and of intervals, for our solver and for others."""
+"""Network-aware learning: seconds and memory of planning by the number of nodes and of intervals, for our solver and
+for others.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +18,13 @@ SOLVERS: Final[dict[str, tuple[str, str, tuple[Any, ...]]]] = {
     "min-cost flow, convex within 0.01 %": ("planned", "sqrt", (CONVEX_TOLERANCE,)),
     "interior point (Clarabel), convex": ("interior", "sqrt", ()),
 }
-"""Title -> case of naware_solvers, error cost, further arguments."""
+"""For each solver: its key in `solvers.CASES`, the form of the error cost, and further arguments."""
 
 
 def run(
     settings: ExperimentSettings, nodes: Sequence[int] = (), intervals: Sequence[int] = (), limit_s: int = 0
 ) -> ExperimentOutcome:
-    """For tests: nodes; intervals; limit_s, most CPU seconds of a plan."""
+    """Run the experiment. Tests override `nodes`, `intervals` and `limit_s`, the maximum CPU seconds for one plan."""
     nodes = nodes or ((5, 10, 20) if settings.quick else (10, 20, 50, 100))
     intervals = intervals or ((10, 20) if settings.quick else (10, 30, 100))
     limit_s = limit_s or (60 if settings.quick else 300)

@@ -1,4 +1,7 @@
-"""Seconds and memory of planning, by our solver and by others. Each figure comes from a process of its own, on one core."""
+"""Measures the time and memory that our solver and others need to compute an offloading plan.
+
+Each measurement runs in its own process, on one core. In array shapes, T counts intervals, n nodes and L links.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +26,18 @@ from fog_learning.protocols.offload.movement.solvers import solve_with_highs
 MODULE: Final = "fog_lab.papers.network_aware.solvers"
 INTERVALS: Final = 100
 MEAN_ARRIVALS: Final = 100
-"""Datapoints per node and interval; with the paper's 6 the capacities of most links of a large mesh would round to 0."""
+"""Datapoints per node and interval; with the paper's 6 the capacities of most links of a large mesh would round to 0.
+"""
 ERROR_COST: Final[dict[ErrorCost, float]] = {"linear": 0.7, "sqrt": 700.0}
 CONVEX_TOLERANCE: Final = 1e-4
 
 
 def random_problem(error: ErrorCost, nodes: int, intervals: int = INTERVALS, seed: int = 0) -> MovementProblem:
-    """A full mesh with the paper's distributions: arrivals U(0, 2 MEAN), c_i U(0, 1), c_ij U(0, 0.1), C_i U(0, 4 max D), C_ij U(0, 4 max D / n)."""
+    """Draw a full-mesh problem from the paper's distributions.
+
+    Arrivals D are U(0, 2 MEAN_ARRIVALS). Processing costs are U(0, 1), and transfer costs U(0, 0.1). Node capacities
+    are U(0, 4 max D), and link capacities U(0, 4 max D / n).
+    """
     rng = np.random.default_rng(seed)
     max_arrivals, links = 2 * MEAN_ARRIVALS, full_mesh(nodes)
     return movement_problem(
@@ -45,7 +53,10 @@ def random_problem(error: ErrorCost, nodes: int, intervals: int = INTERVALS, see
 
 
 def run_in_subprocess(case: str, *arguments: object, limit_s: int = 600) -> dict[str, float] | str:
-    """What a function of CASES returns in a process of its own, with one thread; or why it did not, e.g. that it needs more CPU seconds."""
+    """Run a function of CASES in its own process with one thread.
+
+    Return its result, or the reason why it failed, such as exceeding `limit_s` CPU seconds.
+    """
     single_thread_env = {name: "1" for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "RAYON_NUM_THREADS")}
     command = [sys.executable, "-m", MODULE, str(limit_s), case, *map(str, arguments)]
     process = subprocess.run(
@@ -64,8 +75,11 @@ def run_in_subprocess(case: str, *arguments: object, limit_s: int = 600) -> dict
 def time_our_solver(
     error: ErrorCost, nodes: str, intervals: str = str(INTERVALS), tolerance: str = "0", solver: str = ""
 ) -> dict[str, float]:
-    """Our plan: its cost; `plan_s`, CPU seconds; `seconds`, with drawing and checking the problem; `gb` of the process. solver: highs, or the fastest.
-    Loading the solver does not count."""
+    """Measure our solver, excluding the time to load it. `solver` is "highs", or empty for the fastest one.
+
+    The result has the plan's `cost`, the CPU seconds of planning (`plan_s`), the same including drawing and checking
+    the problem (`seconds`), and the process's peak memory (`gb`).
+    """
     chosen_solver = solve_with_highs if solver == "highs" else None
     cheapest_plan(random_problem("sqrt", 2, 2), solver=chosen_solver)
     started_at = time.process_time()
@@ -83,12 +97,13 @@ def time_our_solver(
 
 
 def _peak_memory_gb() -> float:
-    """Most memory that this process has had."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e9
 
 
 def time_rolling_windows() -> dict[str, float]:
-    """Rolling windows of a live fleet, both error costs, with the solver loaded."""
+    """Measure the planning of short rolling windows as on a live fleet, with both error costs and the solver already
+    loaded.
+    """
     cheapest_plan(random_problem("sqrt", 2, 2))
     seconds = []
     for seed in range(20):
@@ -101,7 +116,7 @@ def time_rolling_windows() -> dict[str, float]:
 
 
 def time_interior_point(error: ErrorCost, nodes: str, intervals: str = str(INTERVALS)) -> dict[str, float]:
-    """The same of an interior point: HiGHS (linear) or Clarabel (convex)."""
+    """Measure an interior-point solver: HiGHS for the linear error cost, or Clarabel for the convex one."""
     solve = _solve_with_highs if error == "linear" else _solve_with_clarabel
     solve(random_problem(error, 2, 2))
     problem = random_problem(error, int(nodes), int(intervals))
@@ -111,7 +126,9 @@ def time_interior_point(error: ErrorCost, nodes: str, intervals: str = str(INTER
 
 
 def _solve_with_highs(problem: MovementProblem) -> float:
-    """The linear program as docs/methods/network-aware.md states the problem. Variables: kept [T, n], moved [T, L], discarded [T, n]."""
+    """The linear program as docs/methods/network-aware.md states the problem. Variables: kept [T, n], moved [T, L],
+    discarded [T, n].
+    """
     from scipy.optimize import linprog
     from scipy.sparse import block_array, csr_array, eye_array
 
@@ -153,7 +170,7 @@ def _solve_with_highs(problem: MovementProblem) -> float:
 
 
 def _incidence_matrix(network: FlowNetwork) -> Any:
-    """[nodes but the sink, arcs]: 1 where an arc leaves, -1 where it arrives."""
+    """Return the node-arc matrix without the sink's row. It has 1 where an arc leaves a node, and -1 where it arrives."""
     from scipy.sparse import csc_array
 
     arcs = np.arange(len(network.tails))
@@ -163,9 +180,10 @@ def _incidence_matrix(network: FlowNetwork) -> Any:
 
 
 def _solve_with_clarabel(problem: MovementProblem) -> float:
-    """On the network of our solver. Variables: the flow of each arc, then e and u for each node that processes, with e u >= 1 and u^2 <= G+1, so that e >= (G+1)^(-1/2).
+    """Solve the convex problem as a cone program on our solver's flow network, and return its cost.
 
-    In second-order cones: (e+u, 2, e-u) and (G+2, 2u, G).
+    The variables are each arc's flow, and then e and u for each node that processes G points. The constraints e u >= 1
+    and u^2 <= G+1 imply e >= (G+1)^(-1/2). They are written as the second-order cones (e+u, 2, e-u) and (G+2, 2u, G).
     """
     import clarabel
     from scipy.sparse import csc_array, csc_matrix, eye_array, hstack, vstack

@@ -26,7 +26,7 @@ PASSES, QUICK_PASSES = 5, 2
 def run(
     settings: ExperimentSettings, fleet: OffloadingFleet | None = None, models: Sequence[str] = (), passes: int = 0
 ) -> ExperimentOutcome:
-    """fleet, models, passes: for tests."""
+    """Run the experiment. Tests override `fleet`, `models` and `passes`."""
     fleet, seeds = fleet or OffloadingFleet(), settings.seed_range(full=5, quick=1)
     passes = passes or (QUICK_PASSES if settings.quick else PASSES)
     models = models or (("MLP",) if settings.quick else tuple(PAPER))
@@ -76,6 +76,6 @@ def _accuracy_by_pass(fleet: OffloadingFleet, model: str, arm: str, seed: int, p
 
 
 def centralised_plan(problem: MovementProblem) -> MovementPlan:
-    """Node 0 processes all points."""
+    """Return the plan in which node 0 processes all points."""
     offloaded = np.where(problem.receivers == 0, problem.arrivals[:, problem.senders], 0)
     return build_plan(problem, offloaded, np.zeros_like(problem.arrivals))

@@ -37,18 +37,18 @@ PAPER: Final[dict[Setting, tuple[float, float]]] = {
     "C": (0.8924, 0.23),
     "D": (0.8210, 0.24),
 }
-"""(accuracy, unit cost)."""
+"""The paper's accuracy and unit cost for each setting."""
 PAPER_ORDER_BY_COST: Final[tuple[Setting, ...]] = ("C", "D", "B", "A")
 PAPER_ORDER_BY_ACCURACY: Final[tuple[Setting, ...]] = ("B", "C", "A", "D")
 ERROR_COSTS: Final = (0.3, 0.5, 0.7, 1.0)
 INTERPRETATIONS: Final = {"costs anew in each interval": False, "costs drawn once": True}
-"""Title -> OffloadingFleet.static_costs."""
+"""The two readings of how the paper draws its costs, each with its value of `OffloadingFleet.static_costs`."""
 
 
 def run(
     settings: ExperimentSettings, fleet: OffloadingFleet | None = None, models: Sequence[str] = ()
 ) -> ExperimentOutcome:
-    """fleet, models: for tests."""
+    """Run the experiment. Tests override `fleet` and `models`."""
     fleet, seeds = fleet or OffloadingFleet(), settings.seed_range(full=5, quick=1)
     models = models or (("MLP",) if settings.quick else ("MLP", "CNN"))
     outcome = new_outcome(fleet, settings, seeds)
@@ -131,7 +131,7 @@ def _report_accuracies(
     def training(setting: Setting, static_costs: bool) -> partial[float]:
         case_fleet = (
             fleet if setting == "A" else replace(fleet, static_costs=static_costs)
-        )  # without movement both readings are one run
+        )  # without offloading, both interpretations give the same run
         return partial(planned_accuracy, case_fleet, model, partial(case_fleet.make_plan, setting))
 
     cases = {

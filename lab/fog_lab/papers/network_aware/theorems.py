@@ -1,4 +1,7 @@
-"""Network-aware learning, Theorems 2 to 6 beside simulation and search. Simulations are independent draws: (mean, standard error)."""
+"""Checks Theorems 2 to 6 of the network-aware learning paper against simulation and search.
+
+Each simulation makes independent draws, and returns their mean and standard error.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,11 @@ from fog_learning.protocols.offload.movement.theory import (
 def simulate_mean_wait(
     rate: float, arrivals: float, seed: int, runs: int = 400, points: int = 4000
 ) -> tuple[float, float]:
-    """Mean wait in a D/M/1 queue: `arrivals` points per interval come evenly, `rate` are processed on average. The first half of a run fills it."""
+    """Simulate the mean wait in a D/M/1 queue.
+
+    Per interval, `arrivals` points arrive evenly spaced and `rate` are processed on average. The first half of each run
+    is a warm-up.
+    """
     rng = np.random.default_rng(seed)
     sums = np.cumsum(rng.exponential(1 / rate, (runs, points)) - 1 / arrivals, axis=1)
     waits = sums - np.minimum(0, np.minimum.accumulate(sums, axis=1))
@@ -32,9 +39,10 @@ def simulate_mean_wait(
 
 
 def cheapest_loads(links: NDArray[Any], costs: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
-    """([draws, nodes] points that each node processes, [draws] cost per point) if every node has one point, which goes its cheapest way.
+    """Give every node one point, and route each to where it is cheapest to process.
 
-    links: [L, 2], free of cost; costs: [draws, nodes].
+    `links` has shape [L, 2], and sending is free. `costs` has shape [draws, nodes]. Return the points that each node
+    processes, with shape [draws, nodes], and the cost per point of each draw.
     """
     arrivals = np.zeros((2 * len(costs), costs.shape[1]))
     arrivals[::2] = 1  # what is sent in an even interval is processed in the next one, at the same cost
@@ -48,7 +56,9 @@ def cheapest_loads(links: NDArray[Any], costs: NDArray[Any]) -> tuple[NDArray[An
 def simulate_saving(
     links: NDArray[Any], nodes: int, largest_cost: float, seed: int, draws: int = 400
 ) -> tuple[float, float]:
-    """What a point costs less if it may be sent to any neighbour; the nodes' costs are uniform from 0 to `largest_cost`."""
+    """Simulate the saving per point if it may be sent to any neighbour. Node costs are uniform from 0 to
+    `largest_cost`.
+    """
     costs = np.random.default_rng(seed).uniform(0, largest_cost, (draws, nodes))
     return mean_and_standard_error(costs.mean(axis=1) - cheapest_loads(links, costs)[1])
 
@@ -56,7 +66,9 @@ def simulate_saving(
 def simulate_overloads(
     links: NDArray[Any], nodes: int, arrivals: float, capacities: NDArray[Any], seed: int, draws: int = 2000
 ) -> tuple[float, float]:
-    """Number of nodes that get as many points as their capacity or more. capacities: equally likely values."""
+    """Simulate how many nodes get at least as many points as their capacity, which is drawn uniformly from
+    `capacities`.
+    """
     rng = np.random.default_rng(seed)
     loads, _ = cheapest_loads(links, rng.random((draws, nodes)))
     return mean_and_standard_error((rng.choice(capacities, loads.shape) <= arrivals * loads).sum(axis=1))

@@ -1,4 +1,7 @@
-"""A model for each node: accuracy after 0, 1, 5 and 20 steps of adaptation, on nodes that have trained and on nodes that have not."""
+"""Compares personalisation methods by accuracy after 0, 1, 5 and 20 steps of adaptation (local fine-tuning).
+
+Accuracy is measured both on nodes that took part in training and on held-out nodes that did not.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,9 @@ PARTITIONS: Final[dict[str, dict[str, Any]]] = {
 LOCAL, FEDAVG, FIRST_ORDER, HESSIAN_FREE = "local", "fedavg", "per_fedavg, first order", "per_fedavg, Hessian-free"
 NODE_GROUPS: Final = {False: "trained", True: "held-out"}
 PARITY_MARGIN_POINTS: Final = 1.0
-"""Points by which the interval may reach below tuned fine-tuning."""
+"""A method is on par with tuned fine-tuning if the confidence interval reaches at most this many accuracy points below
+it.
+"""
 PROTOTYPE_NOTES: Final = {
     FEDAVG: "prototype 0.966",
     FIRST_ORDER: "prototype 0.962 to 0.964",
@@ -44,7 +49,7 @@ PROTOTYPE_NOTES: Final = {
 }
 
 MethodRuns = Mapping[tuple[str, str], Sequence[Accuracies]]
-"""(partition, method) -> by seed"""
+"""Maps (partition, method) to one result per seed."""
 
 
 def method_configs(local_steps: int) -> dict[tuple[str, str], MethodConfig]:
@@ -66,7 +71,7 @@ def method_configs(local_steps: int) -> dict[tuple[str, str], MethodConfig]:
 
 
 def run(settings: ExperimentSettings, fleet: NonIidFleet | None = None) -> ExperimentOutcome:
-    """fleet: for tests."""
+    """Run the experiment. Tests override `fleet`."""
     fleet, seeds = fleet or NonIidFleet(rounds=10 if settings.quick else 40), settings.seed_range(full=10)
     cases = method_configs(fleet.local_steps)
     runs = settings.run_per_seed(
@@ -99,11 +104,12 @@ def run(settings: ExperimentSettings, fleet: NonIidFleet | None = None) -> Exper
 
 
 def fixed(runs: Sequence[Accuracies], held_out: bool, steps: int) -> list[float]:
+    """Return each seed's accuracy with FIXED_STEP_SIZE."""
     return [each.mean(held_out, steps, FIXED_STEP_SIZE) for each in runs]
 
 
 def tuned(runs: Sequence[Accuracies], held_out: bool, steps: int) -> list[float]:
-    """For each seed the accuracy with the step size that is best on the others."""
+    """Return each seed's accuracy with the step size that is best on the other seeds."""
 
     def best_step_size(others: Sequence[Accuracies]) -> float:
         return max(STEP_SIZES, key=lambda step_size: fmean(each.mean(held_out, steps, step_size) for each in others))

@@ -1,4 +1,7 @@
-"""One run of the experiment `personal`: a star on the stage, some of whose nodes are held out, and the accuracy of each node's model."""
+"""One run of the experiment `personal`: a simulated star in which some nodes are held out of training.
+
+It measures the accuracy of each node's model after adaptation (local fine-tuning).
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ STEP_SIZES: Final = (0.02, FIXED_STEP_SIZE, 0.1, 0.2)
 
 
 class MethodConfig(Struct, frozen=True):
-    """method, partition: the job's sections. lr: of the training."""
+    """The job's `method` and `partition` sections, and its learning rate for training."""
 
     method: dict[str, Any]
     partition: dict[str, Any]
@@ -31,19 +34,21 @@ class MethodConfig(Struct, frozen=True):
 
 
 class Accuracies(Struct, frozen=True):
-    """Accuracies by [place in SIZES][place in STEPS][slot]. The first `held_out` slots have not trained."""
+    """Accuracies indexed by [index in STEP_SIZES][index in ADAPTATION_STEPS][slot]. The first `held_out` slots did not
+    train.
+    """
 
     values: list[list[list[float]]]
     held_out: int
 
     def mean(self, held_out: bool, steps: int, step_size: float) -> float:
-        """Of the held-out nodes (new) or the others; each counts alike."""
+        """Return the unweighted mean accuracy of the held-out nodes, or of the others."""
         nodes = self.values[STEP_SIZES.index(step_size)][ADAPTATION_STEPS.index(steps)]
         return fmean(nodes[: self.held_out] if held_out else nodes[self.held_out :])
 
 
 class StepSizeSweepBackend(TorchBackend):
-    """Runs each of the job's adaptations also with the other step sizes, which saves a training for each."""
+    """A backend that repeats each adaptation with every step size, so that one training run serves them all."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -58,7 +63,9 @@ class StepSizeSweepBackend(TorchBackend):
 
 
 class NonIidFleet(Struct, frozen=True, kw_only=True):
-    """rows: of all nodes; holdout: the part of a node's rows on which it rates."""
+    """The job's parameters. `rows` counts the rows of all nodes, and `holdout` is the share that each keeps for
+    evaluation.
+    """
 
     data: str = "mnist"
     rows: int = 10_000
@@ -84,7 +91,7 @@ class NonIidFleet(Struct, frozen=True, kw_only=True):
         }
 
     def measure_accuracies(self, config: MethodConfig, seed: int) -> Accuracies:
-        """Those of the size FIXED are the numbers of the job's last round."""
+        """Run the job and return all accuracies. Those for FIXED_STEP_SIZE are the metrics of the job's last round."""
         spec, slots = self.spec(config, seed), range(self.nodes)
         fixed_fleet = FixedFleet(
             spec, star_tasks(spec, self.nodes), backend=partial(open_backend, kind=StepSizeSweepBackend), seed=seed

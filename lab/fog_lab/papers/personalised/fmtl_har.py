@@ -1,4 +1,8 @@
-"""One linear model for each of the 30 persons of UCI HAR: MOCHA beside one global model, local models, and a pull to their mean."""
+"""Compares federated multi-task learning (MOCHA) with three baselines on the UCI human activity recognition data.
+
+MOCHA fits one linear model for each of the 30 persons. The baselines are one global model, purely local models, and
+local models that are regularised towards their mean.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +119,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
 
 
 def _tune_penalty_weights(settings: ExperimentSettings, runs: dict[str, HarRun]) -> dict[tuple[str, str], float]:
-    """(split, model) -> the weight with the least error on the validation slice."""
+    """Return, for each (split, model), the penalty weight with the lowest validation error."""
     cases = {
         (name, model, weight): partial(runs[name].fit_and_evaluate, model, weight, True)
         for name in runs
@@ -133,7 +137,7 @@ def _tune_penalty_weights(settings: ExperimentSettings, runs: dict[str, HarRun])
 
 
 def _row(name: str, model: str, weight: float | None, errors: Array) -> TableRow:
-    """errors: (seeds, persons)."""
+    """Return the row of one split and model. `errors` has shape (seeds, persons)."""
     (mean, standard_error), means, is_cross_validated = (
         _mean_and_standard_error(errors.mean(0)),
         errors.mean(1),
@@ -147,7 +151,7 @@ def _row(name: str, model: str, weight: float | None, errors: Array) -> TableRow
 
 
 def _verdict(name: str, error_reduction: Array) -> str:
-    """saved: each person's error with the global model less that with MOCHA."""
+    """Judge MOCHA by `error_reduction`, which is each person's error with the global model minus that with MOCHA."""
     mean, standard_error = _mean_and_standard_error(error_reduction)
     evidence = f"{mean:+.2f} ± {standard_error:.2f} points; better for {(error_reduction > 1e-9).sum()} persons, worse for {(error_reduction < -1e-9).sum()}, by up to {-error_reduction.min():.1f}"
     if name not in JUDGED_SPLITS:

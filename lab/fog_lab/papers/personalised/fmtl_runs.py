@@ -1,4 +1,7 @@
-"""The runs of `fmtl-har`: MOCHA by the real machines and ops, and the models beside it by L-BFGS. Each gives every person's error."""
+"""The runs of `fmtl-har`, each of which returns every person's error.
+
+MOCHA (federated multi-task learning) runs on the real state machines and ops. The baselines are fitted by L-BFGS.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +30,9 @@ LBFGS_ITERATIONS: Final = 300
 
 class PersonErrors(Struct, frozen=True):
     errors: list[float]
-    """Per cent of each person's rated windows."""
+    """The percentage of each person's evaluated windows that are misclassified."""
     pairs: bytes = b""
+    """MOCHA's packed matrix of relations between persons. It is empty for a model fitted by L-BFGS."""
 
 
 class HarRun(Struct, frozen=True):
@@ -37,9 +41,10 @@ class HarRun(Struct, frozen=True):
     rounds: int
 
     def fit_and_evaluate(self, model: str, weight: float, validating: bool, seed: int = 0) -> PersonErrors:
-        """weight: of the model's penalty: |w|², the squared distances to the mean model, or MOCHA's `coupling`.
+        """Fit one kind of model, and return its errors on the test part or, if `validating`, on the validation part.
 
-        A validation takes the optimum of MOCHA's objective, which is far cheaper than its rounds.
+        `weight` scales the model's penalty, which is |w|², the squared distances to the mean model, or MOCHA's
+        `coupling`. Validation minimises MOCHA's objective directly, which is far cheaper than running its rounds.
         """
         windows = read_windows(self.file)
         rows = self.split.split_rows(windows, validating)
@@ -83,7 +88,7 @@ class HarRun(Struct, frozen=True):
 
 
 def fit_with_lbfgs(x: Array, y: Array, rows: list[Array], model: str, weight: float) -> Array:
-    """(persons, features, classes): softmax regression with the model's penalty."""
+    """Fit softmax regression with the model's penalty, and return weights of shape (persons, features, classes)."""
     from scipy.optimize import minimize
 
     inputs, classes = np.zeros((len(rows), max(map(len, rows)), x.shape[1]), x.dtype), int(y.max()) + 1
@@ -117,7 +122,10 @@ def fit_with_lbfgs(x: Array, y: Array, rows: list[Array], model: str, weight: fl
 
 
 def _penalty(models: Array, model: str, weight: float) -> tuple[float, Array]:
-    """(its value, half its gradient). MOCHA's, at the best Ω, is the square of the sum of the models' singular values."""
+    """Return the penalty and half its gradient.
+
+    At the optimal task covariance Ω, MOCHA's penalty is the square of the sum of the models' singular values.
+    """
     if model == MOCHA:
         values, vectors = np.linalg.eigh(models @ models.T)
         roots = np.sqrt(np.maximum(values, 0.0) + SMOOTHING)

@@ -1,4 +1,7 @@
-"""UCI HAR (Anguita et al. 2013): features of its windows, and each person's windows divided by time."""
+"""Prepares the UCI human activity recognition (HAR) data of Anguita et al. 2013.
+
+It extracts features from each window of sensor readings, and splits each person's windows by time.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,8 @@ ACTIVITIES: Final = 6
 BANDS: Final = (1, 4, 8, 16, 32)
 """First bin of each band of the spectrum; a bin is 0.39 Hz."""
 GAP_WINDOWS: Final = 1
-"""Windows left out between two parts: a window shares half of its samples with each neighbour, and none with any other."""
+"""Windows left out between two parts: a window shares half of its samples with each neighbour, and none with any other.
+"""
 FEATURES_NOTE: Final = (
     "129 features of a window: for each of the 9 channels and the magnitudes of the 3 sensors its mean, standard deviation, minimum, maximum, "
     "skewness and the logarithm of its power in 5 bands (from 0.4, 1.6, 3.1, 6.3, 12.5 Hz); for each sensor the 3 correlations of its axes. "
@@ -28,7 +32,7 @@ FEATURES_NOTE: Final = (
 
 
 class Windows(NamedTuple):
-    """Sorted by person; those of one person and activity in the order of time."""
+    """The windows, sorted by person. Those of one person and activity are in chronological order."""
 
     x: Array
     activity: Array
@@ -36,7 +40,7 @@ class Windows(NamedTuple):
 
 
 def extract_features(signals: Array) -> Array:
-    """(windows, 9, 128) -> (windows, 129), by RECIPE."""
+    """Turn signals of shape (windows, 9, 128) into the 129 features per window that FEATURES_NOTE describes."""
     channels = np.concatenate([signals, np.linalg.norm(signals.reshape(len(signals), 3, 3, -1), axis=2)], axis=1)
     mean, deviation = channels.mean(2), channels.std(2)
     standardised = (channels - mean[..., None]) / (deviation[..., None] + 1e-9)
@@ -53,7 +57,7 @@ def extract_features(signals: Array) -> Array:
 
 
 def har_file(env: Mapping[str, str]) -> str:
-    """ConfigError if the data set's folder lacks the file."""
+    """Return the path of the data file. Raise ConfigError if the data set's folder lacks it."""
     files = [folder / FILE for folder in dataset_search_paths("uci-har", {}, env) if (folder / FILE).is_file()]
     if not files:
         raise ConfigError(
@@ -70,18 +74,22 @@ def read_windows(file: str) -> Windows:
 
 
 class TimeSplit(Struct, frozen=True):
-    """Of the windows of each person and activity, a part is left out for the test."""
+    """A split that holds out a contiguous part of each person's windows of each activity for testing."""
 
     test_share: float
     from_start: bool = False
     """The test part lies towards the beginning, not the end."""
     offset_share: float = 0.0
-    """The part between the test part and that end, which trains as well."""
+    """The share of the windows between the test part and the nearer end. These are also used for training."""
     max_train_windows: int | None = None
-    """Only so many windows train, those farthest from the test part."""
+    """If set, only this many windows are used for training, namely those farthest from the test part."""
 
     def split_rows(self, windows: Windows, validating: bool) -> list[tuple[Array, Array]]:
-        """(training rows, rated rows) of each person. validating: the test part is unused, and the nearest sixth of its longer side is rated."""
+        """Return each person's training rows and evaluation rows.
+
+        If `validating`, the test part is unused, and the nearest sixth of the windows on its longer side is evaluated
+        instead.
+        """
         rows_by_person = []
         for person in np.unique(windows.person):
             train_rows, test_rows = [], []

@@ -1,4 +1,7 @@
-"""Asynchronous rounds beside synchronous ones that drop their slowest nodes: simulated time to an accuracy, on nodes of unequal speed."""
+"""Compares buffered asynchronous rounds (FedBuff) with synchronous rounds that drop their slowest nodes.
+
+The measure is the simulated time to a target accuracy, on nodes of unequal speed.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +26,11 @@ from fog_lab.papers.stragglers.fedbuff_runs import DROP_STRAGGLERS_JOB, SIMULATI
 
 TARGETS: Final = {"iid": 0.95, "shards": 0.90}
 MAX_TIME_RATIOS: Final = {"iid": 0.5, "shards": 1.0}
-"""Largest geometric mean of: asynchronous time / synchronous time."""
+"""The highest passing value for the geometric mean of asynchronous time divided by synchronous time."""
 MAX_EVALUATIONS: Final = 80
-"""A run that has not reached its target ends after so many."""
+"""The number of evaluations after which a run ends even if it has not reached its target."""
 UNTARGETED_EVALUATIONS: Final = 40
-"""Ratings of a run without a target."""
+"""The number of evaluations in a run without a target."""
 SYNC, SYNC_DOUBLE_SERVER_LR, BUFFERED, BUFFER_OF_ONE = (
     "synchronous",
     "synchronous, server step 2",
@@ -43,7 +46,7 @@ JOBS: Final[dict[str, dict[str, Any]]] = {
     BUFFERED: {"rounds": {"mode": "async", "buffer": 4}},
 }
 BUFFER_OF_ONE_JOB: Final = {"rounds": {"mode": "async", "buffer": 1, "server_lr": 0.99}}
-"""The job's reader refuses 1."""
+"""The server's step is 0.99 because job validation refuses a step of 1 with this buffer."""
 
 
 def run(
@@ -52,7 +55,7 @@ def run(
     targets: Mapping[str, float] = TARGETS,
     untargeted_evaluations: int = UNTARGETED_EVALUATIONS,
 ) -> ExperimentOutcome:
-    """fleet, targets, lasting: for tests."""
+    """Run the experiment. Tests override `fleet`, `targets` and `untargeted_evaluations`."""
     fleet, seeds = fleet or StragglerFleet(), settings.seed_range(full=5, quick=1)
     cases = {
         (partition, name): partial(fleet.run_to_target, job_sections, partition, targets[partition], MAX_EVALUATIONS)
@@ -112,7 +115,7 @@ def time_row(row: str, column: str, results: Sequence[TimeToAccuracy]) -> TableR
 
 
 def _worst_accuracy_row(name: str, results: Sequence[TimeToAccuracy]) -> TableRow:
-    """The worst rating in the second half of each run."""
+    """Return a row with the lowest accuracy in the second half of each run."""
     lowest = [min(accuracy for _, accuracy in run_result.curve[len(run_result.curve) // 2 :]) for run_result in results]
     note = f"best {fmean(max(accuracy for _, accuracy in run_result.curve) for run_result in results):.3f}"
     return mean_row("iid, worst rating of the second half", name, lowest, "accuracy", note=note)
@@ -136,7 +139,9 @@ def _plot(partition: str, results: Mapping[str, TimeToAccuracy]) -> Plot:
 def _verdict(
     partition: str, target: float, buffered: Sequence[TimeToAccuracy], synchronous: Sequence[TimeToAccuracy]
 ) -> str:
-    """A synchronous run that misses the target counts with its last rating, which is too early."""
+    """Judge the ratio of times. A synchronous run that misses the target counts with its last evaluation, which favours
+    it.
+    """
     claim = f"{partition}: asynchronous rounds reach {target:g} in at most {MAX_TIME_RATIOS[partition]:g} of the synchronous time"
     ratios = [
         ours.seconds / other.curve[-1][0]

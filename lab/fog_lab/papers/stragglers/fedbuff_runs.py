@@ -21,12 +21,16 @@ SIMULATION_NOTES: Final = (
 
 
 class TimeToAccuracy(Struct, frozen=True):
-    """seconds: simulated, until the first rating at the target; None if there was none. curve: (seconds, accuracy)."""
+    """How long a run took to reach its target accuracy.
+
+    `seconds` is the simulated time of the first evaluation that reached the target, or None if none did. `curve` has
+    the (seconds, accuracy) of each evaluation.
+    """
 
     seconds: float | None
     updates: int
     staleness: float
-    """Mean of the rounds."""
+    """The staleness of the updates, averaged over the rounds."""
     curve: list[tuple[float, float]]
 
     @classmethod
@@ -49,12 +53,14 @@ class TimeToAccuracy(Struct, frozen=True):
 
 
 class StragglerFleet(Struct, frozen=True, kw_only=True):
+    """A star in which `stragglers` nodes take `straggling` times as long as a node with `flops`."""
+
     data: str = "mnist"
     hidden: int = 128
     nodes: int = 20
     stragglers: int = 2
     slowest: float = 10.0
-    """The others take from 1 to so many times as long as a node of `flops`, drawn uniformly."""
+    """The other nodes are slower than a node with `flops` by a factor drawn uniformly between 1 and this value."""
     straggling: float = 50.0
     flops: float = 2e9
     steps: int = 20
@@ -62,7 +68,7 @@ class StragglerFleet(Struct, frozen=True, kw_only=True):
     lr: float = 0.1
 
     def slowdown_factors(self, seed: int) -> list[float]:
-        """By slot."""
+        """Return the factor by which each slot's node is slowed."""
         rng = Random(f"fedbuff-{seed}")
         factors = [self.straggling] * self.stragglers + [
             rng.uniform(1.0, self.slowest) for _ in range(self.nodes - self.stragglers)
@@ -71,7 +77,11 @@ class StragglerFleet(Struct, frozen=True, kw_only=True):
         return factors
 
     def spec(self, job_sections: dict[str, Any], partition: str, max_evaluations: int, seed: int) -> dict[str, Any]:
-        """The job file. Every job is rated after about as many updates, so that none has more chances to touch the target."""
+        """Return the job file.
+
+        All jobs are evaluated after about the same number of updates, so that none has more chances to reach the
+        target.
+        """
         evaluate_every = (
             max(1, round(QUORUM * self.nodes / job_sections["rounds"]["buffer"])) if "rounds" in job_sections else 1
         )
@@ -89,7 +99,7 @@ class StragglerFleet(Struct, frozen=True, kw_only=True):
     def run_to_target(
         self, job_sections: dict[str, Any], partition: str, target: float, max_evaluations: int, seed: int
     ) -> TimeToAccuracy:
-        """keys: sections of the job beside the common ones; ratings: the run ends after so many."""
+        """Run a job, extended by `job_sections`, until it reaches the target or has had `max_evaluations` evaluations."""
         spec, slowness = self.spec(job_sections, partition, max_evaluations, seed), self.slowdown_factors(seed)
         fixed_fleet = FixedFleet(
             spec,

@@ -1,4 +1,7 @@
-"""Fog with one slow site: simulated time to an accuracy, in synchronous rounds, in rounds that drop the slow site, and in asynchronous ones."""
+"""Measures the simulated time to a target accuracy in a fog tree with one slow site.
+
+It compares synchronous rounds, rounds that drop the slow site, and asynchronous rounds.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ class SiteFleet(Struct, frozen=True, kw_only=True):
     steps: int = 10
     period: int = 2
     evaluations: int = 60
-    """A run that has not reached its target ends after so many."""
+    """The number of evaluations after which a run ends even if it has not reached its target."""
 
     def tasks(self) -> list[FixedTask]:
         heads = [
@@ -57,7 +60,9 @@ class SiteFleet(Struct, frozen=True, kw_only=True):
         )
 
     def run_to_target(self, job_sections: dict[str, Any], partition: str, target: float, seed: int) -> TimeToAccuracy:
-        """Run one job until it reaches the target. Every job is evaluated after about as many updates, so that none has more chances."""
+        """Run one job until it reaches the target. Every job is evaluated after about as many updates, so that none has
+        more chances.
+        """
         evaluate_every = max(1, self.sites // job_sections["rounds"]["buffer"]) if "rounds" in job_sections else 1
         spec = {
             **job_sections,
@@ -78,7 +83,7 @@ class SiteFleet(Struct, frozen=True, kw_only=True):
 def run(
     settings: ExperimentSettings, fleet: SiteFleet | None = None, targets: Mapping[str, float] = TARGETS
 ) -> ExperimentOutcome:
-    """fleet, targets: for tests."""
+    """Run the experiment. Tests override `fleet` and `targets`."""
     fleet, seeds = fleet or SiteFleet(), settings.seed_range(full=3, quick=1)
     cases = {
         (partition, name): partial(fleet.run_to_target, job_sections, partition, targets[partition])

@@ -1,4 +1,4 @@
-"""`local_steps: auto` beside a grid of fixed numbers: simulated time to an accuracy on LAN, WiFi and LTE."""
+"""Compares `local_steps: auto` with fixed step counts, by simulated time to a target accuracy on LAN, WiFi and LTE."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class LocalStepsFleet(Struct, frozen=True, kw_only=True):
 def run(
     settings: ExperimentSettings, fleet: LocalStepsFleet | None = None, targets: Mapping[str, float] = TARGETS
 ) -> ExperimentOutcome:
-    """fleet, targets: for tests."""
+    """Run the experiment. Tests override `fleet` and `targets`."""
     fleet, seeds, grid = (
         fleet or LocalStepsFleet(),
         settings.seed_range(full=5, quick=1),

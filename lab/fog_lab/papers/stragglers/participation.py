@@ -1,4 +1,7 @@
-"""Four of twenty unequal nodes train in a round: rounds, seconds and accuracy under each rule of `participation.by`."""
+"""Compares the client sampling rules of `participation.by`, by rounds, seconds and accuracy.
+
+In each round, four of twenty unequal nodes train.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +35,11 @@ class SampledFleet(Struct, frozen=True, kw_only=True):
     target: float = 0.9
     alpha: float = 0.3
     flops: float = 2e7
-    """Of the fastest node; the others are up to `slower` times slower, evenly in the logarithm."""
+    """The speed of the fastest node. The others are up to `slower` times slower, evenly spaced on a log scale."""
     slower: float = 10.0
 
     def simulate(self, rule: str, partition: str, seed: int) -> dict[str, float]:
-        """Column -> figure of one run. A run that misses the target counts with its end."""
+        """Return the metrics of one run by column. A run that misses the target counts with its last round."""
         spec: dict[str, Any] = {
             "name": "participation",
             "method": {"name": "fedavg", "local_steps": 5},
@@ -82,7 +85,7 @@ class SampledFleet(Struct, frozen=True, kw_only=True):
 
 
 def run(settings: ExperimentSettings, fleet: SampledFleet | None = None) -> ExperimentOutcome:
-    """fleet: for tests."""
+    """Run the experiment. Tests override `fleet`."""
     fleet = fleet or SampledFleet()
     seeds = settings.seed_range(full=5, quick=1)
     outcome = ExperimentOutcome(

@@ -1,4 +1,8 @@
-"""Over-the-air computation beside the digital sum on the same cell: error and accuracy by SNR, silent nodes by cutoff, costs by number of nodes."""
+"""Compares over-the-air computation, in which analogue updates add up in the radio channel, with digital transmission.
+
+It reports error and accuracy by SNR, and costs by number of nodes. It also varies the cutoff, which is the channel gain
+below which a node stays silent.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,11 @@ FORMULA_TOLERANCE_DB: Final = 0.1
 
 
 class AirCase(Struct, frozen=True):
-    """snr_db: mean at the cell's edge, at full power. cutoff None: digital; lean: with the codec LEAN."""
+    """One configuration of the cell.
+
+    `snr_db` is the mean SNR at the cell's edge at full power. A `cutoff` of None means digital transmission, and
+    `compressed` then sends ternary updates with COMPRESSED_FRACTION of the values.
+    """
 
     nodes: int
     snr_db: float
@@ -68,12 +76,13 @@ class AirStudy(Struct, frozen=True, kw_only=True):
     nodes: int = 20
     snrs_db: tuple[float, ...] = (-40.0, -30.0, -20.0, -10.0, 0.0, 10.0, 20.0)
     sizes: tuple[int, ...] = (5, 20, 80)
-    """Numbers of nodes, at 0 dB."""
+    """The numbers of nodes that are compared, at an SNR of 0 dB."""
     cutoffs: tuple[float, ...] = (0.0, DEFAULT_CUTOFF, 1.0, 3.0)
     cutoffs_db: float = -20.0
+    """The SNR at which the `cutoffs` are compared."""
 
     def simulate(self, case: AirCase, seed: int) -> dict[str, float]:
-        """Figure -> value; costs are those of a round, and of all nodes together."""
+        """Return the metrics of one run by name. Costs are per round, and summed over all nodes."""
         job = {
             "method": {"name": "fedavg", "local_steps": 5},
             "model": {"name": "mlp", "hidden": [self.hidden]},
@@ -193,7 +202,7 @@ def _findings(study: AirStudy, runs: Runs, by_snr: Sequence[AirCase]) -> list[st
 
 
 def run(settings: ExperimentSettings, study: AirStudy | None = None) -> ExperimentOutcome:
-    """study: for tests."""
+    """Run the experiment. Tests override `study`."""
     study = study or (
         AirStudy(snrs_db=(-20.0, 0.0, 20.0), sizes=(5, 20), cutoffs=(0.0, DEFAULT_CUTOFF))
         if settings.quick

@@ -1,4 +1,9 @@
-"""The survey's table of communication factors: each factor is made smaller on a cell with a scheduler, and five groups of figures are compared."""
+"""Checks the table in Chen et al. 2021 that says which communication factors affect which metrics.
+
+Each factor is reduced in turn on a cell with a scheduler, and five groups of metrics are compared with a base run. T_T
+and E_T are the time and energy of transmission, T_C and E_C those of computing, and N_T is the number of rounds to the
+target. A tick in the table, which we have as a slide, claims an effect.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +36,7 @@ COLUMNS: Final = {
     "N_T": ("N_T",),
     "reliability": ("reliability",),
 }
-"""Column of the slide -> its figures."""
+"""The metrics behind each column of the slide."""
 UNITS: Final = {"T_T": "s", "E_T": "J", "T_C": "s", "E_C": "J", "N_T": "rounds", "time": "s", "energy": "J"}
 LINK_COLUMNS: Final = ("loss", "T_T, E_T", "N_T", "reliability")
 EXPECTED_EFFECTS: Final[dict[str, tuple[str, ...]]] = {
@@ -43,10 +48,12 @@ EXPECTED_EFFECTS: Final[dict[str, tuple[str, ...]]] = {
     "parameters trained": ("loss", "T_C, E_C", "N_T", "reliability"),
     "parameters sent": ("T_T, E_T",),
 }
-"""Factor -> its ticked columns. Their number is the slide's; their places are reconstructed, and were fixed before the first run."""
+"""The columns that each factor should affect. The slide gives only their number, so we reconstructed which they are,
+before the first run.
+"""
 BASE: Final = "base"
 MIN_EFFECT: Final = 0.05
-"""The smallest effect, as a fraction of the base's figure."""
+"""The smallest change that counts as an effect, as a fraction of the base run's value."""
 MIN_RELIABILITY_EFFECT: Final = 0.01
 FINAL_ROUNDS: Final = 5
 """Rounds over which the final loss is averaged."""
@@ -59,7 +66,7 @@ class FactorStudy(Struct, frozen=True, kw_only=True):
     data: str = "mnist"
     nodes: int = 16
     rows: int = 200
-    """Of a node, in the mean."""
+    """The mean number of rows per node."""
     hidden: int = 32
     rounds: int = 40
     lr: float = 0.05
@@ -68,16 +75,16 @@ class FactorStudy(Struct, frozen=True, kw_only=True):
     blocks: int = 8
     up_dbm: float = 16.0
     time_s: float | None = None
-    """Budget of a round."""
+    """The time budget of a round, or None for no budget."""
     by: int = 4
-    """A factor is divided by this."""
+    """The divisor by which a factor is reduced."""
 
     @property
     def title(self) -> str:
         return f"{'no budget' if self.time_s is None else f'{self.time_s:g} s a round'}, factors / {self.by}"
 
     def with_factor_reduced(self, factor: str) -> CellRun:
-        """The base with one factor of TICKS divided."""
+        """Return the base run with one factor of EXPECTED_EFFECTS reduced."""
         divisors = dict.fromkeys(EXPECTED_EFFECTS, 1) | {factor: self.by}
         default_cell, nodes = CellModel(), self.nodes // divisors["devices"]
         job: dict[str, Any] = {
@@ -103,7 +110,11 @@ class FactorStudy(Struct, frozen=True, kw_only=True):
         return CellRun(job=job, nodes=nodes, cell=cell, node=NodeModel(flops=self.flops / divisors["computation"]))
 
     def simulate(self, factor: str, seed: int) -> dict[str, float]:
-        """Figure -> value. T and E are those of a round in which a node sends; a run that misses the target counts with its end."""
+        """Return the metrics of one run by name.
+
+        Times and energies per round cover only rounds in which a node sends. A run that misses the target counts with
+        its last round.
+        """
         report = self.with_factor_reduced(factor).simulate(seed)
         until_target, granted_rounds = (
             report.until(self.target),
@@ -124,7 +135,10 @@ class FactorStudy(Struct, frozen=True, kw_only=True):
 
 
 def relative_change(name: str, varied: Sequence[RunMetrics], base: Sequence[RunMetrics]) -> tuple[float, float, float]:
-    """(mean, lower, upper end) of a figure's paired differences, as fractions of the base's mean; those of the reliability as they are."""
+    """Return the mean and 95 % interval of a metric's paired differences, as fractions of the base run's mean.
+
+    Differences in reliability stay absolute.
+    """
     ours, others = [each[name] for each in varied], [each[name] for each in base]
     unit = 1.0 if name == "reliability" else fmean(others)
     mean, low, high = paired_difference(ours, others)
@@ -132,7 +146,11 @@ def relative_change(name: str, varied: Sequence[RunMetrics], base: Sequence[RunM
 
 
 def classify_effect(column: str, varied: Sequence[RunMetrics], base: Sequence[RunMetrics]) -> ObservedEffect:
-    """moves: the whole interval of one figure is beyond the smallest effect. flat: those of all its figures are within it."""
+    """Classify a factor's effect on a column by the confidence intervals of its metrics.
+
+    It "moves" if one interval lies entirely beyond the minimum effect, is "flat" if all lie within it, and is otherwise
+    "open".
+    """
     min_effect = MIN_RELIABILITY_EFFECT if column == "reliability" else MIN_EFFECT
     intervals = [relative_change(name, varied, base)[1:] for name in COLUMNS[column]]
     if any(low > min_effect or high < -min_effect for low, high in intervals):
@@ -148,7 +166,7 @@ VERDICT_LABELS: Final[dict[tuple[bool, ObservedEffect], str]] = {
     (False, "flat"): "flat",
     (False, "open"): "open",
 }
-"""(ticked, effect) -> cell."""
+"""The table cell for each pair of (effect expected, effect observed)."""
 
 
 def _format_change(name: str, varied: Sequence[RunMetrics], base: Sequence[RunMetrics]) -> str:
@@ -207,7 +225,7 @@ def _report_study(outcome: ExperimentOutcome, title: str, runs: Mapping[str, Seq
 
 
 def run(settings: ExperimentSettings, studies: Sequence[FactorStudy] = ()) -> ExperimentOutcome:
-    """cells: for tests."""
+    """Run the experiment. Tests override `studies`."""
     studies = studies or (FactorStudy(), FactorStudy(time_s=3.0, by=2))
     seeds = settings.seed_range(full=10)
     outcome = ExperimentOutcome(

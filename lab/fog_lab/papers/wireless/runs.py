@@ -1,4 +1,4 @@
-"""One run of a star whose nodes are in a cell with a link mode."""
+"""One run of a star whose nodes share a simulated radio cell, with a scheduler or over-the-air computation."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class CellRun(Struct, frozen=True, kw_only=True):
     node: NodeModel = NodeModel()
 
     def build_fleet(self, seed: int) -> FixedFleet:
-        """seed: of the job, the places and the fading."""
+        """Build the fleet. `seed` determines the job, the nodes' positions and the fading."""
         spec = {"name": "wireless", **self.job, "seed": seed}
         rows = TorchBackend(job_from(spec), {}, self.nodes, device="cpu", threads=1, read=load_dataset_cached).rows
         tasks = [
@@ -40,7 +40,9 @@ class CellRun(Struct, frozen=True, kw_only=True):
         )
 
     def simulate(self, seed: int, seconds: float | None = None) -> RadioReport:
-        """seconds: of job time, after which no round counts; None: all rounds of the job."""
+        """Run the job and return its radio report. If `seconds` is given, rounds that close later than that do not
+        count.
+        """
         fixed_fleet = self.build_fleet(seed)
         assert fixed_fleet.station is not None
         history = fixed_fleet.run(

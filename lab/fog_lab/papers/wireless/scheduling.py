@@ -1,4 +1,8 @@
-"""Scheduling on a cell beside the two studies of Chen et al. 2021: the joint choice of nodes, blocks and power; the choice by gradient norm."""
+"""Reproduces two studies of Chen et al. 2021 on scheduling in a radio cell.
+
+The first chooses nodes, resource blocks (slices of the spectrum) and transmit power jointly. The second selects nodes
+by gradient norm.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +32,9 @@ SPEEDS: Final = {"standing": 0.0, "moving": 15.0}
 """Metres a second."""
 NON_IID_PARTITION: Final[dict[str, Any]] = {"kind": "dirichlet", "alpha": 1.0}
 STANDING_IID: Final = "standing, IID"
-"""A further setting of the first study, whose bound takes all rows for alike."""
+"""An additional setting for the first study, whose convergence bound treats all rows as alike."""
 PAPER_LOSS_REDUCTION: Final = {"random_blocks": 10.0, "random": 16.0, "proportional_fair": None}
-"""Published: per cent by which the loss of `run_scheduler_study` is lower, at most."""
+"""The largest published percentage by which joint scheduling lowers the loss against each rule."""
 PAPER_TIME_SAVED, PAPER_ACCURACY_GAIN = 56.0, 3.0
 """Published: per cent of the convergence time saved and of accuracy gained, at most."""
 ALL_RANDOM, FASTEST_BLOCKS, BY_NORM, BY_NORM_FASTEST_BLOCKS = (
@@ -60,8 +64,9 @@ class CellStudy(Struct, frozen=True, kw_only=True):
     blocks: int = 6
     rounds: int = 30
     time_s: float = 1.0
+    """A node's time budget per round in the first study."""
     energy_j: float = 0.007
-    """These two of a node in a round of the first study."""
+    """A node's energy budget per round in the first study."""
     total_s: float = 60.0
     """Time budget of a job of the second study."""
     target: float = 0.88
@@ -102,7 +107,7 @@ class CellStudy(Struct, frozen=True, kw_only=True):
 
 
 def run(settings: ExperimentSettings, study: CellStudy | None = None) -> ExperimentOutcome:
-    """study: for tests."""
+    """Run the experiment. Tests override `study`."""
     study, seeds = study or CellStudy(), settings.seed_range(full=10, quick=1)
     fleets: dict[str, tuple[float, dict[str, Any]]] = {
         **{motion: (speed, NON_IID_PARTITION) for motion, speed in SPEEDS.items()},
@@ -178,7 +183,7 @@ def _final_mean(report: RadioReport, name: str) -> float:
 
 
 def _percent_lower(ours: Sequence[float], others: Sequence[float]) -> list[float]:
-    """The difference of each seed, in per cent of the others' mean."""
+    """Return by how much `ours` is lower for each seed, as a percentage of the mean of `others`."""
     return [100 * (other - own) / fmean(others) for own, other in zip(ours, others, strict=True)]
 
 
