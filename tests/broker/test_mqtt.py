@@ -436,7 +436,7 @@ def test_messages_flushed_on_the_callers_thread_arrive_intact_and_in_order(broke
         payloads = [bytes([burst, number]) * (len(CHUNK) // 2 if number % 3 == 0 else 1) for number in range(16)]
         for payload in (*payloads, b"end"):
             bus.enqueue("x", payload)
-            bus.flush(here=True)
+            bus.flush(inline=True)
         assert inbox.payloads_before(b"end") == payloads
 
 
