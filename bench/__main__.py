@@ -82,7 +82,12 @@ def main() -> int:
             "ui",
         ),
         default=None,
-        help="a part: round time, the same with TLS and sealing, bytes and memory, workers, the op, the codecs, split training, the simulator, the cost of metrics, planning of data movement, serving, serving with a cut, a team in one process, a Learner beside its plain script; only on request: models of 25 M and 100 M parameters, one of 600 M, secure aggregation and differential privacy, the web page",
+        help=(
+            "a part: round time, the same with TLS and sealing, bytes and memory, workers, the op, the codecs, "
+            "split training, the simulator, the cost of metrics, planning of data movement, serving, "
+            "serving with a cut, a team in one process, a Learner beside its plain script; only on request: models of "
+            "25 M and 100 M parameters, one of 600 M, secure aggregation and differential privacy, the web page"
+        ),
     )
     options = parser.parse_args()
     results: dict[str, Any] = {}
@@ -169,7 +174,8 @@ def format_table(results: dict[str, Any]) -> str:
             else "MISSED"
         )
         lines.append(
-            f"{name:<17} {value:>8.3f}   {f'{comparison} {bound:g}' if comparison else '':<14} {verdict:<7} {description}"
+            f"{name:<17} {value:>8.3f}   {f'{comparison} {bound:g}' if comparison else '':<14} "
+            f"{verdict:<7} {description}"
         )
         parts = ", ".join(
             f"{key} {part:.4g}" if isinstance(part, float) else f"{key} {part}"

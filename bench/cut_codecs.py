@@ -95,7 +95,8 @@ def measure_serving(seed: int) -> Iterator[tuple[str, tuple[float, float]]]:
 def _print_row(title: str, runs: list[tuple[float, float]]) -> None:
     percentages = [100 * accuracy for accuracy, _ in runs]
     sys.stdout.write(
-        f"{title:<26} {mean(percentages):6.2f} % ({min(percentages):.2f} to {max(percentages):.2f}) {runs[0][1]:>10.0f} B\n"
+        f"{title:<26} {mean(percentages):6.2f} % ({min(percentages):.2f} to {max(percentages):.2f}) "
+        f"{runs[0][1]:>10.0f} B\n"
     )
     sys.stdout.flush()
 

@@ -123,12 +123,18 @@ def main(arguments: list[str] | None = None) -> int:
         ),
         (
             updates_per_s >= MIN_UPDATES_PER_S,
-            f"{updates} updates in {live['wall_s']:.1f} s, {updates_per_s:.1f} a second (at least {MIN_UPDATES_PER_S:.0f})",
+            (
+                f"{updates} updates in {live['wall_s']:.1f} s, "
+                f"{updates_per_s:.1f} a second (at least {MIN_UPDATES_PER_S:.0f})"
+            ),
         ),
         (demo_s <= MAX_DEMO_S, f"the demo took {demo_s:.0f} s in all (at most {MAX_DEMO_S:.0f})"),
         (
             not violations,
-            f"an agent killed, mixer and world drained: {'; '.join(violations) or 'each round, update and transition counts once'}",
+            (
+                "an agent killed, mixer and world drained: "
+                f"{'; '.join(violations) or 'each round, update and transition counts once'}"
+            ),
         ),
         (
             _returns_and_digests(with_faults) == _returns_and_digests(live),

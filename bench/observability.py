@@ -254,7 +254,8 @@ def estimate_overhead(
         discarded += not comparisons
         if discarded > MAX_DISCARDED_PAIRS:
             raise SystemExit(
-                f"bench: {discarded} of {pair_count} pairs of jobs could not be told apart by their pauses; is the machine busy?"
+                f"bench: {discarded} of {pair_count} pairs of jobs could not be told apart by their pauses; "
+                "is the machine busy?"
             )
         for comparison in comparisons:
             means = {side: statistics.mean(rounds) for side, rounds in comparison.items()}

@@ -112,7 +112,10 @@ def bare_broker() -> Iterator[tuple[Broker, int, str]]:
     """A broker, its port with TLS, and the file of its CA. Its queues have no limit, because the bare loop repairs no loss."""
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
         files, port = Identities(Path(folder), "bench").issue("broker", "broker", [HOST]), free_port()
-        lines = f"max_queued_messages 0\nmax_queued_bytes 0\nlistener {port} {HOST}\ncertfile {files.certificate}\nkeyfile {files.key}\n"
+        lines = (
+            f"max_queued_messages 0\nmax_queued_bytes 0\nlistener {port} {HOST}\ncertfile {files.certificate}\n"
+            f"keyfile {files.key}\n"
+        )
         broker = Broker.start("mosquitto", 0, lines, Path(folder, "broker.log"))
         try:
             yield broker, port, files.ca

@@ -112,7 +112,8 @@ def main() -> None:
                 if readings[0][0]["digest"] != readings[0][1]["digest"]:
                     raise SystemExit("the two commits read different data sets")
                 print_line(
-                    f"the same data set, {theirs['wall'] / ours['wall']:.1f} times as fast by the clock and {theirs['cpu'] / ours['cpu']:.1f} by CPU"
+                    f"the same data set, {theirs['wall'] / ours['wall']:.1f} times as fast by the clock and "
+                    f"{theirs['cpu'] / ours['cpu']:.1f} by CPU"
                 )
         os.truncate(file, MAX_TABLE_BYTES + 1)
         refused = read(file, ROOT)

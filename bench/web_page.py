@@ -35,7 +35,10 @@ BOUNDS: Final = {
     "ui_tabs_ratio": ("at most", 1.0, "requests to the coordinator with ten tabs on that job / with one"),
 }
 FLEET_DRAWN: Final = f"() => document.querySelectorAll('.squares a').length > {NODES}"
-JOB_DRAWN: Final = f"() => document.querySelector('.tree a') && document.querySelector('figure div')?.ariaLabel?.match(/[0-9]+/)[0] >= {ROUNDS}"
+JOB_DRAWN: Final = (
+    "() => document.querySelector('.tree a') && document.querySelector('figure "
+    f"div')?.ariaLabel?.match(/[0-9]+/)[0] >= {ROUNDS}"
+)
 
 
 class CountingPool(ClientPool):
@@ -79,7 +82,8 @@ def measure() -> dict[str, Any]:
                 return (
                     float(
                         page.evaluate(
-                            "new Promise(done => requestAnimationFrame(() => setTimeout(() => done(performance.now()))))"
+                            "new Promise(done => requestAnimationFrame(() => setTimeout(() => "
+                            "done(performance.now()))))"
                         )
                     )
                     / 1000

@@ -93,7 +93,10 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Se
         files=state_folder.open_file_store,
     )
     if empty_keys:
-        text = "keys without a value in its configuration restrict nothing, and `fog-agent check` on the node says what to write"
+        text = (
+            "keys without a value in its configuration restrict nothing, "
+            "and `fog-agent check` on the node says what to write"
+        )
         core.on_warning("configuration", f"{text}: {', '.join(empty_keys)}", time.monotonic())
     messaging = AgentMessaging(config.fleet, core)
     if config.metrics_port:
@@ -222,7 +225,10 @@ class _Parser(argparse.ArgumentParser):
 def _build_parser() -> argparse.ArgumentParser:
     parser = _Parser(
         prog="fog-agent",
-        description="The agent of a node. It announces the node to the coordinator, and runs and supervises a worker for each job.",
+        description=(
+            "The agent of a node. It announces the node to the coordinator, "
+            "and runs and supervises a worker for each job."
+        ),
     )
     parser.add_argument(
         "--version", action="version", version=f"fog-agent {version()}", help="Show the version and exit."
@@ -232,8 +238,13 @@ def _build_parser() -> argparse.ArgumentParser:
     )
     descriptions = {
         "run": "Run the agent in the foreground until SIGTERM.",
-        "check": "Check the configuration, the state folder, the data sets, torch, the sensors and access to the broker.",
-        "join": "Join a fleet with a line from `fogctl enroll`: create this node's key, get its certificate, and write the configuration.",
+        "check": (
+            "Check the configuration, the state folder, the data sets, torch, the sensors and access to the broker."
+        ),
+        "join": (
+            "Join a fleet with a line from `fogctl enroll`: create this node's key, get its certificate, "
+            "and write the configuration."
+        ),
         "install": "Install the systemd unit, the configuration and its keys, then enable and start the service.",
         "ledger": "Show how much privacy each data set has spent, or begin the ledger that a budget needs.",
         "capture": "List, label or erase the examples that this node has kept of a served model's requests.",
@@ -244,7 +255,10 @@ def _build_parser() -> argparse.ArgumentParser:
             command.add_argument(
                 "line",
                 metavar="LINE",
-                help="A line printed by `fogctl enroll`. Other users can see arguments in the process list, so `-` reads it from standard input.",
+                help=(
+                    "A line printed by `fogctl enroll`. Other users can see arguments in the process list, "
+                    "so `-` reads it from standard input."
+                ),
             )
             command.add_argument(
                 "--config",
@@ -255,7 +269,10 @@ def _build_parser() -> argparse.ArgumentParser:
             command.add_argument(
                 "--keep-broker",
                 action="store_true",
-                help="Enrol at the broker and as the user that the configuration file already names, and keep these settings.",
+                help=(
+                    "Enrol at the broker and as the user that the configuration file already names, "
+                    "and keep these settings."
+                ),
             )
             command.add_argument(
                 "--install",

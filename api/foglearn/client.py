@@ -100,14 +100,16 @@ class Signer:
             if reply.exit_code:
                 return replace(reply, error=f"{reply.error} (this answer is not signed)")
             raise Refused(
-                f"the answer is not signed: the coordinator has no `identity:`, is older than {MIN_VERSION_FOR_SEALING}, or something else answers in its "
-                "name; until it has an identity, set `insecure: true` under `broker:` in fogctl.yaml"
+                "the answer is not signed: the coordinator has no `identity:`, "
+                f"is older than {MIN_VERSION_FOR_SEALING}, or something else answers in its name; "
+                "until it has an identity, set `insecure: true` under `broker:` in fogctl.yaml"
             )
         try:
             content = open_reply(self.keys, self._session, reply.id, reply.envelope)
         except WireError as error:
             raise Refused(
-                f"the answer is not the coordinator's: {error}; check `identity:` in fogctl.yaml, and who runs the broker"
+                f"the answer is not the coordinator's: {error}; "
+                "check `identity:` in fogctl.yaml, and who runs the broker"
             ) from None
         self.coordinator = self.coordinator or self.keys.verify_certificate(reply.envelope.certificate)
         self.timestamp = content.stamp
@@ -213,7 +215,8 @@ class Client:
                 raise
             coordinator_version = printable(self.ask(Ping()).version, 32) or "an unknown version"
             raise ConfigError(
-                f"the coordinator has foglearn {coordinator_version}, which lacks {request.command} of fogctl {VERSION}: upgrade it"
+                f"the coordinator has foglearn {coordinator_version}, "
+                f"which lacks {request.command} of fogctl {VERSION}: upgrade it"
             ) from None
         try:
             return msgspec.convert(body, request.reply_type)  # type: ignore[return-value]
@@ -242,7 +245,8 @@ class Client:
     def _send_and_wait(self, api_request: ApiRequest[ReplyBody], timeout_s: float) -> Any:
         if self._closed:
             raise Unreachable(
-                f"the connection to {self.broker_address} is closed; use the fleet and its jobs inside the `with` block, or connect again"
+                f"the connection to {self.broker_address} is closed; "
+                "use the fleet and its jobs inside the `with` block, or connect again"
             )
         request = Request(secrets.token_hex(8), api_request.command, msgspec.to_builtins(api_request))
         topic = topics.REQUEST.format(fleet=self.settings.fleet, sender=self.user, kind=f"request~{self.session}")
@@ -269,8 +273,9 @@ class Client:
         if not self._connected or self._silent_party == "broker":
             raise self._unreachable_error()
         raise Unreachable(
-            f"the coordinator does not answer (fleet {self.settings.fleet!r}, broker {self.broker_address}, {timeout_s:g} s); is `fog-coordinator run` "
-            f"up, and may user {self.user!r} send it requests? `fogctl doctor` checks both"
+            f"the coordinator does not answer (fleet {self.settings.fleet!r}, "
+            f"broker {self.broker_address}, {timeout_s:g} s); "
+            f"is `fog-coordinator run` up, and may user {self.user!r} send it requests? `fogctl doctor` checks both"
         )
 
     def _check_silence(self) -> float:
@@ -309,7 +314,8 @@ class Client:
             return self._codec.encode(request)
         except TooLarge as error:
             raise ConfigError(
-                f"{request.command}: the job file takes {error.size_bytes} B, more than the {error.limit_bytes} B of a message"
+                f"{request.command}: the job file takes {error.size_bytes} B, "
+                f"more than the {error.limit_bytes} B of a message"
             ) from None
 
     def now(self) -> float:
@@ -422,7 +428,8 @@ class Client:
 
     def _unreachable_error(self) -> Unreachable:
         return Unreachable(
-            f"the broker {self.broker_address} cannot be reached ({self._disconnect_reason}); is it running, and is --broker or $FOGLEARN_BROKER right?"
+            f"the broker {self.broker_address} cannot be reached ({self._disconnect_reason}); "
+            "is it running, and is --broker or $FOGLEARN_BROKER right?"
         )
 
 

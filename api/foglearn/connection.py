@@ -303,7 +303,8 @@ class Fleet:
         inference_client = InferenceClient(self._client, model, node=node)
         if inference_client.signature.own_scale and not node:
             raise ConfigError(
-                f"{model} scales its inputs differently on each node (data.scale: per_node); pass node= to name the node that these samples come from"
+                f"{model} scales its inputs differently on each node (data.scale: per_node); "
+                "pass node= to name the node that these samples come from"
             )
         return predict(inference_client, input_arrays(rows, inference_client.signature), "", timeout)
 

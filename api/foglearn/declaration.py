@@ -71,7 +71,10 @@ class Declaration(NamedTuple):
             export.signature.declared_input for export in client.ask(ReadModel(pushed.model)).version.exports.values()
         ):
             return pushed
-        note = f"{pushed.model} takes no files, because an older coordinator has checked it; upgrade that, remove the version and push it again"
+        note = (
+            f"{pushed.model} takes no files, because an older coordinator has checked it; "
+            "upgrade that, remove the version and push it again"
+        )
         return replace(pushed, notes=(*(pushed.notes or ()), note))
 
 

@@ -53,7 +53,8 @@ def ensure_export(
             if "fogctl model export" in str(error):
                 raise
             raise type(error)(
-                f"{error}; `fogctl model export {version.ref} --precision {precision}` lets you choose the node and the data"
+                f"{error}; "
+                f"`fogctl model export {version.ref} --precision {precision}` lets you choose the node and the data"
             ) from None
     return version.ref
 

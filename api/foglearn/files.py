@@ -184,5 +184,6 @@ def _publish(client: Client, payloads: list[bytes]) -> None:
 
 def _stalled_error(file: StoredFile, transferred_bytes: int) -> TimedOut:
     return TimedOut(
-        f"the transfer stopped {STALL_TIMEOUT_S:g} s ago, at {transferred_bytes} of {file.size_bytes} B; try again, or check the connection with `fogctl doctor`"
+        f"the transfer stopped {STALL_TIMEOUT_S:g} s ago, at {transferred_bytes} of {file.size_bytes} B; "
+        "try again, or check the connection with `fogctl doctor`"
     )

@@ -48,7 +48,8 @@ class ProgressReporter:
     def __init__(self, progress: Progress, costs: bool = True) -> None:
         if not isinstance(progress, bool) and not callable(progress):
             raise TypeError(
-                f"progress: expected True, False or a function, got {progress!r}; a time limit is given as timeout=SECONDS"
+                f"progress: expected True, False or a function, got {progress!r}; "
+                "a time limit is given as timeout=SECONDS"
             )
         self._progress, self._costs = progress, costs
         self._state = ""

@@ -106,7 +106,8 @@ class InferenceClient:
             if client.now() >= deadline:
                 subject = f"{node} is not" if node else "no node is"
                 raise TimedOut(
-                    f"{subject} ready for {self._route_request.model} after {client.timeout_s:g} s; `fogctl job status {route.jobs[0]}` says why"
+                    f"{subject} ready for {self._route_request.model} after {client.timeout_s:g} s; "
+                    f"`fogctl job status {route.jobs[0]}` says why"
                 )
             client.process_next_event(client.now() + RETRY_DELAY_S)
         self.route: InferenceRoute = route
@@ -124,7 +125,8 @@ class InferenceClient:
             self.route = self._client.ask(self._route_request)
         if version not in self.route.signatures:
             raise FogError(
-                f"{self.route.model}:{version} has answered, but is no longer served; ask for {self.route.model}:{self.route.version}"
+                f"{self.route.model}:{version} has answered, but is no longer served; "
+                f"ask for {self.route.model}:{self.route.version}"
             )
         return self.route.signatures[version]
 
@@ -193,7 +195,8 @@ class InferenceClient:
             if answer := self._wait_for_answer(None, RETRY_DELAY_S, deadline):
                 return answer
         raise TimedOut(
-            f"no answer from {self._route_request.model} within {deadline_s:g} s ({reason}); see `fogctl job status {self.route.jobs[0]}`"
+            f"no answer from {self._route_request.model} within {deadline_s:g} s ({reason}); "
+            f"see `fogctl job status {self.route.jobs[0]}`"
         )
 
     def _make_sealer(self, route: InferenceRoute, target: InferenceTarget, attempt_number: int) -> Sealer | None:
@@ -206,7 +209,8 @@ class InferenceClient:
             return None
         if not target.key:
             raise Refused(
-                f"job {target.job} is not sealed; stop it and serve the model again, or set `insecure: true` under `broker:` in fogctl.yaml"
+                f"job {target.job} is not sealed; stop it and serve the model again, or set `insecure: "
+                "true` under `broker:` in fogctl.yaml"
             )
         key = route.keys[target.key]
         if target.key not in self._keys:

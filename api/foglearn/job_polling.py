@@ -58,7 +58,8 @@ def follow_job(
             return full_status(client, job)  # late reports may have changed earlier rounds
         if clock() >= deadline:
             raise TimedOut(
-                f"{status.job} is still {status.state} after {timeout_s:g} s ({status.line}); it keeps running, see `fogctl job watch {status.job}`"
+                f"{status.job} is still {status.state} after {timeout_s:g} s ({status.line}); "
+                f"it keeps running, see `fogctl job watch {status.job}`"
             )
         sleep(POLL_S)
 

@@ -26,7 +26,8 @@ def read_document(path: Path) -> config.Document:
     """Read a job file, or raise ConfigError. For a missing bundled example, the error says how to get it."""
     if not os.path.lexists(path) and path in bundled_files():
         raise ConfigError(
-            f"{path}: cannot read: no such file here; `fogctl examples` writes it and the other examples into this folder"
+            f"{path}: cannot read: no such file here; "
+            "`fogctl examples` writes it and the other examples into this folder"
         )
     return config.read(path)
 
@@ -90,7 +91,8 @@ def to_yaml_types(value: Any, path: config.KeyPath) -> Any:
     elif hasattr(value, "tolist"):
         if math.prod(getattr(value, "shape", ())) > MAX_BYTES:
             raise ConfigError(
-                f"{config.format_key_path(path)}: too large for a job; give the nodes a data set, or push weights to the registry"
+                f"{config.format_key_path(path)}: too large for a job; "
+                "give the nodes a data set, or push weights to the registry"
             )
         value = value.tolist()
     if isinstance(value, Mapping):
@@ -117,7 +119,8 @@ def refuse_registry_models(spec: dict[str, Any], simulated: bool = False) -> Non
     """
     if "retrain" in spec and not simulated:
         raise ConfigError(
-            "retrain: this command starts a new fleet, which has no version to start from; use `fogctl sim` or `fogctl submit`"
+            "retrain: this command starts a new fleet, which has no version to start from; "
+            "use `fogctl sim` or `fogctl submit`"
         )
     if "registry" in spec["model"]:
         raise ConfigError(

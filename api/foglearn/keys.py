@@ -34,7 +34,10 @@ def read_key(configured_path: Path | str | None) -> Ed25519PrivateKey:
     try:
         return code_signing.load_private_key(bytes(read_at_most(path, MAX_SECRET_BYTES)), passphrase)
     except OSError as error:
-        hint = "`fogctl model key --new` makes one, and --key FILE or $FOGLEARN_SIGNING_KEY names another (on the demo, use the one that it printed)"
+        hint = (
+            "`fogctl model key --new` makes one, and --key FILE or $FOGLEARN_SIGNING_KEY names another (on the demo, "
+            "use the one that it printed)"
+        )
         raise ConfigError(f"key {path}: {error.strerror}; {hint}") from None
     except ValueError as error:
         raise ConfigError(f"key {path}: {error}") from None

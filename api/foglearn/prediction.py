@@ -158,7 +158,8 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
             x = x.reshape(len(x), *spec.shape[1:])  # flat rows, as a table holds images
         if not shape_matches(x.shape, (-1, *spec.shape[1:]) if takes_single_rows else spec.shape) or not x.size:
             raise ConfigError(
-                f"{argument_name} has shape {x.shape}, the model takes {spec.shape}; -1 stands for any length above 0, such as the number of rows"
+                f"{argument_name} has shape {x.shape}, the model takes {spec.shape}; "
+                "-1 stands for any length above 0, such as the number of rows"
             )
         arrays.append(cast_to_input_type(argument_name, x, spec))
         # Check the values here, because a node's error would number the rows within a single request.

@@ -114,7 +114,8 @@ def project_files(folder: Path, log: Log = lambda text: None, section: str = "le
         if _PRIVATE_KEY.search(content):
             if name.endswith(".py"):
                 raise ConfigError(
-                    f"{folder / name} holds a private key, which is never shipped; remove it, or name the file in {IGNORE_FILE}"
+                    f"{folder / name} holds a private key, which is never shipped; "
+                    f"remove it, or name the file in {IGNORE_FILE}"
                 )
             log(f"{name} is not shipped: it holds a private key")
             del files[name]
@@ -140,7 +141,8 @@ def _file_sizes(folder: Path, log: Log, section: str) -> dict[str, int]:
     for name, size in _walk(folder, folder, patterns, log):
         if not is_safe_name(name):
             raise ConfigError(
-                f"{section}.project: the path {name!r} is longer than {MAX_NAME_BYTES} B or has unsupported characters; rename it, or {advice}"
+                f"{section}.project: the path {name!r} is longer than {MAX_NAME_BYTES} B or has unsupported "
+                f"characters; rename it, or {advice}"
             )
         sizes[name] = size
         if len(sizes) > MAX_PROJECT_FILES:
@@ -148,15 +150,17 @@ def _file_sizes(folder: Path, log: Log, section: str) -> dict[str, int]:
                 "".join(each.partition("/")[:2]) if "/" in each else "./" for each in sizes
             ).most_common(1)
             raise ConfigError(
-                f"{section}.project: {folder} has more than {MAX_PROJECT_FILES} files, most of them in {top_folder}; {advice}"
+                f"{section}.project: {folder} has more than {MAX_PROJECT_FILES} files, "
+                f"most of them in {top_folder}; {advice}"
             )
     if (total := sum(sizes.values())) > MAX_PROJECT_BYTES:
         largest = ", ".join(
             f"{name} ({size / 1e6:.1f} MB)" for name, size in Counter(sizes).most_common(LARGEST_FILES_SHOWN)
         )
         raise ConfigError(
-            f"{section}.project: {folder} has {total / 1e6:.1f} MB, and at most {MAX_PROJECT_BYTES / 1e6:g} MB are shipped. The largest files are "
-            f"{largest}; {advice}. Data belongs on the nodes, and weights in the registry (learner.weights)"
+            f"{section}.project: {folder} has {total / 1e6:.1f} MB, "
+            f"and at most {MAX_PROJECT_BYTES / 1e6:g} MB are shipped. The largest files are {largest}; {advice}. "
+            "Data belongs on the nodes, and weights in the registry (learner.weights)"
         )
     return sizes
 
@@ -210,5 +214,6 @@ def _check_entry(folder: Path, entry: str, files: dict[str, bytes], section: str
     for name in (f"{module}.py", f"{module}/__init__.py"):
         if name not in files and os.path.lexists(folder / name):
             raise ConfigError(
-                f"{section}: {folder / name} would not be shipped, because it is ignored ({IGNORE_FILE}) or a link out of the folder"
+                f"{section}: {folder / name} would not be shipped, "
+                f"because it is ignored ({IGNORE_FILE}) or a link out of the folder"
             )

@@ -311,7 +311,8 @@ def _self_contained_onnx(file: Path, log: Callable[[str], None] | None) -> Path 
         return file
     if log is not None:
         log(
-            f"{file.name} is joined with its external data: {', '.join(inlined[1][:5])}{', …' if inlined[1][5:] else ''}"
+            f"{file.name} is joined with its external data: "
+            f"{', '.join(inlined[1][:5])}{', …' if inlined[1][5:] else ''}"
         )
     return inlined[0]
 
@@ -442,11 +443,13 @@ def _node_scale(version: ModelVersion, node: str) -> Scale | None:
         return None  # the export fails, and says why
     if not node:
         raise ConfigError(
-            f"each node of {version.ref} has its own input scaling (data.scale: per_node); name one, as in --node {min(card.scales)}"
+            f"each node of {version.ref} has its own input scaling (data.scale: per_node); "
+            f"name one, as in --node {min(card.scales)}"
         )
     if node not in card.scales:
         raise ConfigError(
-            f"--node: {version.ref} has no input scaling for {node!r}: {unknown_name_message(node, sorted(card.scales), 'node')}"
+            f"--node: {version.ref} has no input scaling for {node!r}: "
+            f"{unknown_name_message(node, sorted(card.scales), 'node')}"
         )
     if find_spec("onnx") is None:
         raise ConfigError("--node needs the package onnx here: pip install 'foglearn[export]'")

@@ -90,7 +90,8 @@ class Run:
         """
         if (found := self._results.get("" if round is None else str(round))) is None:
             raise Refused(
-                f"{self.status.job} has not kept the model of round {round}; set evaluation.keep_best or evaluation.keep_every"
+                f"{self.status.job} has not kept the model of round {round}; "
+                "set evaluation.keep_best or evaluation.keep_every"
             )
         return found
 
@@ -285,7 +286,8 @@ def _check_code(job: JobFile, allowed: Sequence[str]) -> None:
     for key, factory in factories.items():
         if factory and not is_factory_allowed(factory, allowed):
             raise Refused(
-                f"{key}: {factory} is code that would run here; if you trust it, allow it: --allow-model {factory.partition(':')[0]}"
+                f"{key}: {factory} is code that would run here; if you trust it, allow it: "
+                f"--allow-model {factory.partition(':')[0]}"
             )
 
 

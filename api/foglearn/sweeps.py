@@ -150,7 +150,8 @@ def sweep(
         store = RunStore(cache_folder("sweeps"), _input_files(setting, points))
     except OSError as error:
         raise ConfigError(
-            f"finished runs cannot be kept in {cache_folder('sweeps')}: {error.strerror}; set XDG_CACHE_HOME to another folder"
+            f"finished runs cannot be kept in {cache_folder('sweeps')}: {error.strerror}; "
+            "set XDG_CACHE_HOME to another folder"
         ) from None
     with contextlib.closing(RunPool(parallel)) if parallel > 1 else contextlib.nullcontext() as pool:
         runner = Runner(store, pool if executor is None else ExecutorPool(executor), fresh)
@@ -239,7 +240,8 @@ def _simulate(setting: SimSetting, methods: tuple[str, ...], expected_digest: st
     """Perform one run. This may execute in another process or on another machine."""
     if _code_digest(_project_folders(setting.spec)) != expected_digest:
         raise Refused(
-            f"the worker on {os.uname().nodename} has other source code; give it the same foglearn and project, and change neither during a sweep"
+            f"the worker on {os.uname().nodename} has other source code; "
+            "give it the same foglearn and project, and change neither during a sweep"
         )
     with _simulation_lock:
         METHODS.allow(methods)

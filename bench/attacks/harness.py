@@ -239,7 +239,10 @@ class AttackHarness:
                 members = truth.slots_with_examples(record["examples"], SLOTS)
                 if record["round"] != self._checked_round + 1 or members is None or len(members) != _slot_count(record):
                     return [
-                        f"round {record['round']} behind {self._checked_round}: updates of {_slot_count(record)} slots, {record['examples']} examples"
+                        (
+                            f"round {record['round']} behind {self._checked_round}: "
+                            f"updates of {_slot_count(record)} slots, {record['examples']} examples"
+                        )
                     ]
                 self._expected_weight, _ = truth.expected_mean(
                     self._expected_weight, record["round"], members, self._tree(self.tasks[0]["id"])

@@ -142,6 +142,7 @@ class RawMqttClient:
             while not condition():
                 if (remaining_s := deadline - time.monotonic()) <= 0:
                     raise TimeoutError(
-                        f"{self.user} waited {TIMEOUT_S:.0f} s for {description}; it heard {len(self.captured)} messages {self.refusal_reason}"
+                        f"{self.user} waited {TIMEOUT_S:.0f} s for {description}; "
+                        f"it heard {len(self.captured)} messages {self.refusal_reason}"
                     )
                 self._changed.wait(remaining_s)

@@ -88,7 +88,8 @@ class CaseRunner:
         violations: list[str] = []
         if status["state"] != "finished":
             violations.append(
-                f"{status['state']} {RECOVERY_TIMEOUT_S:.0f} s after the last fault: {status['line']}; {status['problems']}"
+                f"{status['state']} {RECOVERY_TIMEOUT_S:.0f} s after the last fault: {status['line']}; "
+                f"{status['problems']}"
             )
             log_tail = [event["text"] for event in self._request_with_retry("job.logs", job=job)["events"]][-12:]
             violations.append(f"its log: {log_tail}")

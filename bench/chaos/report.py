@@ -33,9 +33,15 @@ def format_line(outcome: Outcome, at_s: float) -> str:
         if recovery
         else "not measured"
     )
-    text = f"[{at_s:5.0f} s] {outcome.name} #{outcome.seed}: {outcome.state} in {outcome.took_s:.1f} s; {recovery_text}{'' if outcome.whole else '; some rounds without all'}"
+    text = (
+        f"[{at_s:5.0f} s] {outcome.name} #{outcome.seed}: {outcome.state} in {outcome.took_s:.1f} s; "
+        f"{recovery_text}{'' if outcome.whole else '; some rounds without all'}"
+    )
     for violation in outcome.violations:
-        text += f"\n    VIOLATION {violation}\n    {[f'{fault.at:g} {fault.kind} {fault.node} {fault.seconds:g}' for fault in outcome.schedule.faults]}"
+        text += (
+            f"\n    VIOLATION {violation}\n"
+            f"    {[f'{fault.at:g} {fault.kind} {fault.node} {fault.seconds:g}' for fault in outcome.schedule.faults]}"
+        )
     return text
 
 
@@ -44,7 +50,10 @@ def format_table(outcomes: Sequence[Outcome], real_s: float, small_disks: bool) 
     names = list(dict.fromkeys(outcome.name for outcome in outcomes))
     lines = [
         "",
-        "| fault | away, s | schedules | median to recover, s | worst, s | rounds closed again | all updates in every round |",
+        (
+            "| fault | away, s | schedules | median to recover, s | worst, "
+            "s | rounds closed again | all updates in every round |"
+        ),
         "|---|---|---|---|---|---|---|",
     ]
     for name in names:
@@ -59,14 +68,16 @@ def format_table(outcomes: Sequence[Outcome], real_s: float, small_disks: bool) 
             (f"{statistics.median(recovery_times):.1f}", f"{recovery_times[-1]:.1f}") if recovery_times else ("", "")
         )
         lines.append(
-            f"| {name} | {duration_text} | {len(matching)} | {median} | {worst} | {repeated_rounds} | {sum(outcome.whole for outcome in matching)} of {len(matching)} |"
+            f"| {name} | {duration_text} | {len(matching)} | {median} | {worst} | {repeated_rounds} | "
+            f"{sum(outcome.whole for outcome in matching)} of {len(matching)} |"
         )
     violating = [outcome for outcome in outcomes if outcome.violations]
     round_times = sorted(outcome.figures.round_s for outcome in outcomes if outcome.figures is not None)
     hung = sum(outcome.state != "finished" for outcome in outcomes)
     lines += [
         "",
-        f"{len(outcomes)} schedules in {real_s / 60:.1f} minutes: {hung} jobs hung or failed, {len(violating)} schedules with violations; "
+        f"{len(outcomes)} schedules in {real_s / 60:.1f} minutes: "
+        f"{hung} jobs hung or failed, {len(violating)} schedules with violations; "
         f"an undisturbed round took {round_times[len(round_times) // 2] if round_times else 0:.2f} s; "
         f"full disks were {'small tmpfs mounts' if small_disks else 'folders that refuse writes'}.",
     ]

@@ -68,7 +68,8 @@ def star_violations(status: Mapping[str, Any], rounds: int, slots: Sequence[int]
         chosen = slots_with_examples(record["examples"], slots)
         if chosen is None or len(chosen) != record["updates"]:
             problems.append(
-                f"round {record['round']}: {record['updates']} updates of {record['examples']} examples are no set of slots"
+                f"round {record['round']}: "
+                f"{record['updates']} updates of {record['examples']} examples are no set of slots"
             )
         else:
             members.append((record["round"], chosen))
@@ -94,7 +95,8 @@ def team_violations(status: Mapping[str, Any], rounds: int) -> list[str]:
         updates, transitions = updates + record["updates"], transitions + record["examples"]
         if (reported := (record["updates_so_far"], record["transitions_so_far"])) != (updates, transitions):
             problems.append(
-                f"round {record['round']} reports {reported} updates and transitions so far, the rounds have {(updates, transitions)}"
+                f"round {record['round']} reports {reported} updates and transitions so far, "
+                f"the rounds have {(updates, transitions)}"
             )
     return problems or ([] if history[-1]["updates"] else ["the last round has no update"])
 

@@ -82,7 +82,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     verdicts = [row.get("verdict", FAILED if row["error"] else "ran") for row in rows.values()]
     sys.stderr.write(
-        f"{', '.join(f'{count} {verdict}' for verdict, count in Counter(verdicts).items())}; {time.perf_counter() - started_at:.0f} s\n"
+        f"{', '.join(f'{count} {verdict}' for verdict, count in Counter(verdicts).items())}; "
+        f"{time.perf_counter() - started_at:.0f} s\n"
     )
     return 0 if (has_passed(verdicts) if bases else FAILED not in verdicts) else 1
 
@@ -114,6 +115,7 @@ def _format_table(rows: Mapping[str, Mapping[str, Any]], compared: bool) -> list
             f"{row[side][:SHORT_DIGEST_CHARS] or '-':{SHORT_DIGEST_CHARS}}" for side in ("digest", "base")
         )
         lines.append(
-            f"{name:{width}}  {row['method']:13}  {row['models']:6}  {digests}  {row['verdict']}{': ' * bool(row['why'])}{row['why']}"
+            f"{name:{width}}  {row['method']:13}  {row['models']:6}  {digests}  "
+            f"{row['verdict']}{': ' * bool(row['why'])}{row['why']}"
         )
     return lines

@@ -70,7 +70,8 @@ def main() -> int:
     ):
         fleet.wait_for_nodes(client, NODES + 1, timeout_s=300.0)
         sys.stdout.write(
-            f"{NODES} nodes, {options.rounds} rounds\n{'compression':<12} {'bytes':<12} {'frozen base':>13} {'reference':>13}   ratio\n"
+            f"{NODES} nodes, {options.rounds} rounds\n"
+            f"{'compression':<12} {'bytes':<12} {'frozen base':>13} {'reference':>13}   ratio\n"
         )
         for codec, section in CODECS.items():
             frozen_base, reference = (
@@ -89,7 +90,8 @@ def main() -> int:
                     else "once"
                 )
                 sys.stdout.write(
-                    f"{codec:<12} {name:<12} {value:>13,} {reference_value:>13,} {value / reference_value:>7.3f}   {verdict}\n"
+                    f"{codec:<12} {name:<12} {value:>13,} {reference_value:>13,} "
+                    f"{value / reference_value:>7.3f}   {verdict}\n"
                 )
                 missed = missed or not within_bound
     return int(missed)

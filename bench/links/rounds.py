@@ -156,7 +156,10 @@ def measure_flapping(spec: RoundSpec, fleet: ShapedFleet) -> Row:
         "online_s": online_s,
         "resumed_s": job_traffic.resumed_s(),
     }
-    text = f"{job_traffic.windows} windows, {ratio:.2f} × {needed_bytes / 1e6:.1f} MB; online after {online_s:.0f} s, resumed after {job_traffic.resumed_s():.0f} s"
+    text = (
+        f"{job_traffic.windows} windows, {ratio:.2f} × {needed_bytes / 1e6:.1f} MB; "
+        f"online after {online_s:.0f} s, resumed after {job_traffic.resumed_s():.0f} s"
+    )
     plain_text = f"{copy_traffic.windows} windows, {plain_ratio:.2f} ×; resumed after {copy_traffic.resumed_s():.0f} s"
     return Row(f"{outcome.failure}: {text}" if outcome.failure else text, plain_text, metrics, missed_bounds(bounds))
 

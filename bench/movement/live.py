@@ -118,7 +118,10 @@ def main() -> int:
     accuracies = {arm: median(result.accuracy for result in arm_trials) for arm, arm_trials in trials.items()}
     for arm in ARMS:
         change = (
-            f"; {1 - costs[arm] / costs['none']:.0%} less, accuracy {100 * (accuracies[arm] - accuracies['none']):+.1f} points"
+            (
+                f"; {1 - costs[arm] / costs['none']:.0%} less, "
+                f"accuracy {100 * (accuracies[arm] - accuracies['none']):+.1f} points"
+            )
             if arm != "none"
             else ""
         )

@@ -152,7 +152,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser().parse_args(arguments)
     if not options.stored and (reason := network.unsupported_reason()):
         _log(
-            f"cannot make namespaces ({reason}): this needs Linux with util-linux and iproute2, and root if user namespaces are restricted"
+            f"cannot make namespaces ({reason}): this needs Linux with util-linux and iproute2, "
+            "and root if user namespaces are restricted"
         )
         return 2
     succeeded = options.stored or measure(options)

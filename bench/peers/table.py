@@ -58,7 +58,10 @@ class Cell(NamedTuple):
 def table(results: Sequence[Result], rows: Sequence[Row] = ROWS) -> str:
     """The results with their commands and versions. The last column names each peer whose printed figure is better than ours."""
     headings = [
-        f"{system.title} {_join_distinct(each.version.partition('+')[0] for each in results if each.system == name)}".strip()
+        (
+            f"{system.title} "
+            f"{_join_distinct(each.version.partition('+')[0] for each in results if each.system == name)}"
+        ).strip()
         for name, system in SYSTEMS.items()
     ]
     lines = [["", *headings, f"ahead of {OURS}"], ["---"] * (len(SYSTEMS) + 2)]
@@ -75,7 +78,8 @@ def table(results: Sequence[Result], rows: Sequence[Row] = ROWS) -> str:
     )
     caption = (
         f"Measured by {_join_distinct(f'`{each.command}`' for each in results)}: "
-        f"the nodes ({_join_distinct(each.nodes for each in results)}) and the server side share {_join_distinct(each.cores for each in results)} cores. {repeats}."
+        f"the nodes ({_join_distinct(each.nodes for each in results)}) and the server side share "
+        f"{_join_distinct(each.cores for each in results)} cores. {repeats}."
     )
     return "\n".join([caption, "", *(f"| {' | '.join(line)} |" for line in lines)])
 

@@ -74,7 +74,8 @@ def main() -> None:
         for share in shares:
             with_sum, with_others = zip(*(correlations(*start, nodes, share) for start in starts), strict=True)
             sys.stdout.write(
-                f"{nodes} nodes, share {share:.2f}: {fmean(with_sum):.3f} with the sum, {fmean(with_others):.3f} with the others\n"
+                f"{nodes} nodes, share {share:.2f}: {fmean(with_sum):.3f} with the sum, "
+                f"{fmean(with_others):.3f} with the others\n"
             )
 
 

@@ -38,7 +38,8 @@ class LiveFleet:
             self.fleet.check_alive()
             if time.monotonic() > started_at + self._timeout_s or not self.swarm.alive:
                 raise TimeoutError(
-                    f"given up after {time.monotonic() - started_at:.0f} s; the coordinator's log: {self.fleet.log('coordinator')}"
+                    f"given up after {time.monotonic() - started_at:.0f} s; the coordinator's log: "
+                    f"{self.fleet.log('coordinator')}"
                 )
             time.sleep(0.5)
         return time.monotonic() - started_at

@@ -27,9 +27,8 @@ def build_http_request(model: str, images: Any, binary: bool = True, id: str = "
         (text + images.tobytes(), f"Inference-Header-Content-Length: {len(text)}\r\n") if binary else (text, "")
     )
     return (
-        f"POST /v2/models/{model}/infer HTTP/1.1\r\nHost: localhost\r\n{extra}Content-Length: {len(body)}\r\n\r\n".encode()
-        + body
-    )
+        f"POST /v2/models/{model}/infer HTTP/1.1\r\nHost: localhost\r\n{extra}Content-Length: {len(body)}\r\n\r\n"
+    ).encode() + body
 
 
 def http_loop(

@@ -54,7 +54,8 @@ def main(file: Path) -> None:
             ratios, (served_s, bare_s) = sorted(a / b for a, b in pairs), map(median, zip(*pairs, strict=True))
             times = f"{1000 * served_s:.0f} against {1000 * bare_s:.0f} ms"
             sys.stdout.write(
-                f"{dimensions}, {len(content) / 1e6:.2f} MB: {times}, {median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})\n"
+                f"{dimensions}, {len(content) / 1e6:.2f} MB: "
+                f"{times}, {median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})\n"
             )
 
 

@@ -43,7 +43,10 @@ def compare_clocks(pong: Pong, now: float) -> Iterator[ClockFinding]:
         nodes_text = f" and {_node_count_text(len(agree_with_coordinator))}" if agree_with_coordinator else ""
         yield ClockFinding("ok", f"this machine agrees with the coordinator{nodes_text}")
     elif len(agree_with_coordinator) > len(agree_with_us):
-        message = f"this machine's clock is {format_clock_skew(-coordinator_offset_s)} those of the coordinator and {_node_count_text(len(agree_with_coordinator))}, which say {format_utc(pong.now)}"
+        message = (
+            f"this machine's clock is {format_clock_skew(-coordinator_offset_s)} those of the coordinator and "
+            f"{_node_count_text(len(agree_with_coordinator))}, which say {format_utc(pong.now)}"
+        )
         yield ClockFinding(
             "warning",
             message,
@@ -52,10 +55,13 @@ def compare_clocks(pong: Pong, now: float) -> Iterator[ClockFinding]:
     else:
         reference_offset_s = -coordinator_offset_s
         message = (
-            f"the coordinator's clock says {format_utc(pong.now)}, {format_clock_skew(coordinator_offset_s)} this machine"
-            + (f" and {_node_count_text(len(agree_with_us))}" if agree_with_us else "")
+            f"the coordinator's clock says {format_utc(pong.now)}, "
+            f"{format_clock_skew(coordinator_offset_s)} this machine"
+        ) + (f" and {_node_count_text(len(agree_with_us))}" if agree_with_us else "")
+        remedy = (
+            f"set {'its clock' if agree_with_us else 'the wrong clock'} {NTP_HINT}: "
+            "certificates follow the coordinator's, which needs no restart"
         )
-        remedy = f"set {'its clock' if agree_with_us else 'the wrong clock'} {NTP_HINT}: certificates follow the coordinator's, which needs no restart"
         yield ClockFinding("failed" if abs(coordinator_offset_s) >= DAY_S else "warning", message, remedy)
     nodes_by_offset: dict[str, list[str]] = {}
     for node, node_offset_s in sorted(pong.clocks.items()):
@@ -67,7 +73,8 @@ def compare_clocks(pong: Pong, now: float) -> Iterator[ClockFinding]:
         yield ClockFinding(
             "warning",
             message,
-            f"set the clock there {NTP_HINT}: jobs do not need it, but logs and the check of the broker's certificate do",
+            f"set the clock there {NTP_HINT}: "
+            "jobs do not need it, but logs and the check of the broker's certificate do",
         )
 
 

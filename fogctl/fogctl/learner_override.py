@@ -64,7 +64,8 @@ def override_learner(
     module = learner_section.reference.partition(":")[0].partition(".")[0]
     if not ((folder / f"{module}.py").is_file() or any((folder / module).glob("*.py"))):
         raise ConfigError(
-            f"--project: {folder} has no module {module}, which holds the Learner {learner_section.reference}; give the job's folder"
+            f"--project: {folder} has no module {module}, which holds the Learner {learner_section.reference}; "
+            "give the job's folder"
         )
     return {key: value for key, value in section.items() if key != "shipped"} | {"project": str(folder.resolve())}
 

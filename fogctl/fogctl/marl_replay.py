@@ -112,7 +112,8 @@ def _load_policy(
     )
     if missing_slots := [str(slot) for slot in range(plan.slots) if slot not in node_by_slot]:
         raise ConfigError(
-            f"{result_file} lacks the network of agent {', '.join(missing_slots)}; `fogctl job result` shows why, and a team can only play with all its agents"
+            f"{result_file} lacks the network of agent {', '.join(missing_slots)}; "
+            "`fogctl job result` shows why, and a team can only play with all its agents"
         )
     networks = [
         fog_learning.load(result_file.with_suffix(".safetensors"), node_by_slot[slot], allow_models)

@@ -190,7 +190,8 @@ class DirectTasks:
                     self._timers.pop(task, None)
                 case RollBack(label, reason):
                     raise self._job_failure(
-                        f"{task} goes back to its checkpoint {label} ({reason}), and a local run keeps none; run the job in the simulator"
+                        f"{task} goes back to its checkpoint {label} ({reason}), and a local run keeps none; "
+                        "run the job in the simulator"
                     )
 
     def _snapshot_refs(self, task: str, message: Any, once: bool = False) -> Any:

@@ -58,7 +58,8 @@ class ExactBackend(TorchBackend):
         full_value = self._unmeasured.pop(digest, None) or self._measured.pop(digest, None)
         if full_value is None:
             raise OpError(
-                "the value behind a sketch is gone, so that the exact consensus error is unknown; raise fog_sim.exact_consensus.MEASURED_BYTES"
+                "the value behind a sketch is gone, so that the exact consensus error is unknown; "
+                "raise fog_sim.exact_consensus.MEASURED_BYTES"
             )
         self._measured[digest] = full_value
         max_values = max(self.roster_size, MEASURED_BYTES // max(1, full_value["sketch"].nbytes))

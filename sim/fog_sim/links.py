@@ -155,11 +155,13 @@ class CellModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     def __post_init__(self) -> None:
         if self.scheduler is not None and self.air is not None:
             raise ValueError(
-                "air: over the air all nodes send on all blocks, which `scheduler` gives to one node each; remove one of the two"
+                "air: over the air all nodes send on all blocks, which `scheduler` gives to one node each; "
+                "remove one of the two"
             )
         if self.scheduler is not None and self.scheduler.blocks > self.blocks:
             raise ValueError(
-                f"scheduler.blocks: {self.scheduler.blocks} blocks for updates, but the cell has {self.blocks}; lower it"
+                f"scheduler.blocks: {self.scheduler.blocks} blocks for updates, "
+                f"but the cell has {self.blocks}; lower it"
             )
 
     def link(self, distance_m: float) -> LinkModel:
@@ -278,7 +280,8 @@ class Fleet(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     def __post_init__(self) -> None:
         if (self.link is None) == (self.cell is None):
             raise ValueError(
-                "link: nodes reach the broker either by a `link` each or by a `cell` that they share; give one of the two"
+                "link: nodes reach the broker either by a `link` each or by a `cell` that they share; "
+                "give one of the two"
             )
         if self.mobility is not None and (self.d2d is None or self.bridge is not None):
             raise ValueError(
@@ -288,7 +291,8 @@ class Fleet(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
             raise ValueError("mobility: the positions come from a `cell` or from `mobility.trace`; give one of the two")
         if self.mobility is not None and self.cell is not None and (self.cell.scheduler or self.cell.air):
             raise ValueError(
-                "mobility: with `cell.scheduler` or `cell.air` all updates go to the base station; remove one of the two"
+                "mobility: with `cell.scheduler` or `cell.air` all updates go to the base station; "
+                "remove one of the two"
             )
         if self.bridge is not None and self.d2d is None:
             raise ValueError("bridge: a bridge joins brokers of sites; set `d2d`, the link by which nodes reach theirs")

@@ -171,7 +171,8 @@ def _start_job(world: Simulation, job: JobFile) -> Job:
         raise ConfigError(f"method {method.name} works on a model of the registry; a local run is for jobs that train")
     if job.budgets != Budgets():
         raise ConfigError(
-            "budgets: a local run has no seconds, bytes or joules; leave the section out, or run the job in the simulator"
+            "budgets: a local run has no seconds, bytes or joules; "
+            "leave the section out, or run the job in the simulator"
         )
     name = world.submit(job_spec(job))
     assert world.coordinator.core is not None

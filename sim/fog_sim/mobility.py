@@ -41,7 +41,8 @@ class Mobility:
         if self.tracks and (missing := [name for name in nodes if name not in self.tracks]):
             traced_nodes = printable(format_list(sorted(self.tracks), 4), 200)
             raise ConfigError(
-                f"{model.trace}: no position of {format_list(missing, 4)}, only of {traced_nodes}; add rows, or rename the nodes in the trace"
+                f"{model.trace}: no position of {format_list(missing, 4)}, only of {traced_nodes}; "
+                "add rows, or rename the nodes in the trace"
             )
         self._movers: dict[str, Terminal | Track] = {}
         self._radios: dict[str, LinkModel] = {}

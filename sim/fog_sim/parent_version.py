@@ -33,7 +33,8 @@ class ParentVersion(Struct, frozen=True):
         name = local_name(reference)
         if (file := next((path for path in candidate_paths(name, {}, os.environ) if path.is_file()), None)) is None:
             raise ConfigError(
-                f"retrain.model: a simulation has no registry, so {reference} means $FOGLEARN_DATA/{name}.safetensors, which is missing; "
+                "retrain.model: a simulation has no registry, "
+                f"so {reference} means $FOGLEARN_DATA/{name}.safetensors, which is missing; "
                 f"put the result there, with `fogctl sim --out` or `fogctl model pull {reference}`"
             )
         return cls(name, file, read_card(str(file), file.read_bytes())[0])

@@ -85,7 +85,8 @@ def _read_text(path: Path) -> str:
         raise ConfigError(f"{path}: the trace cannot be read ({error.strerror}); correct mobility.trace") from None
     if len(content) > MAX_TRACE_BYTES:
         raise ConfigError(
-            f"{path}: a trace may have at most {MAX_TRACE_BYTES // 10**6} MB; keep fewer positions, since the ways between them are filled in"
+            f"{path}: a trace may have at most {MAX_TRACE_BYTES // 10**6} MB; "
+            "keep fewer positions, since the ways between them are filled in"
         )
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     # Invalid bytes can be replaced, because the columns that are read are ASCII.

@@ -43,7 +43,8 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
     method, plan = plan_of(job)
     if not isinstance(plan, StarSettings):
         raise ConfigError(
-            "method: the history of a tree does not record what happened inside its clusters, so only a star can be replayed"
+            "method: the history of a tree does not record what happened inside its clusters, "
+            "so only a star can be replayed"
         )
     assert job.rounds is not None
     trainer = method.build(job, plan, Peer("trainer", "trainer", 0, "", "", ""))
@@ -80,7 +81,8 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
             )
             if stateful and local_round != last_local_round + 1 and (state is not None or "own" in trained):
                 raise ConfigError(
-                    f"turn {last_local_round + 1} of slot {slot} was refused, so the history does not record what it added to the node's state"
+                    f"turn {last_local_round + 1} of slot {slot} was refused, "
+                    "so the history does not record what it added to the node's state"
                 )
             states[slot] = local_round, trained.get("own")
             change = Handle(f"change{len(arrivals)}")

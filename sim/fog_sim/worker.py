@@ -62,7 +62,10 @@ WORKER_START_S: Final = 0.5
 """Virtual seconds from the start of a process to its preflight, on a node of slowness 1."""
 MAX_SLOTS_WITH_EVENT_LOG: Final = 64
 """In jobs with more slots than this, hosts keep no debugging log of recent events, because it takes much memory."""
-OUTSIDE_CELL_REASON: Final = "cell.air: this node has its own link, so its update cannot add up with those in the cell; select only nodes of the cell"
+OUTSIDE_CELL_REASON: Final = (
+    "cell.air: this node has its own link, so its update cannot add up with those in the cell; "
+    "select only nodes of the cell"
+)
 AIR_PRIVACY_REASON: Final = public(
     "cell.air: updates that add up in the air cannot be masked or accounted; remove the job's section `privacy`"
 )

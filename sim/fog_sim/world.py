@@ -259,7 +259,8 @@ class Simulation:
             while (online := sum(node.online for node in self.coordinator.core.node_table)) < len(self.nodes):
                 if self.kernel.now >= limit_s:
                     raise TimedOut(
-                        f"only {online} of {len(self.nodes)} nodes are online after {limit_s:g} simulated seconds; give them faster links"
+                        f"only {online} of {len(self.nodes)} nodes are online after {limit_s:g} simulated seconds; "
+                        "give them faster links"
                     )
                 self.kernel.run(self.kernel.now + 1.0)
 
@@ -270,7 +271,8 @@ class Simulation:
         """
         if self.links.mobility is not None and spec.get("compression") and spec["method"].get("name") == "gossip":
             raise ConfigError(
-                "compression: compressed gossip needs the same neighbours in every round; remove the section, or `mobility` from the links"
+                "compression: compressed gossip needs the same neighbours in every round; "
+                "remove the section, or `mobility` from the links"
             )
         with scaled_gc_threshold(len(self.nodes)):
             self.kernel.run(self.kernel.now + after_s)
@@ -287,7 +289,8 @@ class Simulation:
         for fault in schedule.faults:
             if fault.kind not in NODELESS_FAULTS and fault.node not in node_names:
                 raise ConfigError(
-                    f"fault {fault.kind} at {fault.at:g} s: no node {fault.node!r}; there are {', '.join(sorted(node_names))}"
+                    f"fault {fault.kind} at {fault.at:g} s: no node {fault.node!r}; "
+                    f"there are {', '.join(sorted(node_names))}"
                 )
             self.kernel.after(fault.at, lambda fault=fault: self._apply_fault(fault))  # type: ignore[misc]
 
@@ -304,7 +307,8 @@ class Simulation:
             case "cut_site":
                 if fault.node not in {each.port.site for each in self.nodes.values() if each.port.site}:
                     raise ConfigError(
-                        f"fault cut_site at {fault.at:g} s: no site {fault.node!r} with a broker of its own; links need `d2d`"
+                        f"fault cut_site at {fault.at:g} s: "
+                        f"no site {fault.node!r} with a broker of its own; links need `d2d`"
                     )
                 self.broker.sever(fault.node, fault.seconds)
             case "clock_ahead" | "clock_behind":

@@ -282,7 +282,10 @@ def test_two_daemons_never_share_a_folder(coordinator, agent):
 
 def test_an_idle_daemon_is_light_and_imports_neither_numpy_nor_torch(tmp_path, address, coordinator):
     listed = tmp_path / "modules.json"
-    program = "import sys, json; from fog_agent.app import main; code = main(); json.dump(sorted(sys.modules), open({!r}, 'w')); sys.exit(code)"
+    program = (
+        "import sys, json; from fog_agent.app import main; code = main(); "
+        "json.dump(sorted(sys.modules), open({!r}, 'w')); sys.exit(code)"
+    )
     with AgentProcess(tmp_path / "a", address).start([sys.executable, "-c", program.format(str(listed))]) as agent:
         coordinator.receive(Announce)
         coordinator.send_desired("pi-1", desired_job("digits"))

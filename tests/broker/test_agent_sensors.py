@@ -138,7 +138,10 @@ def nvml(folder: Path, energy: str) -> Nvml | None:
     source = NVML_SOURCE.replace('open("/dev/nvidiactl", O_RDWR) < 0', "0").replace(
         "*millijoules = 7;", f"{energy} *millijoules = 7;"
     )
-    source = f"#include <signal.h>\n#include <unistd.h>\n{source}int nvmlDeviceGetPowerUsage(void *card, unsigned *milliwatts) {{ return 3; }}"
+    source = (
+        "#include <signal.h>\n#include <unistd.h>\n"
+        f"{source}int nvmlDeviceGetPowerUsage(void *card, unsigned *milliwatts) {{ return 3; }}"
+    )
     return Nvml.detect(EnergyConfig(reader="nvml"), Path("/"), compiled(source, folder / "nvml.so"))
 
 

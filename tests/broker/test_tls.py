@@ -31,7 +31,10 @@ from support.broker import Inbox, first_event, require_program
 def started(identity: IdentityConfig, lines: str = "") -> Broker:
     require_program("mosquitto", find_mosquitto())
     port = free_port()
-    config = f"listener {port} 127.0.0.1\ncafile {identity.ca}\ncertfile {identity.certificate}\nkeyfile {identity.key}\nrequire_certificate true\n{lines}"
+    config = (
+        f"listener {port} 127.0.0.1\ncafile {identity.ca}\ncertfile {identity.certificate}\nkeyfile {identity.key}\n"
+        f"require_certificate true\n{lines}"
+    )
     return Broker.start("mosquitto", port, config, listener=False, tls=True)
 
 

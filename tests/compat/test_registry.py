@@ -146,7 +146,10 @@ def test_a_record_of_an_unknown_format_is_refused_and_left_intact(where: str, fo
     files = FolderFileStore.in_state_dir(tmp_path)
     files.put(b"named only by the unknown record")
     before, names = [bodies["views", 1] for bodies in records(tmp_path)], set(files.names())
-    message = f"the record of model views:1 has format version {format_version!r}, and this foglearn reads versions 1 to {FORMAT}"
+    message = (
+        f"the record of model views:1 has format version {format_version!r}, "
+        f"and this foglearn reads versions 1 to {FORMAT}"
+    )
     with coordinator(tmp_path) as core:
         for reference in ("views", "views:1", "views:stable"):
             with pytest.raises(ConfigError, match=message):

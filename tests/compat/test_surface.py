@@ -30,7 +30,8 @@ def test_the_public_surface_has_lost_nothing_and_all_additions_are_recorded(kind
     recorded = surface.recorded_lines(kind)
     if gone := surface.vanished_lines(kind, today(kind)):
         pytest.fail(
-            f"gone from {kind}.txt: {shown(gone)}. Programs rely on this; keep it working, see docs/reference/compatibility.md",
+            f"gone from {kind}.txt: {shown(gone)}. Programs rely on this; "
+            "keep it working, see docs/reference/compatibility.md",
             pytrace=False,
         )
     if new := sorted(today(kind) - set(recorded)):

@@ -28,7 +28,10 @@ from support.broker import require_program
 from support.commands import TIMEOUT_S, CommandRunner
 
 ENDLESS = "name: endless\nmethod: {name: fedavg}\nmodel: {name: mlp, hidden: [8]}\ntrain: {rounds: 100000}\n"
-SHORT = "name: short\nmethod: {name: fedavg, local_steps: 5}\nmodel: {name: mlp, hidden: [8]}\ntrain: {rounds: 3, lr: 0.1}\n"
+SHORT = (
+    "name: short\nmethod: {name: fedavg, local_steps: 5}\nmodel: {name: mlp, hidden: [8]}\n"
+    "train: {rounds: 3, lr: 0.1}\n"
+)
 
 
 @pytest.fixture
@@ -288,7 +291,8 @@ def test_the_commands_that_broker_init_prints_set_up_a_working_tls_fleet(command
     )  # a folder in the place of another machine
     port = free_port()
     completed = commands.run(
-        f"fogctl broker init --listen 127.0.0.1:{port} --password-port {free_port()} --out broker --node pi-1 --node pi-2"
+        f"fogctl broker init --listen 127.0.0.1:{port} --password-port {free_port()} --out broker "
+        "--node pi-1 --node pi-2"
     )
     assert completed.returncode == 0, completed.stderr
     log, machine, typed = open(home / "log", "w"), home, []  # noqa: SIM115 - the children keep it

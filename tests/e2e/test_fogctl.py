@@ -49,7 +49,8 @@ def run(fleet: LocalFleet, capsys: pytest.CaptureFixture[str], monkeypatch: pyte
 def job_file(folder: Path, name: str, rounds: int = 3) -> str:
     path = folder / f"{name}.yaml"
     path.write_text(
-        f"name: {name}\nmethod: {{name: fedavg, local_steps: 2}}\nmodel: {{name: mlp, hidden: [8]}}\ntrain: {{rounds: {rounds}}}\n"
+        f"name: {name}\nmethod: {{name: fedavg, local_steps: 2}}\nmodel: {{name: mlp, hidden: [8]}}\n"
+        f"train: {{rounds: {rounds}}}\n"
     )
     return str(path)
 

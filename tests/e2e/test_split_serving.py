@@ -24,7 +24,10 @@ def test_three_segments_answer_correctly_through_a_kill_and_a_drain(tmp_path: Pa
 
     class CommandLineHarness(ChainHarness):
         def submit(self, model: str) -> None:
-            options = "--on node=agent-1,agent-2 --cut fc1,fc2 --via node=agent-3,agent-4,agent-5 --set method.fallback=false --name loop"
+            options = (
+                "--on node=agent-1,agent-2 --cut fc1,fc2 --via node=agent-3,agent-4,agent-5 --set "
+                "method.fallback=false --name loop"
+            )
             with CommandRunner(
                 tmp_path, {"FOGLEARN_BROKER": f"127.0.0.1:{self.fleet.broker_config.port}", "COLUMNS": "200"}
             ) as commands:

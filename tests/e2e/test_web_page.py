@@ -28,7 +28,10 @@ slow = pytest.mark.slow
 
 
 def job(name, rounds=3, lr=0.1):
-    return f"name: {name}\nmethod: {{name: fedavg}}\nmodel: {{name: mlp, hidden: [8]}}\ndata: {{name: parts}}\ntrain: {{rounds: {rounds}, lr: {lr}}}\n"
+    return (
+        f"name: {name}\nmethod: {{name: fedavg}}\nmodel: {{name: mlp, hidden: [8]}}\ndata: {{name: parts}}\n"
+        f"train: {{rounds: {rounds}, lr: {lr}}}\n"
+    )
 
 
 @contextmanager
@@ -254,7 +257,10 @@ def test_every_screen_fits_a_phone(visitor, trained):
     page.set_viewport_size({"width": 390, "height": 800})
     page.emulate_media(color_scheme="dark")
     expect(page.locator("html")).to_have_attribute("data-theme", "dark")
-    beyond = "all => all.filter(each => !each.closest('.scroll') && each.getBoundingClientRect().right > 390).map(each => each.outerHTML)"
+    beyond = (
+        "all => all.filter(each => !each.closest('.scroll') && each.getBoundingClientRect().right > "
+        "390).map(each => each.outerHTML)"
+    )
     for path in (
         "",
         "jobs",

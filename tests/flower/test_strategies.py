@@ -59,7 +59,10 @@ STRATEGIES = [
     "Renamed(eta=0.05)",
 ]
 CENTRAL_DP = "new.DifferentialPrivacyServerSideFixedClipping(new.FedAdam(), 1.0, 0.5, 3)"
-SECURE_WORKFLOW = "workflow.DefaultWorkflow(workflow.SecAggPlusWorkflow(3, 2))(grid, legacy.LegacyContext(context, strategy=old.FedAvg(**settings)))"
+SECURE_WORKFLOW = (
+    "workflow.DefaultWorkflow(workflow.SecAggPlusWorkflow(3, 2))(grid, legacy.LegacyContext(context, "
+    "strategy=old.FedAvg(**settings)))"
+)
 NODE_DP = {"privacy": {"dp": {"unit": "node", "epsilon": 8, "clip": 0.5}}}
 
 
@@ -247,7 +250,8 @@ def test_a_server_fn_of_the_older_api_is_read(tmp_path, on_three_nodes):
     project = shutil.copytree(PROJECT, tmp_path / "app")
     with (project / "any_server.py").open("a") as file:
         file.write(
-            "app = ServerApp(server_fn=lambda context: legacy.ServerAppComponents(strategy=eval(context.run_config['main'], names())))\n"
+            "app = ServerApp(server_fn=lambda context: "
+            "legacy.ServerAppComponents(strategy=eval(context.run_config['main'], names())))\n"
         )
     run = run_local(job_of("old.FedYogi(**settings)", "legacy_app", project))
     assert_same(run.weights, on_three_nodes["old.FedYogi(**settings)"])
@@ -308,7 +312,10 @@ def test_a_strategys_overridden_start_does_not_run_on_the_node(tmp_path):
         ),
         (start_statement("new.QFedAvg(0.1)"), ["strategy QFedAvg is ignored"]),
         (
-            "new.FedAvg(fraction_train=0.5, min_train_nodes=1, train_metrics_aggr_fn=max).start(grid, arrays, evaluate_fn=print)",
+            (
+                "new.FedAvg(fraction_train=0.5, min_train_nodes=1, train_metrics_aggr_fn=max).start(grid, "
+                "arrays, evaluate_fn=print)"
+            ),
             ["fraction_train", "participation: {fraction: 0.333}", "train_metrics_aggr_fn", "evaluate_fn"],
         ),
     ],

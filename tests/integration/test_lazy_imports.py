@@ -12,7 +12,10 @@ from support.paths import TESTS
 
 
 def test_importing_the_agent_loads_no_file_transfer_module():
-    script = "import sys, fog_agent.app; sys.exit(' '.join({'fog_agent.daemon.file_cache', 'fog_common.files', 'fog_common.transfer.endpoint'} & {*sys.modules}) or 0)"
+    script = (
+        "import sys, fog_agent.app; sys.exit(' '.join({'fog_agent.daemon.file_cache', 'fog_common.files', "
+        "'fog_common.transfer.endpoint'} & {*sys.modules}) or 0)"
+    )
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
@@ -27,12 +30,18 @@ assert not {"starlette", "uvicorn", "httptools"} & sys.modules.keys()
 
 
 def test_the_daemon_and_the_coordinator_import_no_reader_of_tables():
-    script = "import sys, fog_agent.app, fog_coordinator.shell.app; sys.exit(' '.join({'pyarrow', 'python_calamine'} & {*sys.modules}) or 0)"
+    script = (
+        "import sys, fog_agent.app, fog_coordinator.shell.app; "
+        "sys.exit(' '.join({'pyarrow', 'python_calamine'} & {*sys.modules}) or 0)"
+    )
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
 def test_the_daemon_does_not_import_cryptography():
-    program = "import sys, fog_agent.app, fog_common.bus.mqtt; print('fog_agent.daemon.certificate.renewer' in sys.modules, 'cryptography' in sys.modules)"
+    program = (
+        "import sys, fog_agent.app, fog_common.bus.mqtt; print('fog_agent.daemon.certificate.renewer' in sys.modules, "
+        "'cryptography' in sys.modules)"
+    )
     assert (
         subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60).stdout
         == "True False\n"
@@ -42,7 +51,10 @@ def test_the_daemon_does_not_import_cryptography():
 def test_fogctl_validate_and_help_import_no_heavy_library(tmp_path: Path) -> None:
     path = tmp_path / "job.yaml"
     path.write_text(JOB + "sead: 3\n")
-    program = "import sys; from fogctl.app import run; code = run(sys.argv[1:]); print([m for m in ('torch', 'numpy', 'paho', 'sklearn') if m in sys.modules], file=sys.stderr); sys.exit(code)"
+    program = (
+        "import sys; from fogctl.app import run; code = run(sys.argv[1:]); "
+        "print([m for m in ('torch', 'numpy', 'paho', 'sklearn') if m in sys.modules], file=sys.stderr); sys.exit(code)"
+    )
     ended = subprocess.run(
         [sys.executable, "-c", program, "validate", str(path), "--json"],
         capture_output=True,
@@ -103,8 +115,8 @@ def test_the_worker_needs_neither_torch_nor_onnx_and_turns_the_runtimes_telemetr
 
 def test_tables_import_neither_numpy_nor_torch():
     code = (
-        "import sys, fog_learning.data.tables.reader, fog_learning.models, fog_learning.data, fog_learning.data.partition, fog_learning.core.op_table\n"
-        "import fog_sim.standins.integers\n"
+        "import sys, fog_learning.data.tables.reader, fog_learning.models, fog_learning.data, "
+        "fog_learning.data.partition, fog_learning.core.op_table\nimport fog_sim.standins.integers\n"
         "fog_learning.models.resolve_model({'name': 'vgg16'}, (3, 32, 32), 10)\n"
         "print(*(m for m in ('numpy', 'torch', 'sklearn', 'PIL', 'pyarrow', 'python_calamine') if m in sys.modules))"
     )

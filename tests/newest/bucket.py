@@ -31,7 +31,9 @@ def bucket() -> Iterator[tuple[str, dict[str, bytes]]]:
         def do_GET(self) -> None:
             if query := parse_qs(urlsplit(self.path).query):
                 listed = [
-                    f"<Contents><Key>{key}</Key><Size>{len(content)}</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
+                    (
+                        f"<Contents><Key>{key}</Key><Size>{len(content)}</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
+                    )
                     for key, content in list(objects.items())
                     if key.startswith(query["prefix"][0])
                 ]

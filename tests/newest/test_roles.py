@@ -168,7 +168,10 @@ class TestPretrainedModels:
     def test_a_serving_node_answers_as_the_trained_model_does(self, operator, data, kind, train, data_set, server):
         """The two roles may have different releases of tokenizers. The text is longer than the model takes."""
         example = "Smoke, a LEAK and noise; " * 40 if kind == "bert" else (data / "photos/red/red-3.jpg").read_bytes()
-        save_checkpoint = f"import runpy, pathlib; runpy.run_path('{TESTS}/support/checkpoints.py')['checkpoint'](pathlib.Path('{kind}'), '{kind}')"
+        save_checkpoint = (
+            "import runpy, pathlib; "
+            f"runpy.run_path('{TESTS}/support/checkpoints.py')['checkpoint'](pathlib.Path('{kind}'), '{kind}')"
+        )
         operator.python(save_checkpoint, "models")
         operator.train(
             kind,

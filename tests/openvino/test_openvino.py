@@ -33,7 +33,10 @@ from support.serving import serve_live, serving_job
 
 
 def in_a_process(code: str) -> str:
-    head = "from fog_learning.serving.providers import child, sessions\nfrom fog_learning.serving.providers.survey import MATMUL_MODEL\n"
+    head = (
+        "from fog_learning.serving.providers import child, sessions\n"
+        "from fog_learning.serving.providers.survey import MATMUL_MODEL\n"
+    )
     return subprocess.check_output([sys.executable, "-c", head + code], text=True)
 
 

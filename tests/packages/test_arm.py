@@ -60,7 +60,8 @@ def test_an_arm64_node_without_torch_aggregates_a_job(lan: Lan) -> None:
     server.run_as_user("fogctl submit job.yaml --wait")
     total_s = time.monotonic() - began
     sys.stdout.write(
-        f"\nemulated arm64, Python {python}: {total_s:.0f} s from the boot to the end of its first job; {installed_s:.0f} s were boot and apt\n"
+        f"\nemulated arm64, Python {python}: {total_s:.0f} s from the boot to the end of its first job; "
+        f"{installed_s:.0f} s were boot and apt\n"
     )
 
     status = asked(server, "job status arm")

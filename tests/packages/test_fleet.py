@@ -57,7 +57,8 @@ def fleet(lan: Lan) -> InstalledFleet:
 
 def test_a_blank_machine_contributes_within_five_minutes(fleet: InstalledFleet) -> None:
     sys.stdout.write(
-        f"\nfrom the boot of a blank board, over packages and one line, to the end of its first job: {fleet.last_board_s:.0f} s\n"
+        "\nfrom the boot of a blank board, over packages and one line, to the end of its first job: "
+        f"{fleet.last_board_s:.0f} s\n"
     )
     status = asked(fleet.machines[SERVER], "job status digits")
     assert (
@@ -155,7 +156,8 @@ def test_a_backup_during_a_job_brings_back_a_wiped_server(fleet: InstalledFleet)
     )
     server.run_as_user("sudo fog-coordinator backup fleet.tgz")
     server.run(
-        "systemctl stop fog-coordinator fog-broker; rm -r /etc/foglearn; rm -rf /var/lib/foglearn-coordinator /var/lib/private/foglearn-coordinator"
+        "systemctl stop fog-coordinator fog-broker; rm -r /etc/foglearn; "
+        "rm -rf /var/lib/foglearn-coordinator /var/lib/private/foglearn-coordinator"
     )
     server.run_as_user("sudo fog-coordinator restore fleet.tgz")
     server.run_as_user(f"sudo fogctl broker init --listen {SERVER} --install")

@@ -6,7 +6,10 @@ from typing import Final, NamedTuple
 
 from fog_common import config
 
-BASE: Final = "{name: idle, model: {name: mlp, hidden: [8, 8]}, data: {train_limit: 96}, train: {rounds: 2, batch_size: 8}, nodes: {count: 4}}"
+BASE: Final = (
+    "{name: idle, model: {name: mlp, hidden: [8, 8]}, data: {train_limit: 96}, train: {rounds: 2, batch_size: "
+    "8}, nodes: {count: 4}}"
+)
 TREE: Final = "topology.layers=[{on: member, size: 2}]"
 FEDERATED: Final = "evaluation.where=federated"
 MOVING: Final = ("data.arrive={intervals: 4}", "privacy.share_samples=true", "method.local_steps=2")

@@ -41,7 +41,8 @@ class PastRelease(NamedTuple):
         """Returns the words to put before a Python command, so that it runs this version. Skips without the history."""
         if not (ROOT / ".git").exists() or _git("rev-parse", "--is-shallow-repository").strip() == b"true":
             pytest.skip(
-                f"version {self.version} is built from commit {self.commit}, and this is not a clone with the whole history"
+                f"version {self.version} is built from commit {self.commit}, "
+                "and this is not a clone with the whole history"
             )
         sources = tomllib.loads(_git("show", f"{self.commit}:pyproject.toml").decode())["tool"]["hatch"]["build"][
             "dev-mode-dirs"

@@ -27,7 +27,8 @@ def write_rooms(file: Path, rooms: Sequence[str] = ROOMS, rows: int = 90) -> Pat
     for row in range(rows):
         room, temperature = RARE_ROOM if row < 9 else rooms[row % len(rooms)], "" if row % 7 == 0 else 15 + row % 11
         lines.append(
-            f"2024-03-{1 + row % 28:02} {row % 24:02}:00,{'yes' if row % 5 else 'no'},{room},{temperature},{'busy' if room == rooms[-1] else 'empty'}"
+            f"2024-03-{1 + row % 28:02} "
+            f"{row % 24:02}:00,{'yes' if row % 5 else 'no'},{room},{temperature},{'busy' if room == rooms[-1] else 'empty'}"
         )
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text("\n".join(lines) + "\n")

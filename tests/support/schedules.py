@@ -147,7 +147,10 @@ class RandomSchedule:
 
     def describe(self) -> str:
         lines = [
-            f"t={self.now:.2f} view={self.view} letters={[(x.sender, x.to, type(x.message).__name__, x.view) for x in self.messages]}"
+            (
+                f"t={self.now:.2f} view={self.view} "
+                f"letters={[(x.sender, x.to, type(x.message).__name__, x.view) for x in self.messages]}"
+            )
         ]
         lines += [
             f"{name}: view={host.view} wake={host.timer_at} ops={[run.tag for run in host.ops]} {host.machine}"

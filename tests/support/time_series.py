@@ -14,7 +14,9 @@ def write_log(file: Path, rows: int = 800) -> Path:
     """Two interleaved pumps that swing at different rates. `count` tells the rows apart."""
     file.parent.mkdir(parents=True, exist_ok=True)
     lines = [
-        f"{np.datetime64('2026-03-01T00:00:00') + second}Z,{pump},{500 + 20 * np.sin(second * rate):.3f},{second % 7 == 0},{first + second},{state}"
+        (
+            f"{np.datetime64('2026-03-01T00:00:00') + second}Z,{pump},{500 + 20 * np.sin(second * rate):.3f},{second % 7 == 0},{first + second},{state}"
+        )
         for second in range(rows)
         for pump, rate, first, state in (("p1", 0.3, 0, "calm"), ("p2", 1.7, 1000, "worn"))
     ]

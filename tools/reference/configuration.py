@@ -27,7 +27,10 @@ FILES: Final[dict[str, tuple[type[Struct], str]]] = {
     ),
     "coordinator": (
         CoordinatorConfig,
-        "`/etc/foglearn/coordinator.yaml`, or the file of `fog-coordinator --config`. See [the guide](../how-to/coordinator.md).",
+        (
+            "`/etc/foglearn/coordinator.yaml`, or the file of `fog-coordinator --config`. "
+            "See [the guide](../how-to/coordinator.md)."
+        ),
     ),
     "fogctl": (
         Settings,

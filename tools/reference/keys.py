@@ -53,7 +53,8 @@ def walk_keys(
         description = descriptions.get(field.name) or (docstring_summary(nested[0][1].cls) if nested else "")
         if not description:
             raise ValueError(
-                f"{struct.__module__}.{struct.__qualname__}.{field.name} needs a docstring, which describes the key {path}"
+                f"{struct.__module__}.{struct.__qualname__}.{field.name} needs a docstring, "
+                f"which describes the key {path}"
             )
         if description.startswith(INTERNAL_FIELD_PREFIX):
             continue

@@ -125,7 +125,8 @@ def _read_label_file(file: Path, classes: Sequence[str], overwrite: bool) -> lis
     column_names = {"id": "key" if "key" in names else "id", "label": "label", "row": "row", "device": "device"}
     if names.count(column_names["id"]) != 1 or names.count("label") != 1:
         raise ConfigError(
-            f"{file}: expected one column `id` and one `label`, found {printable(format_list(names), 200) if any(names) else 'no header'}"
+            f"{file}: expected one column `id` and one `label`, "
+            f"found {printable(format_list(names), 200) if any(names) else 'no header'}"
         )
     column_indices = {field: names.index(name) for field, name in column_names.items() if name in names}
     table, located_labels = source.read(dict.fromkeys(column_indices.values(), "word")), []
@@ -142,7 +143,8 @@ def _read_label_file(file: Path, classes: Sequence[str], overwrite: bool) -> lis
         row = normalise_label(cells.get("row", ""))
         if "id" not in cells or not re.fullmatch("[0-9]{0,9}", row):
             raise ConfigError(
-                f"{table.locate_row(row_index)}: expected an id, and in `row` a whole number or nothing; no label was stored"
+                f"{table.locate_row(row_index)}: "
+                "expected an id, and in `row` a whole number or nothing; no label was stored"
             )
         located_labels.append(
             (

@@ -143,7 +143,8 @@ def _check_workers(config: AgentConfig) -> str:
     for module in (entry.partition("@")[0].partition(":")[0] for entry in config.allow_models):
         if importlib.util.find_spec(module.partition(".")[0]) is None:
             raise ConfigError(
-                f"allow_models: no module {module!r} can be imported here; install it beside foglearn, or name its folder in PYTHONPATH"
+                f"allow_models: no module {module!r} can be imported here; "
+                "install it beside foglearn, or name its folder in PYTHONPATH"
             )
     if config.methods:
         from fog_learning.core.registry import METHODS
@@ -151,12 +152,14 @@ def _check_workers(config: AgentConfig) -> str:
         METHODS.allow(config.methods)
     if config.spawner and not _is_socket(config.spawner):
         raise ConfigError(
-            f"spawner: no socket at {config.spawner}; start `python -m fog_agent.worker.spawner --socket {config.spawner}` first"
+            f"spawner: no socket at {config.spawner}; "
+            f"start `python -m fog_agent.worker.spawner --socket {config.spawner}` first"
         )
     if not hardware_probes.can_train(config):
         return (
-            "torch is not installed, so this node cannot train or evaluate (it can aggregate with numpy, and serve with onnxruntime); install "
-            "the package foglearn-agent-torch, or torch from PyTorch's CPU index (see `fogctl docs install`)"
+            "torch is not installed, so this node cannot train or evaluate (it can aggregate with numpy, "
+            "and serve with onnxruntime); install the package foglearn-agent-torch, "
+            "or torch from PyTorch's CPU index (see `fogctl docs install`)"
         )
     spawner_note = ", forked from a warm spawner" if config.warm_spawner else ""
     return f"{config.max_workers} at a time, backend {config.backend}{spawner_note}"
@@ -169,11 +172,13 @@ def _check_policy(config: AgentConfig, sampler: NodeSampler) -> str:
         known_methods = sorted({*METHODS, *config.methods})
         if unknown := [name for name in config.policy.methods if name not in (*known_methods, "stats")]:
             raise ConfigError(
-                f"policy.methods: {unknown[0]!r} is not a learning method of this node, which has {', '.join(known_methods)}"
+                f"policy.methods: {unknown[0]!r} is not a learning method of this node, "
+                f"which has {', '.join(known_methods)}"
             )
     if config.policy.day.joules is not None and not sampler.meter.source:
         raise ConfigError(
-            "policy.day.joules: the energy of this node is unknown, so the limit would never be reached; set energy.idle_w, or remove the limit"
+            "policy.day.joules: the energy of this node is unknown, so the limit would never be reached; "
+            "set energy.idle_w, or remove the limit"
         )
     check_budgets(config)
     return config.policy.text
@@ -220,7 +225,8 @@ def check_energy_source(config: AgentConfig, sampler: NodeSampler) -> str:
     meter, name = sampler.meter, config.energy.reader
     if (reason := meter.sensor_failures.get(name, ON_MAINS)) != ON_MAINS:
         raise ConfigError(
-            f"energy.reader: this machine has no readable {name} ({reason}); use auto or model, or give this user the right to read it"
+            f"energy.reader: this machine has no readable {name} ({reason}); "
+            "use auto or model, or give this user the right to read it"
         )
     mains_note = ", while the battery is not discharging" if ON_MAINS in meter.sensor_failures.values() else ""
     return meter.warning.removeprefix("energy is ") if meter.warning else f"{meter.source or 'unknown'}{mains_note}"
@@ -275,10 +281,14 @@ def _check_broker(config: AgentConfig) -> str:
         bus.close()
     match event:
         case Connected(_, ()):
-            return f"answers at {address} {'with' if config.broker.has_tls else 'without'} TLS after {1000 * (time.monotonic() - started_at):.0f} ms"
+            return (
+                f"answers at {address} {'with' if config.broker.has_tls else 'without'} TLS after "
+                f"{1000 * (time.monotonic() - started_at):.0f} ms"
+            )
         case Connected(_, refused_filters):
             raise Refused(
-                f"the broker at {address} refuses {config.broker.login_text} its inbox ({', '.join(refused_filters)}); {INBOX_REFUSED_HINT}"
+                f"the broker at {address} refuses {config.broker.login_text} its inbox "
+                f"({', '.join(refused_filters)}); {INBOX_REFUSED_HINT}"
             )
         case Disconnected(reason, True):
             raise Refused(reason)

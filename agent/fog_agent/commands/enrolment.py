@@ -35,7 +35,8 @@ ANSWER_TIMEOUT_S: Final = 30.0
 RESEND_INTERVAL_S: Final = 2.0
 REFUSAL_MESSAGES: Final[dict[EnrolRefusal, str]] = {
     "unknown": (
-        "the coordinator does not know this line: it belongs to another fleet, was altered, or was withdrawn by a newer line or by `fogctl node rm`"
+        "the coordinator does not know this line: it belongs to another fleet, was altered, "
+        "or was withdrawn by a newer line or by `fogctl node rm`"
     ),
     "altered": "the request was altered on its way to the coordinator; the line is still valid",
     "expired": "the line has expired",
@@ -59,8 +60,9 @@ def one_time_broker(token: EnrolmentToken) -> Iterator[BrokerConfig]:
     certificate = _fetch_certificate(token.host, token.password_port)
     if verified_holder_kind(certificate, token.ca_key) != "broker":
         raise Refused(
-            f"{token.host}:{token.password_port} is not the broker of this line's fleet: its certificate is not a broker "
-            "certificate from that fleet's CA. Nothing was sent to it; check the address, or ask the operator for a new line"
+            f"{token.host}:{token.password_port} is not the broker of this line's fleet: "
+            "its certificate is not a broker certificate from that fleet's CA. Nothing was sent to it; "
+            "check the address, or ask the operator for a new line"
         )
     _connect(token.host, token.port).close()
     with tempfile.NamedTemporaryFile("w", suffix=".crt") as pinned_ca_file:
@@ -138,7 +140,8 @@ class EnrolmentClient:
                 case Connected(_, refused_filters):
                     if refused_filters:
                         raise Refused(
-                            f"the broker at {self._broker_address} refuses user {self._user!r} the topic {refused_filters[0]}; correct its access list"
+                            f"the broker at {self._broker_address} refuses user {self._user!r} the topic "
+                            f"{refused_filters[0]}; correct its access list"
                         )
                     connected = True
                     reason = f"the coordinator of fleet {self._token.fleet!r} does not answer at {self._broker_address}"
@@ -202,9 +205,9 @@ def check_not_expired(token: EnrolmentToken, answer: EnrolAnswer, now: float) ->
     expires_at = x509.load_der_x509_certificate(answer.certificate).not_valid_after_utc.timestamp()
     if expires_at <= (now if now >= MIN_VALID_CLOCK else token.made_at):
         raise Refused(
-            f"the coordinator has issued a certificate that ended on {format_utc(expires_at)}, but the line was made on {format_utc(token.made_at)} and this "
-            f"machine's clock says {format_utc(now)}; set the wrong clock, the coordinator's or this one (`fogctl doctor` compares clocks), and run the "
-            "same line again"
+            f"the coordinator has issued a certificate that ended on {format_utc(expires_at)}, but the line was made "
+            f"on {format_utc(token.made_at)} and this machine's clock says {format_utc(now)}; set the wrong clock, "
+            "the coordinator's or this one (`fogctl doctor` compares clocks), and run the same line again"
         )
 
 

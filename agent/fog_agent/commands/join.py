@@ -97,11 +97,13 @@ def _existing_config(token: EnrolmentToken, path: Path, document: config.Documen
     for key, expected in (("node", token.node), ("fleet", token.fleet)):
         if (found := document.number_literals.get((key,), keys.get(key, expected))) != expected:
             raise ConfigError(
-                f"{path} belongs to {key} {found!r}, but the line is for {expected!r}; use this machine's line, or remove `{key}:` from the file"
+                f"{path} belongs to {key} {found!r}, but the line is for {expected!r}; "
+                f"use this machine's line, or remove `{key}:` from the file"
             )
     if keep_broker and not keys.get("broker"):
         raise ConfigError(
-            f"{path}: broker: the node needs its own user to enrol; set host, port, tls_ca, username and password_file there first"
+            f"{path}: broker: the node needs its own user to enrol; "
+            "set host, port, tls_ca, username and password_file there first"
         )
     return resolve_pem_paths(replace(document, root={**keys, "node": token.node}).to(AgentConfig), path)
 

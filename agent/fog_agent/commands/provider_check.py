@@ -26,7 +26,8 @@ def check_providers(configured: Sequence[str] | None) -> str:
     if importlib.util.find_spec("onnxruntime") is None:
         if configured:
             raise ConfigError(
-                f"providers: onnxruntime is not installed; install a build with {configured[0]} ({DOCS_HINT}), or remove the key"
+                "providers: onnxruntime is not installed; "
+                f"install a build with {configured[0]} ({DOCS_HINT}), or remove the key"
             )
         return "none: onnxruntime is not installed, so this node cannot serve"
     output, failure = run_module("fog_learning.serving.providers.survey", *(configured or ()))

@@ -83,7 +83,8 @@ class StatsQueryHandler:
             self._measuring = True
             self._effects.append(
                 Log(
-                    f"measuring a data set data={printable(query.request.data, 64)!r} user={printable(query.user, 64)!r}"
+                    f"measuring a data set data={printable(query.request.data, 64)!r} "
+                    f"user={printable(query.user, 64)!r}"
                 )
             )
             self._effects.append(MeasureDataset(query))
@@ -311,7 +312,10 @@ class AgentCore:
         """
         self._assignments.on_written(job, not reason, now)
         if reason:
-            text = f"its assignments cannot be stored ({reason}), so a restart without the coordinator finds older ones or none; check its disk"
+            text = (
+                f"its assignments cannot be stored ({reason}), "
+                "so a restart without the coordinator finds older ones or none; check its disk"
+            )
             self.on_warning("assignments", text, now)
         elif self._assignments.retry_at is None:
             self.on_warning("assignments", None, now)

@@ -135,7 +135,8 @@ class Daemon:
                 log.info("connected broker=%s", self._config.broker.address_text)
                 if refused_filters:
                     log.error(
-                        "this node receives nothing from the coordinator: the broker refuses %s; correct its access list",
+                        "this node receives nothing from the coordinator: the broker refuses %s; "
+                        "correct its access list",
                         ", ".join(refused_filters),
                     )
                 self._core.on_profile(self._measure_profile())
@@ -236,7 +237,10 @@ class Daemon:
         self._watchdog.notify_if_due(now)
         running_workers = sum(supervised.running for supervised in self._core.jobs.values())
         connection_status = "connected" if self._core.connected else "offline"
-        status = f"STATUS={'draining' if self._core.draining else connection_status}, {running_workers} worker(s), {len(self._core.jobs)} job(s)"
+        status = (
+            f"STATUS={'draining' if self._core.draining else connection_status}, {running_workers} worker(s), "
+            f"{len(self._core.jobs)} job(s)"
+        )
         if status != self._systemd_status:
             self._systemd_status = status
             notify(status)

@@ -431,7 +431,10 @@ class Supervisor:
         if supervised.crashes_without_progress >= MAX_CRASHES_WITHOUT_PROGRESS:
             supervised.given_up = supervised.refused = True
             supervised.state = None
-            supervised.reason = f"its worker ended {supervised.crashes_without_progress} times without progress, the last time: {supervised.reason}; restart the agent to try again"
+            supervised.reason = (
+                f"its worker ended {supervised.crashes_without_progress} times without progress, the last time: "
+                f"{supervised.reason}; restart the agent to try again"
+            )
             text += f" given up after {supervised.crashes_without_progress} ends"
         else:
             text += f" again_in_s={backoff_s:.1f}"
@@ -450,7 +453,8 @@ class Supervisor:
         job = max(bytes_by_job, key=lambda name: (bytes_by_job[name], name))
         self._kill_worker(
             self.jobs[job],
-            f"used {bytes_by_job[job] // 1_000_000} MB, all workers may use {self.limits.memory_mb} MB (memory_mb); stopped",
+            f"used {bytes_by_job[job] // 1_000_000} MB, all workers may use {self.limits.memory_mb} MB (memory_mb); "
+            "stopped",
             now,
         )
 
@@ -505,7 +509,8 @@ class Supervisor:
                     problem_suffix = f" ({'; '.join(supervised.state.problems)})"
                 self._kill_worker(
                     supervised,
-                    f"did not reach the broker within {CONNECT_TIMEOUT_S:.0f} s, although its agent did{problem_suffix}",
+                    f"did not reach the broker within {CONNECT_TIMEOUT_S:.0f} s, "
+                    f"although its agent did{problem_suffix}",
                     now,
                 )
         self._reconcile(now)
@@ -578,7 +583,10 @@ class Supervisor:
         limit_mb = self.limits.memory_mb
         if limit_mb and needed_mb > limit_mb:
             return (
-                f"needs {needed_mb} MB, this node's workers may use {limit_mb} MB (memory_mb in the agent's configuration)",
+                (
+                    f"needs {needed_mb} MB, "
+                    f"this node's workers may use {limit_mb} MB (memory_mb in the agent's configuration)"
+                ),
                 True,
             )
         training_jobs = [other for other in others if not other.is_serving_job]
@@ -593,7 +601,10 @@ class Supervisor:
         used_mb = sum(memory_need_mb(other.desired, use_estimates) for other in others)
         if limit_mb and used_mb + needed_mb > limit_mb:
             return (
-                f"waits for memory: needs {needed_mb} MB, {max(0, limit_mb - used_mb)} of {limit_mb} MB are free (memory_mb)",
+                (
+                    "waits for memory: "
+                    f"needs {needed_mb} MB, {max(0, limit_mb - used_mb)} of {limit_mb} MB are free (memory_mb)"
+                ),
                 False,
             )
         if self.file_cache is None or supervised.desired is None:

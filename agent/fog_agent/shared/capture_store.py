@@ -46,14 +46,17 @@ TOMBSTONES_PER_MB: Final = 500
 _SCHEMA: Final = (
     "CREATE TABLE facts (signature BLOB, form TEXT, max_days REAL, max_mb INT, labels_total INT)",
     "INSERT INTO facts VALUES (NULL, '', 0, 0, 0)",
-    "CREATE TABLE rows (seq INTEGER PRIMARY KEY, key TEXT UNIQUE, at REAL, device TEXT, id TEXT, row INT, version INT, answer TEXT,"
-    " confidence REAL, use TEXT, label TEXT, form TEXT, inputs BLOB)",
+    "CREATE TABLE rows (seq INTEGER PRIMARY KEY, key TEXT UNIQUE, at REAL, device TEXT, id TEXT, row INT, "
+    "version INT, answer TEXT, confidence REAL, use TEXT, label TEXT, form TEXT, inputs BLOB)",
     "CREATE INDEX by_id ON rows (id, device, row)",
     "CREATE INDEX by_age ON rows (at)",
     "CREATE INDEX labelled ON rows (form, seq, use, version, answer, label) WHERE label IS NOT NULL",
     "CREATE TABLE gone (key TEXT UNIQUE, device TEXT, id TEXT, row INT)",
     "CREATE INDEX gone_by_id ON gone (id)",
-    "CREATE TRIGGER remember AFTER DELETE ON rows BEGIN INSERT INTO gone VALUES (old.key, old.device, old.id, old.row); END",
+    (
+        "CREATE TRIGGER remember AFTER DELETE ON rows BEGIN INSERT INTO gone VALUES (old.key, old.device, "
+        "old.id, old.row); END"
+    ),
     f"PRAGMA user_version = {STORE_FORMAT}",
 )
 _HAS_CURRENT_INPUTS: Final = "form = (SELECT form FROM facts)"
@@ -102,7 +105,8 @@ class CaptureStore:
                 content = msgspec.msgpack.encode(inputs)
                 if len(content) > policy.max_mb * 100_000:
                     raise StoreError(
-                        f"one example has {len(content) / 1e6:.2g} MB, over a tenth of the store; raise policy.capture.max_mb"
+                        f"one example has {len(content) / 1e6:.2g} MB, over a tenth of the store; "
+                        "raise policy.capture.max_mb"
                     )
                 is_held_out = row.use == "random" and int.from_bytes(blake3(content).digest(4)) % HELD_OUT_EVERY == 0
                 values = (
@@ -174,7 +178,10 @@ class CaptureStore:
             labelled, held_out = database.execute(
                 f"SELECT count(*), total(use = 'held_out') FROM rows WHERE {_IS_LABELLED}"
             ).fetchone()
-            newest_query = f"SELECT answer = label AS good FROM rows WHERE {_IS_LABELLED} AND use != 'unsure' AND version = ? ORDER BY seq DESC LIMIT ?"
+            newest_query = (
+                f"SELECT answer = label AS good FROM rows WHERE {_IS_LABELLED} AND use != 'unsure' AND version = ? "
+                "ORDER BY seq DESC LIMIT ?"
+            )
             scored_count, accuracy = database.execute(
                 f"SELECT count(*), avg(good) FROM ({newest_query})", (version, MAX_ACCURACY_ROWS)
             ).fetchone()
@@ -246,11 +253,13 @@ class CaptureStore:
                 database.execute("COMMIT")
         except (sqlite3.OperationalError, OSError) as error:
             raise StoreError(
-                f"the captured rows of {self.model} cannot be used ({error}); check the space and the owner of the state folder"
+                f"the captured rows of {self.model} cannot be used ({error}); "
+                "check the space and the owner of the state folder"
             ) from None
         except (sqlite3.Error, msgspec.MsgspecError) as error:
             raise StoreError(
-                f"the captured rows of {self.model} are damaged ({error}); `fog-agent capture {self.model} --erase-all` begins anew"
+                f"the captured rows of {self.model} are damaged ({error}); "
+                f"`fog-agent capture {self.model} --erase-all` begins anew"
             ) from None
 
 

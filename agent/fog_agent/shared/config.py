@@ -228,7 +228,8 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
             raise ValueError("policy.day.joules: energy is not measured with `metrics: false`; leave one of them out")
         if not self.metrics and self.policy.training.needs_metrics:
             raise ValueError(
-                "policy.training: heat, battery and latency are not measured with `metrics: false`; leave one of them out"
+                "policy.training: heat, battery and latency are not measured with `metrics: false`; "
+                "leave one of them out"
             )
         if self.spawner and self.worker_command:
             raise ValueError("worker_command: cannot be combined with `spawner`, which forks its own workers")
@@ -240,7 +241,8 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
             not self.providers or "cpu" in self.providers[:-1] or len(set(self.providers)) < len(self.providers)
         ):
             raise ValueError(
-                "providers: name one or more, each once, and `cpu` only as the last; leave the key out to let the node choose"
+                "providers: name one or more, each once, and `cpu` only as the last; "
+                "leave the key out to let the node choose"
             )
         check_reader(self.energy.reader)
 

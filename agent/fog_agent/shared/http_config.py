@@ -53,7 +53,8 @@ class HttpConfig(Struct, frozen=True, forbid_unknown_fields=True):
             ) from None
         if self.enabled and not address.is_loopback and not self.token_file:
             raise ValueError(
-                f"host: other machines can reach {self.host}, so `token_file` is needed; `openssl rand -hex 32` makes a token"
+                f"host: other machines can reach {self.host}, so `token_file` is needed; "
+                "`openssl rand -hex 32` makes a token"
             )
         if bool(self.tls_cert) != bool(self.tls_key):
             raise ValueError(f"{'tls_cert' if self.tls_cert else 'tls_key'}: TLS needs both `tls_cert` and `tls_key`")

@@ -51,7 +51,10 @@ class ModuleTrust(Struct, frozen=True, forbid_unknown_fields=True):
                 f"module {module.title} is signed by a key that this node does not trust, {module.key} ({CONFIG_HINT})"
             )
         if verify and not has_valid_signature(module):
-            return f"module {module.title} does not match its signature: file, name or factory were altered after signing; push it again"
+            return (
+                f"module {module.title} does not match its signature: "
+                "file, name or factory were altered after signing; push it again"
+            )
         return None
 
     def project_refusal(self, project: ShippedProject, verify: bool = True) -> str | None:
@@ -59,9 +62,18 @@ class ModuleTrust(Struct, frozen=True, forbid_unknown_fields=True):
         if project.digest in self.digests:
             return None
         if not project.key:
-            return f"project {project.title} is unsigned; submit it signed, or add {project.digest} to the node's digests ({CONFIG_HINT})"
+            return (
+                f"project {project.title} is unsigned; "
+                f"submit it signed, or add {project.digest} to the node's digests ({CONFIG_HINT})"
+            )
         if not any(line.startswith(project.key) for line in self.keys):
-            return f"project {project.title} is signed by a key that this node does not trust; add {project.key} to its keys ({CONFIG_HINT})"
+            return (
+                f"project {project.title} is signed by a key that this node does not trust; "
+                f"add {project.key} to its keys ({CONFIG_HINT})"
+            )
         if verify and not has_valid_signature(project):
-            return f"project {project.title} does not match its signature: code or entry point were altered after signing; submit it again"
+            return (
+                f"project {project.title} does not match its signature: "
+                "code or entry point were altered after signing; submit it again"
+            )
         return None

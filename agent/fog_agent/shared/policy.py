@@ -172,7 +172,10 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
 
     def _name_refusal(self, user: str, job: str, method: object) -> str | None:
         if self.operators is not None and user not in self.operators:
-            return f"this node accepts no jobs from {printable(user or 'unknown', 64)} (operators: {_format_names(self.operators)}; {CONFIG_HINT})"
+            return (
+                f"this node accepts no jobs from {printable(user or 'unknown', 64)} (operators: "
+                f"{_format_names(self.operators)}; {CONFIG_HINT})"
+            )
         if self.jobs is not None and not any(fnmatchcase(job, pattern) for pattern in self.jobs):
             return f"this node accepts only jobs named {_format_names(self.jobs)} ({CONFIG_HINT})"
         if self.methods is not None and method not in self.methods:
@@ -204,7 +207,10 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         privacy, data, model = (_section(spec, name) for name in ("privacy", "data", "model"))
         trains = "registry" not in model and any(peer.slot >= 0 for peer in tasks)
         if self.secure_aggregation and trains and privacy.get("secure_aggregation", False) is False:
-            return f"this node trains only with secure aggregation; add `privacy: {{secure_aggregation: true}}` to the job ({CONFIG_HINT})"
+            return (
+                "this node trains only with secure aggregation; add `privacy: {secure_aggregation: "
+                f"true}}` to the job ({CONFIG_HINT})"
+            )
         if not self.privacy_budgets or desired.deployment is not None:
             return None
         views = [_section(section, "views") for section in (data, _section(spec, "method"))]
@@ -215,7 +221,10 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         ]
         runs_learner = "learner" in spec or _section(model, "card").get("learner")
         if trains and "retrain" in spec and not runs_learner and dataset_names[0] not in self.privacy_budgets:
-            return f"captured examples count against a privacy budget here; set data.name to one of {_format_names((*self.privacy_budgets,))} ({CONFIG_HINT})"
+            return (
+                "captured examples count against a privacy budget here; "
+                f"set data.name to one of {_format_names((*self.privacy_budgets,))} ({CONFIG_HINT})"
+            )
         # A Learner is user code that could read any data set, so every budget applies to it.
         name = next((name for name in self.privacy_budgets if runs_learner or name in dataset_names), None)
         if name is None:
@@ -233,7 +242,10 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         elif not (runs_learner or data.get("local")):
             remedy = "set data.local: true, because a partition lets one row move others"
         elif evaluates and evaluation.get("where", "central") == "central":
-            remedy = "a central evaluation has no noise, so place it on another node, or set `evaluation: {where: federated}`"
+            remedy = (
+                "a central evaluation has no noise, so place it on another node, "
+                "or set `evaluation: {where: federated}`"
+            )
         return None if remedy is None else f"data set {name} has a privacy budget ({CONFIG_HINT}); {remedy}"
 
     def _chain_refusal(self, node: str, desired: DesiredJob) -> str | None:
@@ -265,7 +277,10 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             receiver = sharing_nodes.get(hop.task, SharingNode("", ""))
             entry_policy = self.rows if entry.node == node else RowPolicies()
             if reason := request_refusal(entry, entry_policy, receiver, sends_raw_inputs=hop.first_block == 0):
-                return f"{'activations' if hop.first_block else 'inputs'} of {entry.node or chain.entry} may not go to {receiver.node or hop.task}: {reason}"
+                return (
+                    f"{'activations' if hop.first_block else 'inputs'} of {entry.node or chain.entry} may not go to "
+                    f"{receiver.node or hop.task}: {reason}"
+                )
         return None
 
     def _row_refusal(self, node: str, desired: DesiredJob) -> str | None:

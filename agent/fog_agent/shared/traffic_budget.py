@@ -87,6 +87,7 @@ class TrafficCounter:
             return None
         reset_date = self._limits.next_reset_date(self.traffic.day)
         return (
-            f"this node has used its monthly limit of {limit / 1e6:g} MB, so it neither trains nor downloads until {reset_date}; "
+            f"this node has used its monthly limit of {limit / 1e6:g} MB, "
+            f"so it neither trains nor downloads until {reset_date}; "
             "to go on sooner, raise policy.month.bytes in its agent's configuration and restart the agent"
         )

@@ -147,8 +147,8 @@ def _learner_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> d
         and not is_factory_allowed(job.learner.reference, setup.allow_models)
     ):
         raise Refused(
-            f"learner {job.learner.reference}: its project folder was not shipped, and a node does not import from paths that a job names; "
-            "submit the job with `fogctl submit`"
+            f"learner {job.learner.reference}: its project folder was not shipped, "
+            "and a node does not import from paths that a job names; submit the job with `fogctl submit`"
         )
     return {"weights": setup.weights | base_weight_paths, "project": folder}
 

@@ -261,7 +261,8 @@ class CheckpointStore:
         if size_bytes > spare_disk_bytes(self._blobs_dir):
             raise OSError(
                 errno.ENOSPC,
-                f"no room for a replica of {size_bytes >> 20} MB: the remaining space is reserved for this node's own checkpoints",
+                f"no room for a replica of {size_bytes >> 20} MB: "
+                "the remaining space is reserved for this node's own checkpoints",
             )
 
     def _has_blob(self, blob: Blob, replica: bool) -> bool:

@@ -32,9 +32,9 @@ OLD_KEY_GRACE_S: Final = 60.0
 """How long frames under the job's previous key are still accepted. Nodes do not all get a new key at once."""
 CHALLENGE_BYTES: Final = 12
 UNSEALED_JOB_ERROR: Final = (
-    "the job is not sealed, and this node accepts only sealed jobs: submit it to a coordinator that has `identity` and no `insecure: true`, "
-    f"or set `broker.insecure: true` in the agent's configuration (it has foglearn {VERSION}; a coordinator before {MIN_VERSION_FOR_SEALING} seals "
-    "nothing)"
+    "the job is not sealed, and this node accepts only sealed jobs: "
+    "submit it to a coordinator that has `identity` and no `insecure: true`, or set `broker.insecure: true` in the "
+    f"agent's configuration (it has foglearn {VERSION}; a coordinator before {MIN_VERSION_FOR_SEALING} seals nothing)"
 )
 ReadKeys = Callable[[], IdentityKeys]
 """A function that reads the node's keys, or raises ConfigError."""
@@ -89,7 +89,8 @@ class DesiredJobVerifier:
         setup, previous = self._setup, self._accepted
         if self._read_keys is None:
             raise ConfigError(
-                f"the job is sealed, and this node has no `identity`; `fogctl enroll {setup.node}` prints the line that makes one"
+                "the job is sealed, and this node has no `identity`; "
+                f"`fogctl enroll {setup.node}` prints the line that makes one"
             )
         if desired.job != setup.job or (previous is not None and previous.submitted_at != desired.submitted_at):
             raise WireError("it belongs to another job")

@@ -237,7 +237,8 @@ def run_loop_demo(folder: Path, agents: int, seed: int, log: Callable[[str], Non
         cycle = scenario.wait_for_cycle(
             1,
             lambda current_cycle: log(
-                f"{current_cycle.phase}: {current_cycle.outcome or (f'{data.name}:{current_cycle.version}' if current_cycle.version else current_cycle.reason)}"
+                f"{current_cycle.phase}: "
+                f"{current_cycle.outcome or (f'{data.name}:{current_cycle.version}' if current_cycle.version else current_cycle.reason)}"
             ),
         )
         if cycle.phase != "promoted":
@@ -251,4 +252,7 @@ def run_loop_demo(folder: Path, agents: int, seed: int, log: Callable[[str], Non
 
 def _format_drift(servers: Sequence[ServingNodeInfo]) -> str:
     states = [each.drift for each in servers if each.drift]
-    return f"distance up to {max(each.distance for each in states):.2f}, drift on {sum(each.state == 'drifting' for each in states)} nodes"
+    return (
+        f"distance up to {max(each.distance for each in states):.2f}, "
+        f"drift on {sum(each.state == 'drifting' for each in states)} nodes"
+    )

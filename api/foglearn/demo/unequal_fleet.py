@@ -14,7 +14,10 @@ DUTY_CYCLE: Final = 0.25
 LATENCY_S: Final = 0.02
 RATE_BYTES_S: Final = 1e6
 """The rate of the bad link. Like the latency, it applies to each direction."""
-DESCRIPTION: Final = f"{SLOW_NODE} computes {1 / DUTY_CYCLE:.0f} times slower; the link of {BAD_LINK_NODE}: {RATE_BYTES_S / 1e6:g} MB/s, {LATENCY_S * 1000:g} ms each way"
+DESCRIPTION: Final = (
+    f"{SLOW_NODE} computes {1 / DUTY_CYCLE:.0f} times slower; the link of {BAD_LINK_NODE}: "
+    f"{RATE_BYTES_S / 1e6:g} MB/s, {LATENCY_S * 1000:g} ms each way"
+)
 
 
 class UnequalFleet(LocalFleet):

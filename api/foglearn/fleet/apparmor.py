@@ -83,7 +83,8 @@ class Profile:
         if reason := self._load():
             write_text_atomically(self.local_rules_file, previous_text, secret=False)
             raise Refused(
-                f"AppArmor confines mosquitto, and {self.file} cannot be loaded: {reason}; correct that, and run this again"
+                f"AppArmor confines mosquitto, and {self.file} cannot be loaded: {reason}; "
+                "correct that, and run this again"
             )
 
     def _load(self) -> str | None:

@@ -132,7 +132,8 @@ def write_fleet_folder(
     folder = folder.expanduser().resolve()
     if (existing_fleet := fleet_in(folder)) not in (None, fleet):
         raise ConfigError(
-            f"--fleet {fleet}: {folder} belongs to the fleet {existing_fleet}; leave --fleet out, or give the new fleet a folder of its own"
+            f"--fleet {fleet}: {folder} belongs to the fleet {existing_fleet}; "
+            "leave --fleet out, or give the new fleet a folder of its own"
         )
     conf = folder / "mosquitto.conf"
     previous = Listeners.from_conf(conf.read_text(encoding="utf-8")) if conf.exists() else Listeners("")
@@ -160,7 +161,8 @@ def write_fleet_folder(
         raise ConfigError("--site: a bridge needs TLS; leave --insecure out")
     if hosts and (site_listeners or listeners.plain):
         raise ConfigError(
-            "--rabbitmq: the cluster has neither bridges to sites nor a listener without TLS; close that first (--close-plain), and give no --site"
+            "--rabbitmq: the cluster has neither bridges to sites nor a listener without TLS; "
+            "close that first (--close-plain), and give no --site"
         )
     folder.mkdir(parents=True, exist_ok=True)
     member_files, is_new = (
@@ -263,7 +265,8 @@ def _plan_listeners(previous: Listeners, listen: str, plaintext: PlaintextMode, 
     else:
         if plaintext == "close" and not previous.certificates and previous.plain:
             raise ConfigError(
-                "--close-plain: nobody has a certificate yet; run the command without it, and move all nodes first (see `fogctl docs upgrade`)"
+                "--close-plain: nobody has a certificate yet; "
+                "run the command without it, and move all nodes first (see `fogctl docs upgrade`)"
             )
         port = (port if port != previous.plain else 0) or previous.certificates or mosquitto.TLS_PORT
         listeners = Listeners(
@@ -272,7 +275,8 @@ def _plan_listeners(previous: Listeners, listen: str, plaintext: PlaintextMode, 
     ports = [port for port in (listeners.certificates, listeners.passwords, listeners.plain) if port]
     if len(set(ports)) < len(ports) or max(ports) > 65_535:
         raise ConfigError(
-            f"the listeners would have the ports {', '.join(map(str, ports))}; give each its own (--listen, --password-port)"
+            f"the listeners would have the ports {', '.join(map(str, ports))}; "
+            "give each its own (--listen, --password-port)"
         )
     return listeners
 
@@ -281,7 +285,8 @@ def _check_names(folder: Path, members: list[Member]) -> None:
     names = [member.name for member in members]
     if duplicates := sorted({name for name in names if names.count(name) > 1}):
         raise ConfigError(
-            f"{duplicates[0]!r} is named twice; operators, nodes, devices and the coordinator each need a name of their own"
+            f"{duplicates[0]!r} is named twice; "
+            "operators, nodes, devices and the coordinator each need a name of their own"
         )
     kinds: tuple[HolderKind, ...] = ("node", "operator", "device")
     for member in members:
@@ -467,7 +472,10 @@ def _register_members(folder: Path, members: list[Member], is_new: bool) -> dict
 def _config_entry(member: Member) -> str:
     if member.kind == "operator":
         return member.role or "admin"
-    return f"{{tier: {member.tier}, site: {config_edits.yaml_scalar(member.site)}{', device: true' if member.kind == 'device' else ''}}}"
+    return (
+        f"{{tier: {member.tier}, site: "
+        f"{config_edits.yaml_scalar(member.site)}{', device: true' if member.kind == 'device' else ''}}}"
+    )
 
 
 def _read_yaml(path: Path) -> dict[str, Any]:

@@ -219,7 +219,8 @@ class LocalFleet:
             self.check_alive()
             if silent_s >= LOG_INTERVAL_S:
                 throttled_log.log(
-                    f"no answer from the coordinator for {silent_s:.0f} s; its process is still running{self._disk_full_hint()}"
+                    f"no answer from the coordinator for {silent_s:.0f} s; "
+                    f"its process is still running{self._disk_full_hint()}"
                 )
 
         return Client(self._settings, timeout_s=math.inf, watchdog=watchdog)
@@ -382,7 +383,8 @@ class LocalFleet:
         for name, process in self.processes.items():
             if (code := process.poll()) is not None:
                 raise JobFailed(
-                    f"{name} ended: {exit_reason(code, last_lines(self.folder / f'{name}.log', LOG_TAIL_LINES))}{self._disk_full_hint()}"
+                    f"{name} ended: "
+                    f"{exit_reason(code, last_lines(self.folder / f'{name}.log', LOG_TAIL_LINES))}{self._disk_full_hint()}"
                 )
         for broker in (self.broker, *self.site_brokers.values()):
             if broker is not None and not broker.running:
@@ -440,7 +442,8 @@ def raise_open_file_limit(count: int) -> None:
         return
     if hard != resource.RLIM_INFINITY and hard < count:
         raise ConfigError(
-            f"a process may open {hard} files here, and this fleet needs {count}: raise the limit (ulimit -n), or use fewer agents"
+            f"a process may open {hard} files here, and this fleet needs {count}: "
+            "raise the limit (ulimit -n), or use fewer agents"
         )
     resource.setrlimit(resource.RLIMIT_NOFILE, (count, hard))
 

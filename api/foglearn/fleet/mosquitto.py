@@ -119,7 +119,8 @@ def parse_listen_address(text: str) -> tuple[str, int]:
     except ValueError:
         if not _HOST.fullmatch(host) or re.fullmatch(r"[\d.]+", host):
             raise ConfigError(
-                f"{text!r} is not an address to listen on; give an address of this machine such as 192.168.1.10[:8883], or 0.0.0.0 for all"
+                f"{text!r} is not an address to listen on; "
+                "give an address of this machine such as 192.168.1.10[:8883], or 0.0.0.0 for all"
             ) from None
     if port and not 1 <= int(port) <= 65535:
         raise ConfigError(f"{text!r}: the port must be 1 to 65535")
@@ -174,7 +175,10 @@ plugin {plugin}
 plugin_opt_config_file {folder}/{STATE_FOLDER}/{USERS_FILE}
 
 """
-    plaintext_listener = f"# Plain text: the network can read passwords and messages.\nlistener {listeners.plain} {listeners.host}\nmax_connections 1000\n\n"
+    plaintext_listener = (
+        f"# Plain text: the network can read passwords and messages.\nlistener {listeners.plain} {listeners.host}\n"
+        "max_connections 1000\n\n"
+    )
     return f"""\
 # A broker for foglearn. Start: mosquitto -c <this file>. After adding operators or devices: kill -HUP <its pid>.
 {with_tls + (with_plugin if plugin else "") if listeners.certificates else ""}{plaintext_listener if listeners.plain else ""}allow_anonymous false

@@ -35,11 +35,13 @@ def parse_cluster(text: str) -> tuple[list[str], int]:
         raise ConfigError(f"--rabbitmq {text}: name each machine once, 16 at most; they all listen on the same port")
     if len(hosts) == 2:
         raise ConfigError(
-            f"--rabbitmq {text}: a cluster needs more than half of its nodes, so two fail more often than one; name three"
+            f"--rabbitmq {text}: a cluster needs more than half of its nodes, "
+            "so two fail more often than one; name three"
         )
     if any(":" in host or host == "0.0.0.0" for host in hosts) or len({"." in host for host in hosts}) > 1:
         raise ConfigError(
-            f"--rabbitmq {text}: name the machines by their IPv4 addresses or full names, or else all by names without a dot"
+            f"--rabbitmq {text}: name the machines by their IPv4 addresses or full names, "
+            "or else all by names without a dot"
         )
     return hosts, max(ports, default=0)
 
@@ -124,7 +126,10 @@ def configuration(host: str, hosts: Sequence[str], listeners: Listeners, managem
         f"cluster_formation.classic_config.nodes.{number} = {_erlang_node_name(each)}\n"
         for number, each in enumerate(hosts, 1)
     )
-    tls = "{0}.cacertfile = {1}/ca.crt\n{0}.certfile = {1}/broker.crt\n{0}.keyfile = {1}/broker.key\n{0}.verify = verify_peer"
+    tls = (
+        "{0}.cacertfile = {1}/ca.crt\n{0}.certfile = {1}/broker.crt\n{0}.keyfile = {1}/broker.key\n"
+        "{0}.verify = verify_peer"
+    )
     conf = f"""\
 # One node of a RabbitMQ 4 cluster for foglearn, as `fogctl broker init --rabbitmq` writes it.
 cluster_formation.peer_discovery_backend = classic_config

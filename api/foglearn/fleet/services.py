@@ -95,7 +95,10 @@ def install_operator_files(operator_file: Path) -> str:
     if config.exists() and any(
         read_if_present(folder / name) != content for name, content in identifying_files.items()
     ):
-        return f"{config} belongs to another fleet or operator, and was kept; for this fleet: sudo fogctl --config {operator_file} …"
+        return (
+            f"{config} belongs to another fleet or operator, and was kept; for this fleet: "
+            f"sudo fogctl --config {operator_file} …"
+        )
     root_ids = os.geteuid(), os.getegid()
     os.setegid(user.pw_gid)
     os.seteuid(user.pw_uid)  # Links in a user's folder must not lead root's writes elsewhere.

@@ -63,7 +63,10 @@ def _run_scenario(name: str, faults: list[str], folder: Path, pause_s: float) ->
             finished.append(episode)
             episode_violations = list(episode.violations(DEADLINE_S + SLACK_S))
             violations += len(episode_violations)
-            line = f"{name}: {episode.fault}: over in {episode.recovered_at - episode.started_at:.1f} s, {len(episode.calls)} requests"
+            line = (
+                f"{name}: {episode.fault}: over in {episode.recovered_at - episode.started_at:.1f} s, "
+                f"{len(episode.calls)} requests"
+            )
             sys.stdout.write("\n    VIOLATION ".join([line, *episode_violations[:MAX_SHOWN_VIOLATIONS]]) + "\n")
             sys.stdout.flush()
     except FogError as error:

@@ -58,7 +58,10 @@ class Episode(Struct, frozen=True):
         for call in self.calls:
             reply, key = call.reply, (call.client, call.request_number, call.reply.node)
             if reason := self._violation(call, answered.get(key), max_latency_s):
-                yield f"{self.fault}: request {call.request_number} of client {call.client} ({ROUTES[call.client % len(ROUTES)]}): {reason}"
+                yield (
+                    f"{self.fault}: request {call.request_number} of client {call.client} "
+                    f"({ROUTES[call.client % len(ROUTES)]}): {reason}"
+                )
             if reply.kind == "answer":
                 answered[key] = reply
 
@@ -108,7 +111,8 @@ def format_table(episodes: Sequence[Episode]) -> str:
         seconds = " | ".join(f"{statistics.median(column):.2f} / {max(column):.2f}" for column in columns)
         kinds = Counter(call.reply.kind for each in matching for call in each.calls)
         lines.append(
-            f"| {fault} | {len(matching)} | {seconds} | {kinds['deadline'] + kinds['unavailable']} | {kinds['closed']} |"
+            f"| {fault} | {len(matching)} | {seconds} | {kinds['deadline'] + kinds['unavailable']} | "
+            f"{kinds['closed']} |"
         )
     calls = [call for episode in episodes for call in episode.calls]
     repeats = len(calls) - len({(call.client, call.request_number) for call in calls})

@@ -30,11 +30,13 @@ def parse_address(text: str, tls: bool = False) -> tuple[str, int]:
     parts = _split_address(text)
     if parts is not None and parts[0] in TLS_SCHEMES:
         raise ConfigError(
-            f"--broker {text!r}: TLS needs the broker's CA file; {_format_config_keys(*parts)} belong under `broker:` in a configuration file"
+            f"--broker {text!r}: TLS needs the broker's CA file; "
+            f"{_format_config_keys(*parts)} belong under `broker:` in a configuration file"
         )
     if parts is None or parts[0] not in PLAIN_SCHEMES:
         raise ConfigError(
-            f"--broker {without_password(text)!r} is not an address; expected HOST or HOST:PORT, such as 192.168.1.10:1883"
+            f"--broker {without_password(text)!r} is not an address; "
+            "expected HOST or HOST:PORT, such as 192.168.1.10:1883"
         )
     return parts[1], parts[2] or (8883 if tls else 1883)
 

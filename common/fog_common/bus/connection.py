@@ -584,7 +584,10 @@ class MqttConnection:
     def _on_received(self, message: Received) -> None:
         if (claim := self._options.claim) is not None and message.topic == claim.topic:
             if claim.is_superseded_by(message.payload):
-                explanation = f"another {self._options.name!r} has connected, and the newer one stays; give each machine a name of its own"
+                explanation = (
+                    f"another {self._options.name!r} has connected, and the newer one stays; "
+                    "give each machine a name of its own"
+                )
                 self._record_end(ConnectionEnd("taken_over", f"{self._address}: {explanation}"))
             return
         self._state.emit(message)
@@ -598,7 +601,8 @@ class MqttConnection:
                 log.error("the broker refuses the message on %s: %s; check its access list", topic, reason)
             else:
                 log.warning(
-                    "the broker could not deliver the message on %s: %s; it may be overloaded, or have a node that is down",
+                    "the broker could not deliver the message on %s: %s; "
+                    "it may be overloaded, or have a node that is down",
                     topic,
                     reason,
                 )

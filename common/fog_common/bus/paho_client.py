@@ -242,7 +242,8 @@ def client_class() -> type[PlainClient]:
     missing = [name for name in private_methods if not hasattr(probe, name)]
     if missing:
         log.warning(
-            "this paho-mqtt has no %s, so large messages cost more CPU and thin links fail; install the version in foglearn's constraints.txt",
+            "this paho-mqtt has no %s, so large messages cost more CPU and thin links fail; "
+            "install the version in foglearn's constraints.txt",
             missing[0],
         )
         return PlainClient

@@ -23,12 +23,19 @@ _NOT_YET_VALID, _EXPIRED, _HOSTNAME_MISMATCH, _IP_ADDRESS_MISMATCH = 9, 10, 62, 
 _UNKNOWN_ISSUER: Final = (2, 7, 18, 19, 20, 21)
 """These, like the four above, are OpenSSL's X509_V_ERR_… codes."""
 _ALERT_TEXTS: Final = {
-    "ALERT_CERTIFICATE_EXPIRED": "reports that the certificate {certificate} has expired; check the broker's clock, or get a new one (`fogctl enroll`)",
-    "ALERT_CERTIFICATE_REVOKED": "reports that the certificate {certificate} is revoked; join again under a new name (`fogctl enroll`)",
+    "ALERT_CERTIFICATE_EXPIRED": (
+        "reports that the certificate {certificate} has expired; "
+        "check the broker's clock, or get a new one (`fogctl enroll`)"
+    ),
+    "ALERT_CERTIFICATE_REVOKED": (
+        "reports that the certificate {certificate} is revoked; join again under a new name (`fogctl enroll`)"
+    ),
     "ALERT_UNKNOWN_CA": "does not know the CA of the certificate {certificate}; it belongs to another fleet",
     "ALERT_BAD_CERTIFICATE": "refuses the certificate {certificate}; check the broker's clock, and see its log",
     "ALERT_UNSUPPORTED_CERTIFICATE": "refuses the certificate {certificate}, which is not a client certificate",
-    "ALERT_CERTIFICATE_REQUIRED": "needs a client certificate: set broker.tls_cert and tls_key, or the port of its listener for passwords",
+    "ALERT_CERTIFICATE_REQUIRED": (
+        "needs a client certificate: set broker.tls_cert and tls_key, or the port of its listener for passwords"
+    ),
 }
 
 
@@ -36,8 +43,9 @@ def check_plain_text(config: BrokerConfig) -> None:
     """Raise ConfigError if the connection would leave this machine without TLS, and `insecure` is not set."""
     if not (config.has_tls or config.insecure or all(is_loopback(each.host) for each in config.endpoints)):
         raise ConfigError(
-            f"broker: {config.address_text} would be reached in plain text, which the network can read and change; use TLS (see `fogctl "
-            "docs tls`), or allow it with `insecure: true` under `broker:` in the configuration file"
+            f"broker: {config.address_text} would be reached in plain text, which the network can read and change; "
+            "use TLS (see `fogctl docs tls`), or allow it with `insecure: "
+            "true` under `broker:` in the configuration file"
         )
 
 
@@ -69,7 +77,8 @@ def tls_context(config: BrokerConfig) -> ssl.SSLContext | None:
             context.load_cert_chain(config.tls_cert, config.tls_key or None, password="")
         except OSError as error:
             raise ConfigError(
-                f"broker.tls_cert, tls_key: cannot use {config.tls_cert} with {config.tls_key or 'the key in it'}: {error}"
+                "broker.tls_cert, tls_key: "
+                f"cannot use {config.tls_cert} with {config.tls_key or 'the key in it'}: {error}"
             ) from None
     return context
 
@@ -112,7 +121,10 @@ def _describe_verify_error(error: ssl.SSLCertVerificationError, config: BrokerCo
     if code in _UNKNOWN_ISSUER:
         return "no CA of this system has issued; name its CA's file (broker.tls_ca)"
     if code in (_HOSTNAME_MISMATCH, _IP_ADDRESS_MISMATCH):
-        return f"does not name {config.host}; use a name that it has, or add this one (`fogctl broker init --address {config.host}`)"
+        return (
+            f"does not name {config.host}; "
+            f"use a name that it has, or add this one (`fogctl broker init --address {config.host}`)"
+        )
     if code == _EXPIRED:
         return f"has expired by this machine's clock ({today}); set the clock, or renew it (`fogctl broker init`)"
     if code == _NOT_YET_VALID:

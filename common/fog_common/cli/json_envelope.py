@@ -42,7 +42,8 @@ def internal_error(error: Exception, program: str) -> RuntimeError:
     last_frames = traceback.extract_tb(error.__traceback__)[-1:]
     location = "".join(f" in {frame.filename.rpartition('/')[2]}:{frame.lineno}" for frame in last_frames)
     return RuntimeError(
-        f"{type(error).__name__}: {one_line(error)} (internal error in {program}{location}; --debug shows the traceback)"
+        f"{type(error).__name__}: {one_line(error)} (internal error in {program}{location}; "
+        "--debug shows the traceback)"
     )
 
 

@@ -42,9 +42,9 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_agent",
         "fog_agent.daemon",
-        "assignments core effects exchange:messaging file_cache identity:certificate link:link_probes link_monitor node presence:heartbeat_timing "
-        "progress:transfer_progress remains:job_cleanup scrape:metrics_page stats_desk:core supervised:supervised_job supervisor "
-        "warden:supervisor",
+        "assignments core effects exchange:messaging file_cache identity:certificate link:link_probes link_monitor "
+        "node presence:heartbeat_timing progress:transfer_progress remains:job_cleanup scrape:metrics_page "
+        "stats_desk:core supervised:supervised_job supervisor warden:supervisor",
     ),
     "fog_agent.state": "fog_agent.daemon.node.state_folder",
     **_moved(
@@ -75,7 +75,8 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_agent.node",
         "fog_agent.daemon.node",
-        "contents:dataset_contents ledgers:privacy_ledgers logfile:worker_logs short_child:run_in_child state:state_folder",
+        "contents:dataset_contents ledgers:privacy_ledgers logfile:worker_logs "
+        "short_child:run_in_child state:state_folder",
     ),
     **_moved("fog_agent.node", "fog_agent.shared", "probes:hardware_probes state_files withheld_errors"),
     **_moved("fog_agent.process", "fog_agent.daemon", "warm:worker_processes workers:worker_processes"),
@@ -85,9 +86,10 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_agent.worker",
         "fog_agent.worker",
-        "backends:backend_choice diary:log_lines disk:checkpoint_store figures:counters folder:durable_folder heap:threads "
-        "keeping:personalised_model lanes:op_threads log_folder:task_log_folder odometer:counters opqueue:op_queue rally:message_cost "
-        "saving:checkpoint_queue speed:threads store:checkpoint_store tickets:pending_requests unnamed:core warrant:desired_job_verifier",
+        "backends:backend_choice diary:log_lines disk:checkpoint_store figures:counters folder:durable_folder "
+        "heap:threads keeping:personalised_model lanes:op_threads log_folder:task_log_folder odometer:counters "
+        "opqueue:op_queue rally:message_cost saving:checkpoint_queue speed:threads store:checkpoint_store "
+        "tickets:pending_requests unnamed:core warrant:desired_job_verifier",
     ),
     "fog_common.program": "fog_common.system",
     "fog_common.envelope": "fog_common.cli.json_envelope",
@@ -107,7 +109,8 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_common.bus",
         "fog_common.bus",
-        "bell:shared_state client:paho_client line:shared_state memory:base meter:link_meter seat:shared_state sendqueue:send_queue",
+        "bell:shared_state client:paho_client line:shared_state memory:base meter:link_meter seat:shared_state "
+        "sendqueue:send_queue",
     ),
     **_moved("fog_common.energy", "fog_common.energy", "guarded:guarded_reader radios:hardware tail:radio_tail"),
     "fog_common.energy.sysfs": "fog_common.system.sysfs",
@@ -119,7 +122,8 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_common.identity",
         "fog_common.identity",
-        "calls:signed_requests files:pem_files findings:certificate_check invitation:enrolment_token parcels:envelopes roles:interfaces",
+        "calls:signed_requests files:pem_files findings:certificate_check invitation:enrolment_token "
+        "parcels:envelopes roles:interfaces",
     ),
     "fog_common.program.broker": "fog_common.bus.address",
     **_moved(
@@ -132,8 +136,8 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_common.program",
         "fog_common.system",
-        "child:child_process disk:disk_full durable:durable_files errand:guarded_calls notify:systemd_notify repeats:log_throttle "
-        "sizes:bounded_reads tether:die_with_parent units:systemd_units",
+        "child:child_process disk:disk_full durable:durable_files errand:guarded_calls notify:systemd_notify "
+        "repeats:log_throttle sizes:bounded_reads tether:die_with_parent units:systemd_units",
     ),
     **_moved(
         "fog_common.runtime",
@@ -148,14 +152,15 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_common.runtime",
         "fog_common.runtime.delivery",
-        "acks:unacknowledged consent_gate gate:consent_gate mail:unacknowledged outbox:unacknowledged recent_blobs sessions:ingress_sessions "
-        "undelivered unheard:undelivered",
+        "acks:unacknowledged consent_gate gate:consent_gate mail:unacknowledged outbox:unacknowledged recent_blobs "
+        "sessions:ingress_sessions undelivered unheard:undelivered",
     ),
     **_moved(
         "fog_common.runtime",
         "fog_common.runtime.host",
-        "barrier computes:host host_state:state hosted:state inbound outbound parked:state past:task placing:placement_changes reception:serving "
-        "serving silence:state states:host stepping stimuli:state sweep:garbage_collection task",
+        "barrier computes:host host_state:state hosted:state inbound outbound parked:state past:task "
+        "placing:placement_changes reception:serving serving silence:state states:host stepping stimuli:state "
+        "sweep:garbage_collection task",
     ),
     **_moved(
         "fog_common.runtime",
@@ -171,16 +176,16 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_common.transfer",
         "fog_common.transfer",
-        "answers:ack_handling casting:broadcast guests:unknown_senders leftovers:resumable_blobs letters:messages owed:receiver pace:broadcast "
-        "sizing:frame_sizes unopened:endpoint window:number_sets",
+        "answers:ack_handling casting:broadcast guests:unknown_senders leftovers:resumable_blobs letters:messages "
+        "owed:receiver pace:broadcast sizing:frame_sizes unopened:endpoint window:number_sets",
     ),
     "fog_common.wire.speakers": "fog_common.runtime.message_permissions",
     "fog_common.wire.planes": "fog_common.wire.byte_counters",
     **_moved(
         "fog_common.wire",
         "fog_common.wire.control",
-        "findings:preflight_findings heartbeat_delta held:retained_jobs link:link_report logs messages own_models:personalised_models "
-        "pairs:pair_matrix parts:fragments table_delta usage",
+        "findings:preflight_findings heartbeat_delta held:retained_jobs link:link_report logs messages "
+        "own_models:personalised_models pairs:pair_matrix parts:fragments table_delta usage",
     ),
     **_moved("fog_common.wire", "fog_common.wire.data", "anomalies consent contents data_stats inputs media windows"),
     **_moved("fog_common.wire", "fog_common.wire.files", "modules pieces:chunks projects"),
@@ -211,8 +216,8 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_coordinator.api",
         "fog_coordinator.api",
-        "changes:job_commands exporter:prometheus headline:primary_metrics links:link_traffic revoked:node_commands servers:serving_status "
-        "sources:source_values status:job_status",
+        "changes:job_commands exporter:prometheus headline:primary_metrics links:link_traffic revoked:node_commands "
+        "servers:serving_status sources:source_values status:job_status",
     ),
     "fog_coordinator.api.verbs": "fog_coordinator.messaging.request_dispatch",
     **_moved("fog_coordinator.api", "fog_coordinator.retraining", "cycles:controller loops:commands"),
@@ -236,7 +241,8 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_coordinator.models",
         "fog_coordinator.registry",
-        "card:model_card checks:export_queue modules:shipped_modules records:version_records results:result_files uses:version_uses",
+        "card:model_card checks:export_queue modules:shipped_modules records:version_records "
+        "results:result_files uses:version_uses",
     ),
     "fog_coordinator.moves.waits": "fog_coordinator.api.waits",
     **_moved(
@@ -248,19 +254,21 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_coordinator.placement",
         "fog_coordinator.placement",
-        "choice:by_cost consent:row_consent disk:disk_space groups:model_groups places:eligible simple:node_selection spread:by_cost",
+        "choice:by_cost consent:row_consent disk:disk_space groups:model_groups places:eligible "
+        "simple:node_selection spread:by_cost",
     ),
     **_moved(
         "fog_coordinator.placement",
         "fog_coordinator.planning",
-        "chain:chain_search cost:training_cost free:free_tasks greedy hysteresis inference:inference_cost planner shortlist:planner "
-        "steady:hysteresis tree_cost tree_search",
+        "chain:chain_search cost:training_cost free:free_tasks greedy hysteresis inference:inference_cost planner "
+        "shortlist:planner steady:hysteresis tree_cost tree_search",
     ),
     **_moved(
         "fog_coordinator.reading",
         "fog_coordinator.api",
-        "changes:job_commands classes:job_status codecs:plans exporter:prometheus headline:primary_metrics links:link_traffic "
-        "revoked:node_commands rows:row_movement servers:serving_status serving_metrics:prometheus sources:source_values status:job_status",
+        "changes:job_commands classes:job_status codecs:plans exporter:prometheus headline:primary_metrics "
+        "links:link_traffic revoked:node_commands rows:row_movement servers:serving_status serving_metrics:prometheus "
+        "sources:source_values status:job_status",
     ),
     **_moved("fog_coordinator.reading", "fog_coordinator.messaging", "dates:request_dispatch verbs:request_dispatch"),
     **_moved("fog_coordinator.reading", "fog_coordinator.retraining", "cycles:controller loops:commands"),
@@ -270,8 +278,8 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_coordinator.serving",
         "fog_coordinator.serving",
-        "candidate:rollout_candidate chooser:split_choice cutter:split_controller director:rollout_controller helpers:segment_nodes "
-        "ingress:inference_access life:lifecycle memory:batch_memory wording:rollout_text",
+        "candidate:rollout_candidate chooser:split_choice cutter:split_controller director:rollout_controller "
+        "helpers:segment_nodes ingress:inference_access life:lifecycle memory:batch_memory wording:rollout_text",
     ),
     "fog_coordinator.serving.reports": "fog_coordinator.state.jobs.serving_reports",
     **_moved(
@@ -282,7 +290,8 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_coordinator.shell",
         "fog_coordinator.shell",
-        "checker:model_checker faults:internal_errors migrate:migrate_to_postgresql process:leadership results:result_folder scrape:metrics_page",
+        "checker:model_checker faults:internal_errors migrate:migrate_to_postgresql process:leadership "
+        "results:result_folder scrape:metrics_page",
     ),
     "fog_coordinator.state.tickets": "fog_coordinator.fleet.enrolment",
     **_moved(
@@ -293,19 +302,20 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_coordinator.state",
         "fog_coordinator.security",
-        "audit broker_users callers:signed_requests error_details job_keys operators revocations seal:table_mac senders:refused_senders "
-        "user_directories",
+        "audit broker_users callers:signed_requests error_details job_keys operators revocations seal:table_mac "
+        "senders:refused_senders user_directories",
     ),
     **_moved(
         "fog_coordinator.state",
         "fog_coordinator.state",
-        "counts:counters loops:retraining rules:timeouts storage:disk_status story:debug_trace term:leader_term troubles:problem_texts "
-        "wall:wall_clock",
+        "counts:counters loops:retraining rules:timeouts storage:disk_status story:debug_trace term:leader_term "
+        "troubles:problem_texts wall:wall_clock",
     ),
     **_moved(
         "fog_coordinator.state",
         "fog_coordinator.state.jobs",
-        "book:job_table history job_table job_warnings meters:usage quotes:job_table seating:assignments seats:assignments usage",
+        "book:job_table history job_table job_warnings meters:usage quotes:job_table seating:assignments "
+        "seats:assignments usage",
     ),
     **_moved(
         "fog_coordinator.state",
@@ -329,7 +339,8 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_learning.backend",
         "fog_learning.training.backends",
-        "columns:preflight outline:model_outline plain:numpy rows:row_sources sets:datasets stored:base_weights trial:preflight",
+        "columns:preflight outline:model_outline plain:numpy rows:row_sources sets:datasets "
+        "stored:base_weights trial:preflight",
     ),
     **_moved(
         "fog_learning.backend",
@@ -343,8 +354,9 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_learning.clusters",
         "fog_learning.protocols.tree",
-        "agreement:consensus_head awaited:head calling:round_call coded_messages:compressed cohort:round_call head_coding:compressed "
-        "intake:update_intake member_coding:compressed mixing:consensus_member places:subtrees public:share_channel tradeoff:mode_choice",
+        "agreement:consensus_head awaited:head calling:round_call coded_messages:compressed cohort:round_call "
+        "head_coding:compressed intake:update_intake member_coding:compressed mixing:consensus_member places:subtrees "
+        "public:share_channel tradeoff:mode_choice",
     ),
     "fog_learning.codecs.rows": "fog_learning.compression.codecs.activations",
     **_moved("fog_learning.codecs", "fog_learning.core.costs", "cuts:cut_codecs sizes:codec_sizes"),
@@ -388,8 +400,8 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_learning.data",
         "fog_learning.data.tables",
-        "asked_tables:prediction choice:column_roles columns doubts:label_warnings encoding features:dataset label_warnings "
-        "prediction_tables:prediction table_files:files table_reader:reader",
+        "asked_tables:prediction choice:column_roles columns doubts:label_warnings encoding features:dataset "
+        "label_warnings prediction_tables:prediction table_files:files table_reader:reader",
     ),
     **_moved(
         "fog_learning.data.table_reader",
@@ -407,8 +419,8 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_learning.export",
         "fog_learning.serving.export",
-        "anomalies:result borders:cut_points classifiers:pushed columns:scale limits:plan names:pushed rating:evaluation rows:sample_inputs "
-        "strings:screening trial:probe",
+        "anomalies:result borders:cut_points classifiers:pushed columns:scale limits:plan names:pushed "
+        "rating:evaluation rows:sample_inputs strings:screening trial:probe",
     ),
     "fog_learning.inference.columns": "fog_learning.data.requests.served_columns",
     **_moved(
@@ -429,9 +441,9 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_learning.job",
         "fog_learning.job",
-        "adaptation:sections arrivals:sections asynchrony:sections drift:drift_settings export:export_job idle:ineffective_keys "
-        "own_models:sections place:node_profile public:sections registered:registry_model retrain:retraining schedule:lr_schedule "
-        "scheme:compression_scheme shared:sections weights:base_weights",
+        "adaptation:sections arrivals:sections asynchrony:sections drift:drift_settings export:export_job "
+        "idle:ineffective_keys own_models:sections place:node_profile public:sections registered:registry_model "
+        "retrain:retraining schedule:lr_schedule scheme:compression_scheme shared:sections weights:base_weights",
     ),
     "fog_learning.job.groups": "fog_learning.models.groups",
     **_moved("fog_learning.job", "fog_learning.validation", "effects:job_warnings reading:job_reader startable"),
@@ -511,8 +523,8 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_learning.protocols.rounds",
         "fog_learning.protocols.rounds",
-        "adapting:adapted_metrics alarm:timers closing:quorum_and_deadline granting:link_grants origin:result_origin resting:slow_members "
-        "sums:step_sums valuation:contributions",
+        "adapting:adapted_metrics alarm:timers closing:quorum_and_deadline granting:link_grants origin:result_origin "
+        "resting:slow_members sums:step_sums valuation:contributions",
     ),
     **_moved(
         "fog_learning.protocols.star",
@@ -522,8 +534,8 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_learning.protocols.tree",
         "fog_learning.protocols.tree",
-        "agreement:consensus_head calling:round_call intake:update_intake mixing:consensus_member places:subtrees public:share_channel "
-        "tradeoff:mode_choice",
+        "agreement:consensus_head calling:round_call intake:update_intake mixing:consensus_member places:subtrees "
+        "public:share_channel tradeoff:mode_choice",
     ),
     "fog_learning.protocols.vertical.pace": "fog_learning.research.vertical.step_schedule",
     **_moved("fog_learning.rater", "fog_learning.protocols.evaluator", "messages:remote task:descriptor"),
@@ -532,13 +544,14 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_learning.rounds",
         "fog_learning.core",
-        "formula:metric_formula ledger:round_log metrics:job_metrics rating:evaluation_sums scores:anomaly_scores worth:source_contributions",
+        "formula:metric_formula ledger:round_log metrics:job_metrics rating:evaluation_sums scores:anomaly_scores "
+        "worth:source_contributions",
     ),
     **_moved(
         "fog_learning.rounds",
         "fog_learning.protocols.rounds",
-        "adapting:adapted_metrics alarm:timers closing:quorum_and_deadline conduct:strikes granting:link_grants importance:sampling "
-        "origin:result_origin resting:slow_members sums:step_sums valuation:contributions",
+        "adapting:adapted_metrics alarm:timers closing:quorum_and_deadline conduct:strikes granting:link_grants "
+        "importance:sampling origin:result_origin resting:slow_members sums:step_sums valuation:contributions",
     ),
     **_moved("fog_learning.rounds", "fog_learning.strategies", "batching:commands merging:commands"),
     "fog_learning.serving.drift": "fog_learning.serving.drift_statistics",
@@ -559,8 +572,8 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_learning.star",
         "fog_learning.protocols.star",
-        "coded_messages:messages counted:server own_state:trainer personal:personalised rounds:server secure:server_channel trainer_ops:trainer "
-        "trainers:participants",
+        "coded_messages:messages counted:server own_state:trainer personal:personalised rounds:server "
+        "secure:server_channel trainer_ops:trainer trainers:participants",
     ),
     "fog_learning.star.averaging": "fog_learning.strategies.commands",
     **_moved("fog_learning.strategies", "fog_learning.strategies", "private:dp_fedavg validation:update_checks"),
@@ -578,17 +591,20 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_learning.training",
         "fog_learning.training.flower",
-        "flower_module:module flower_privacy:privacy flower_release:releases flower_server:server flower_strategy:strategy",
+        "flower_module:module flower_privacy:privacy flower_release:releases flower_server:server "
+        "flower_strategy:strategy",
     ),
     **_moved(
         "fog_learning.training",
         "fog_learning.training.process",
-        "breakpoints child export_trial:export_dry_run launch libraries output:parent pipe project_modules strategy_child terminal",
+        "breakpoints child export_trial:export_dry_run launch libraries output:parent pipe project_modules "
+        "strategy_child terminal",
     ),
     **_moved(
         "fog_learning.training",
         "fog_learning.training.torch_learner",
-        "torch_checks:checks torch_counts:private_evaluation torch_example:example_input torch_loaders:loaders torch_loop:loop",
+        "torch_checks:checks torch_counts:private_evaluation torch_example:example_input "
+        "torch_loaders:loaders torch_loop:loop",
     ),
     **_moved(
         "fog_learning.training.backends",
@@ -601,8 +617,8 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_sim",
         "fog_sim",
-        "checker:model_checker direct:direct_calls exact:exact_consensus garbage:garbage_collector kernel:virtual_time keys:identities "
-        "lane:interfaces parent:parent_version tracks:position_traces",
+        "checker:model_checker direct:direct_calls exact:exact_consensus garbage:garbage_collector "
+        "kernel:virtual_time keys:identities lane:interfaces parent:parent_version tracks:position_traces",
     ),
     **_moved(
         "fog_sim.campaign",
@@ -612,10 +628,11 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_sim.campaign",
         "fog_lab.campaigns.oracles",
-        "books:base buffered carried:compressed_tree coded:compressed_star copies:compressed_gossip cut:split_training distilled:distillation "
-        "duals:dual_ascent granted:granted_uplink last_models:gossip_result learners link_oracles:links moving_rows oracles:base "
-        "personal:personalised private:privacy rows:moving_rows sampled:sampling senders:error_feedback shared:shared_rows sites:asynchronous_fog "
-        "superposed:over_the_air teams traced:traced_learner vectors",
+        "books:base buffered carried:compressed_tree coded:compressed_star copies:compressed_gossip "
+        "cut:split_training distilled:distillation duals:dual_ascent granted:granted_uplink last_models:gossip_result "
+        "learners link_oracles:links moving_rows oracles:base personal:personalised private:privacy rows:moving_rows "
+        "sampled:sampling senders:error_feedback shared:shared_rows sites:asynchronous_fog superposed:over_the_air "
+        "teams traced:traced_learner vectors",
     ),
     **_moved("fog_sim.experiments", "fog_lab.papers.attacks", "hostile leakage leakage_attacks"),
     **_moved(
@@ -626,18 +643,20 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_sim.experiments",
         "fog_lab.papers.fcddt",
-        "fcddt_fig7:fig7 fcddt_fig8:fig8 fcddt_table2:table2 fcddt_table3:table3 fcddt_table4:table4 mixed_traffic training",
+        "fcddt_fig7:fig7 fcddt_fig8:fig8 fcddt_table2:table2 fcddt_table3:table3 fcddt_table4:table4 "
+        "mixed_traffic training",
     ),
     **_moved(
         "fog_sim.experiments",
         "fog_lab.papers.fog",
-        "fog_accuracy:accuracy fog_cache:cache fog_contributions:contributions fog_costs:costs fog_error:error fog_grid:grid fog_live:live "
-        "fog_mobility:mobility fog_trees:trees fog_vs_fl",
+        "fog_accuracy:accuracy fog_cache:cache fog_contributions:contributions fog_costs:costs fog_error:error "
+        "fog_grid:grid fog_live:live fog_mobility:mobility fog_trees:trees fog_vs_fl",
     ),
     **_moved(
         "fog_sim.experiments",
         "fog_lab.papers.fpl",
-        "fpl_costs:costs fpl_fig5:fig5 fpl_fig6:fig6 fpl_learning:learning fpl_noisy:noisy fpl_runs:runs fpl_table1:table1",
+        "fpl_costs:costs fpl_fig5:fig5 fpl_fig6:fig6 fpl_learning:learning fpl_noisy:noisy "
+        "fpl_runs:runs fpl_table1:table1",
     ),
     **_moved(
         "fog_sim.experiments",
@@ -652,8 +671,9 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_sim.experiments",
         "fog_lab.papers.network_aware",
-        "naware_fig5:fig5 naware_fig6:fig6 naware_fig7:fig7 naware_fig8:fig8 naware_fleet:fleet naware_learning:learning naware_runs:runs "
-        "naware_scale:scale naware_solvers:solvers naware_table2:table2 naware_table3:table3 naware_theorems:theorems",
+        "naware_fig5:fig5 naware_fig6:fig6 naware_fig7:fig7 naware_fig8:fig8 naware_fleet:fleet "
+        "naware_learning:learning naware_runs:runs naware_scale:scale naware_solvers:solvers naware_table2:table2 "
+        "naware_table3:table3 naware_theorems:theorems",
     ),
     **_moved(
         "fog_sim.experiments",
@@ -680,7 +700,8 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fogctl",
         "foglearn",
-        "client files fleet following:job_polling inference module_source:registry result settings signer:client silence:client",
+        "client files fleet following:job_polling inference module_source:registry result settings "
+        "signer:client silence:client",
     ),
     **_moved("fogctl", "foglearn.fleet", "local_fleet tap:traffic_counter"),
     "fogctl.fleet.testbed": "fog_lab.papers.inference.split_fleet",
@@ -823,13 +844,17 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     "fog_learning.clusters.coded_messages.slot_of": Kept("fog_learning.deprecated.slot_of", "int(key)"),
     "fog_learning.clusters.head_coding.HeadCoding": "fog_learning.protocols.tree.compressed.CompressedHeadChannel",
     "fog_learning.clusters.intake.Vetted": "fog_learning.protocols.tree.update_intake.UpdateIntake",
-    "fog_learning.clusters.member_coding.MemberCoding": "fog_learning.protocols.tree.compressed.CompressedMemberChannel",
+    "fog_learning.clusters.member_coding.MemberCoding": (
+        "fog_learning.protocols.tree.compressed.CompressedMemberChannel"
+    ),
     "fog_learning.compression.descriptor.allowing": Kept(
         "fog_learning.deprecated.allowing", "fog_learning.compression.channel.decode_update_op"
     ),
     "fog_learning.compression.link_bytes.check_compression": "fog_learning.features.compression.check_compression",
     "fog_learning.core.job_checks.adaptive.keeps_first_tree": "fog_learning.features.topology.key_that_pins_tree",
-    "fog_learning.core.job_checks.privacy.too_few_for_a_group": "fog_learning.features.secure_aggregation.too_few_nodes_reason",
+    "fog_learning.core.job_checks.privacy.too_few_for_a_group": (
+        "fog_learning.features.secure_aggregation.too_few_nodes_reason"
+    ),
     "fog_learning.data.Scale": "fog_common.wire.data.inputs.Scale",
     **_moved(
         "fog_learning.data",
@@ -865,7 +890,8 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     **_moved(
         "fog_learning.methods",
         "fog_learning.core.registry",
-        "GROUP:ENTRY_POINT_GROUP METHODS Methods:MethodRegistry OF_JOBS:JOB_GAUGES method_of own_terms:personalised_model_terms plan_of",
+        "GROUP:ENTRY_POINT_GROUP METHODS Methods:MethodRegistry OF_JOBS:JOB_GAUGES method_of "
+        "own_terms:personalised_model_terms plan_of",
     ),
     "fog_learning.methods.OF_DATA": "fog_learning.features.basics.DATASET_ONLY_KEYS",
     **_moved("fog_learning.methods", "fog_learning.validation.job_reader", "resolve_method rounds_of"),

@@ -91,7 +91,8 @@ class Document:
             if not can_descend:
                 raise ConfigError(
                     _escape_unprintable(
-                        f"{option}: {key}: the file has no such place in {format_key_path(path[:depth])}; set that as a whole"
+                        f"{option}: {key}: "
+                        f"the file has no such place in {format_key_path(path[:depth])}; set that as a whole"
                     )
                 )
             if depth == len(path) - 1:

@@ -221,7 +221,8 @@ class FileFetch:
         if not chunk.sealed:
             if not policy.allow_plaintext or self._spooled_bytes:
                 raise WireError(
-                    f"it is not sealed; while {self._sender} does not seal, the receiver needs `insecure: true` under `broker:`"
+                    f"it is not sealed; while {self._sender} does not seal, the receiver needs `insecure: "
+                    "true` under `broker:`"
                 )
             self._store.append(self._partial_name, chunk.content)
         elif policy.opener is not None:

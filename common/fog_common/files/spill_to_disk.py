@@ -79,7 +79,10 @@ class SpillFolder:
         refused_at, size_bytes, purpose = self._last_refusal
         if time.monotonic() > refused_at + REFUSAL_EXPIRY_S or self._fits(size_bytes, purpose):
             return None
-        return f"no room in {self.folder} for a model of {size_bytes / 1e6:.0f} MB, which waits at its sender; free some space, and the job will continue"
+        return (
+            f"no room in {self.folder} for a model of {size_bytes / 1e6:.0f} MB, which waits at its sender; "
+            "free some space, and the job will continue"
+        )
 
     def has_capacity(self, size_bytes: int, purpose: BlobPurpose) -> bool:
         fits = self._fits(size_bytes, purpose)

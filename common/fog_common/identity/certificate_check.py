@@ -55,11 +55,13 @@ def check_certificates(user: str, broker: BrokerConfig, identity: IdentityConfig
 def _check_certificate(config_key: str, path: str, user: str, names: list[str], expires_at: float) -> float:
     if names != [user]:
         raise ConfigError(
-            f"{config_key}: {path} was issued to {', '.join(names) or 'nobody'}, not to {user}; each name needs a certificate of its own"
+            f"{config_key}: {path} was issued to {', '.join(names) or 'nobody'}, not to {user}; "
+            "each name needs a certificate of its own"
         )
     if expires_at < time.time():
         raise ConfigError(
-            f"{config_key}: {path} expired on {_format_date(expires_at)}; set this machine's clock, or get a new one (see `fogctl docs tls`)"
+            f"{config_key}: {path} expired on {_format_date(expires_at)}; "
+            "set this machine's clock, or get a new one (see `fogctl docs tls`)"
         )
     return expires_at
 

@@ -104,7 +104,8 @@ def parse_enrolment_token(line: str) -> EnrolmentToken:
     prefix, _, rest = line.partition(".")
     if prefix != FORMAT:
         raise ConfigError(
-            f"this is not a line from this version of `fogctl enroll`, whose lines begin with `{FORMAT}.`; give only the part in quotes"
+            f"this is not a line from this version of `fogctl enroll`, whose lines begin with `{FORMAT}.`; "
+            "give only the part in quotes"
         )
     node, _, encoded_body = rest.partition(".")
     try:

@@ -73,8 +73,8 @@ class LedgerStore(Protocol):
 
 def missing_ledger_message(dataset: str) -> str:
     return (
-        f"data set {dataset} has a privacy budget, but its ledger is missing; restore it from a backup, or if nothing was spent yet, "
-        f"run `fog-agent ledger --config FILE --create {dataset}` on the node"
+        f"data set {dataset} has a privacy budget, but its ledger is missing; restore it from a backup, "
+        f"or if nothing was spent yet, run `fog-agent ledger --config FILE --create {dataset}` on the node"
     )
 
 
@@ -137,7 +137,8 @@ class FolderLedgerStore:
                 entries += [_decoder.decode(line)] if line.strip() else []
         except (msgspec.MsgspecError, ValueError, RecursionError):
             raise Refused(
-                f"line {line_number} of the privacy ledger {path} is damaged, or of a newer foglearn; repair it from a backup, or upgrade"
+                f"line {line_number} of the privacy ledger {path} is damaged, or of a newer foglearn; "
+                "repair it from a backup, or upgrade"
             ) from None
         return entries
 

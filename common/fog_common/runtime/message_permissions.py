@@ -81,7 +81,8 @@ RULES: Final = (
         "coordinator",
         "",
         "node",
-        "jobs that run on the node; all others stop; the files of removed jobs are deleted; which devices may ask; the key of a sealed job, in a table that the coordinator has signed",
+        "jobs that run on the node; all others stop; the files of removed jobs are deleted; which devices may ask; "
+        "the key of a sealed job, in a table that the coordinator has signed",
     ),
     MessageRule(Identify, "coordinator", "", "node", "the node announces itself again"),
     MessageRule(Probe, "node", "to itself", "node", "its link is measured"),
@@ -167,7 +168,8 @@ RULES: Final = (
         "host",
         "of a node that the job's table names",
         "host",
-        "none; its envelope says which checkpoint of the root is safe, as every message does, and counts from the nodes above",
+        "none; its envelope says which checkpoint of the root is safe, as every message does, "
+        "and counts from the nodes above",
     ),
     MessageRule(
         Result,
@@ -184,7 +186,10 @@ def markdown_lines() -> Iterator[str]:
     yield "| message | who may send it | to | effect |"
     yield "|---|---|---|---|"
     for rule in RULES:
-        yield f"| `{rule.message.__name__}` | {' '.join(filter(None, (rule.sender, rule.condition)))} | {rule.receiver} | {rule.effect} |"
+        yield (
+            f"| `{rule.message.__name__}` | {' '.join(filter(None, (rule.sender, rule.condition)))} | "
+            f"{rule.receiver} | {rule.effect} |"
+        )
 
 
 if __name__ == "__main__":

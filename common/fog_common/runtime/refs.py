@@ -108,7 +108,8 @@ def refuse_transient(refs: Iterable[Ref], task: str) -> None:
     for ref in refs:
         if isinstance(ref, Handle) and ref.transient:
             raise OpError(
-                f"handle {ref.name!r} of {task} is transient and cannot be sent; let an op give its content as another output"
+                f"handle {ref.name!r} of {task} is transient and cannot be sent; "
+                "let an op give its content as another output"
             )
 
 

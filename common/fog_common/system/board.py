@@ -37,7 +37,10 @@ def unused_gpu_warning(cuda_build: bool, root: Path = Path("/")) -> str | None:
         if cuda_build
         else "its torch is built without CUDA; install one that is built with it"
     )
-    return f"nodes.device is auto and this job computes on the CPU: this node has an NVIDIA GPU, but {reason} (see `fogctl docs boards`)"
+    return (
+        "nodes.device is auto and this job computes on the CPU: "
+        f"this node has an NVIDIA GPU, but {reason} (see `fogctl docs boards`)"
+    )
 
 
 def _device_tree_compatible(root: Path) -> str:

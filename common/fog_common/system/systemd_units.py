@@ -55,7 +55,8 @@ class SystemdUnit:
         """
         if prefix == Path("/") and (version := _systemd_version()) is not None and version < MIN_SYSTEMD_VERSION:
             raise ConfigError(
-                f"this machine has systemd {version}, and {self.file_name} needs {MIN_SYSTEMD_VERSION} or newer to receive its configuration; "
+                f"this machine has systemd {version}, "
+                f"and {self.file_name} needs {MIN_SYSTEMD_VERSION} or newer to receive its configuration; "
                 "upgrade the system, or start the program your own way (see `fogctl docs install`)"
             )
         text, default = unit_templates()[self.file_name], f"/opt/foglearn/bin/{self.name}"
@@ -101,7 +102,8 @@ class SystemdUnit:
             ):
                 _write_if_changed(backup_path := prefix / f"{path}.old", existing, secret=True)
                 lines.append(
-                    f"kept the earlier {path.name} as {backup_path}, which has no effect; add your own settings with `systemctl edit {self.name}`"
+                    f"kept the earlier {path.name} as {backup_path}, which has no effect; "
+                    f"add your own settings with `systemctl edit {self.name}`"
                 )
             is_certificate = "BEGIN CERTIFICATE" in content and "PRIVATE KEY" not in content
             _write_if_changed(prefix / path, content, secret=path.parent == CONFIG_DIR and not is_certificate)
@@ -142,8 +144,8 @@ class SystemdUnit:
             raise ConfigError(f"{program} does not exist; install foglearn into the environment of {sys.executable}")
         if is_hidden_from_services(program):
             raise ConfigError(
-                f"{program} is not visible to a service (ProtectHome); install the Debian package, or make an environment in /opt/foglearn "
-                "(see `fogctl docs install`)"
+                f"{program} is not visible to a service (ProtectHome); "
+                "install the Debian package, or make an environment in /opt/foglearn (see `fogctl docs install`)"
             )
         return program
 
@@ -176,7 +178,8 @@ def referenced_files(config_path: Path, keys: Iterable[str]) -> list[str]:
             and not is_hidden_from_services(Path(name))
         ):
             raise ConfigError(
-                f"{config_path}: {key}: for a service put the file beside this one and write the bare name; it is copied to /{CONFIG_DIR}"
+                f"{config_path}: {key}: for a service put the file beside this one and write the bare name; "
+                f"it is copied to /{CONFIG_DIR}"
             )
     return sorted(names - {""})
 
@@ -241,7 +244,8 @@ def _systemctl(*arguments: str) -> None:
         subprocess.run(["systemctl", *arguments], check=True, capture_output=True, text=True)
     except FileNotFoundError:
         raise ConfigError(
-            "systemctl is not on PATH: this machine has no systemd; the files are written, start the program your own way"
+            "systemctl is not on PATH: this machine has no systemd; "
+            "the files are written, start the program your own way"
         ) from None
     except subprocess.CalledProcessError as error:
         raise Refused(f"systemctl {' '.join(arguments)}: {(error.stderr or '').strip() or error.returncode}") from None

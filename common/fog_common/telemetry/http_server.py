@@ -69,7 +69,8 @@ class PageServer:
             self._server = _Server((host, port), Handler)
         except (OSError, OverflowError) as error:
             raise ConfigError(
-                f"{config_key}: cannot listen on {host}:{port}: {getattr(error, 'strerror', None) or error}; choose another port"
+                f"{config_key}: cannot listen on {host}:{port}: "
+                f"{getattr(error, 'strerror', None) or error}; choose another port"
             ) from None
         self.port: int = self._server.server_address[1]
         self._thread = threading.Thread(

@@ -61,15 +61,16 @@ SERVING_METRICS: Final = (
     Metric(
         "fog_serving_latency_seconds",
         "histogram",
-        "Time that a request spends on its node, by stage: `queue` (until its batch starts), `compute` (the batch, including all segments of a "
-        "split model) and `network` (reading and writing HTTP). The way to the client is not included.",
+        "Time that a request spends on its node, by stage: `queue` (until its batch starts), "
+        "`compute` (the batch, including all segments of a split model) and `network` (reading and writing HTTP). "
+        "The way to the client is not included.",
         ("job", "stage"),
     ),
     Metric(
         "fog_serving_rows_total",
         "counter",
-        "Samples that were answered, by where they ended: `exit` (a side head), `last` (the last block) or `fallback` (the entry node of a split "
-        "model answered in place of its chain).",
+        "Samples that were answered, by where they ended: `exit` (a side head), "
+        "`last` (the last block) or `fallback` (the entry node of a split model answered in place of its chain).",
         ("job", "end"),
     ),
     Metric(
@@ -87,8 +88,8 @@ SERVING_METRICS: Final = (
     Metric(
         "fog_serving_request_joules",
         "gauge",
-        "Mean energy per request since the job began. `use` is `work` (compute and radio, including loading and shadowing) or `idle` (the "
-        "job's share of the idle power). Both fall as requests become more frequent.",
+        "Mean energy per request since the job began. `use` is `work` (compute and radio, including loading and "
+        "shadowing) or `idle` (the job's share of the idle power). Both fall as requests become more frequent.",
         ("job", "source", "use"),
     ),
     Metric(
@@ -227,14 +228,15 @@ METRICS: Final = (
     Metric(
         "fog_node_energy_joules_total",
         "counter",
-        "Energy used by the node. `source` is `measured`, `fitted` (a sensor with a correction) or `modelled`. `use` is `idle` (including "
-        "the radio's tail), `compute`, `send`, `receive`, or `unknown` without an energy model.",
+        "Energy used by the node. `source` is `measured`, `fitted` (a sensor with a correction) or `modelled`. `use` "
+        "is `idle` (including the radio's tail), `compute`, `send`, `receive`, or `unknown` without an energy model.",
         (*_NODE_LABELS, "source", "use"),
     ),
     Metric(
         "fog_node_bytes_total",
         "counter",
-        "Payload sent and received by the node. `plane` is `ctl` for the agent's control messages, and `data` for all its workers.",
+        "Payload sent and received by the node. `plane` is `ctl` for the agent's control messages, "
+        "and `data` for all its workers.",
         (*_NODE_LABELS, "plane", "direction"),
     ),
     Metric(
@@ -266,7 +268,8 @@ METRICS: Final = (
     Metric(
         "fog_link_bandwidth_bytes_per_second",
         "gauge",
-        "Bandwidth between the node and its broker, as placement uses it: from the agent's probe, and later from large transfers.",
+        "Bandwidth between the node and its broker, as placement uses it: "
+        "from the agent's probe, and later from large transfers.",
         _NODE_LABELS,
     ),
     Metric(
@@ -283,7 +286,8 @@ METRICS: Final = (
     Metric(
         "fog_job_step_seconds",
         "gauge",
-        "Measured time of a training step, including its share of the round's other work. This is the mean over the completed rounds.",
+        "Measured time of a training step, including its share of the round's other work. "
+        "This is the mean over the completed rounds.",
         ("job",),
     ),
     Metric(
@@ -310,7 +314,8 @@ METRICS: Final = (
     Metric(
         "fog_job_accuracy",
         "gauge",
-        "Accuracy in the last evaluation, from 0 to 1. A Learner's accuracy in percent appears only in `fog_job_headline`.",
+        "Accuracy in the last evaluation, from 0 to 1. "
+        "A Learner's accuracy in percent appears only in `fog_job_headline`.",
         ("job",),
     ),
     Metric(
@@ -334,8 +339,8 @@ METRICS: Final = (
     Metric(
         "fog_job_source_adds",
         "gauge",
-        "How much better the job's first metric is with a source than without it, at the last measurement. `source` is the name in "
-        "`data.views`, or else `source-SLOT`.",
+        "How much better the job's first metric is with a source than without it, at the last measurement. "
+        "`source` is the name in `data.views`, or else `source-SLOT`.",
         ("job", "source"),
     ),
     Metric(
@@ -360,16 +365,17 @@ METRICS: Final = (
     Metric(
         "fog_job_staleness_rounds",
         "gauge",
-        "Staleness of the oldest update in the last aggregate, in rounds. Only methods that accept late updates have it.",
+        "Staleness of the oldest update in the last aggregate, in rounds. "
+        "Only methods that accept late updates have it.",
         ("job",),
         measured="root",
     ),
     Metric(
         "fog_job_codec_nodes",
         "gauge",
-        "Nodes to which `compression.up: auto` has assigned each codec. `reason` is why they do not send more: `free` (they have the most "
-        "accurate codec), `time` (the round would take longer), `price` (too many joules or bytes), `steady` (too little gain) or `late` "
-        "(they miss rounds).",
+        "Nodes to which `compression.up: auto` has assigned each codec. `reason` is why they do not send more: "
+        "`free` (they have the most accurate codec), `time` (the round would take longer), "
+        "`price` (too many joules or bytes), `steady` (too little gain) or `late` (they miss rounds).",
         ("job", "codec", "reason"),
     ),
     Metric(
@@ -378,15 +384,15 @@ METRICS: Final = (
     Metric(
         "fog_job_bytes_total",
         "counter",
-        "Payload sent and received by the job's workers. `plane` is `up` or `down` (between tiers), `d2d` (within a site) or `cast` "
-        "(broadcasts). A broadcast counts once as sent, and once for each receiver as received.",
+        "Payload sent and received by the job's workers. `plane` is `up` or `down` (between tiers), `d2d` (within a "
+        "site) or `cast` (broadcasts). A broadcast counts once as sent, and once for each receiver as received.",
         ("job", "plane", "direction"),
     ),
     Metric(
         "fog_job_link_bytes_total",
         "counter",
-        "What the links of the job's nodes have carried for it: the IP bytes that its workers have `sent` and `received`, and the bytes of its "
-        "files that were `downloaded`.",
+        "What the links of the job's nodes have carried for it: "
+        "the IP bytes that its workers have `sent` and `received`, and the bytes of its files that were `downloaded`.",
         ("job", "direction"),
     ),
     Metric(
@@ -405,13 +411,15 @@ METRICS: Final = (
     Metric(
         "fog_job_rejected_letters_total",
         "counter",
-        "Messages between tasks that were rejected as malformed, or because they came from an older view or a replaced worker.",
+        "Messages between tasks that were rejected as malformed, "
+        "or because they came from an older view or a replaced worker.",
         ("job",),
     ),
     Metric(
         "fog_job_refused_updates_total",
         "counter",
-        "Updates that were not aggregated. `reason` is `late`, `repeated`, `bad` (invalid) or `troubled` (the trainer reported a problem).",
+        "Updates that were not aggregated. `reason` is `late`, `repeated`, "
+        "`bad` (invalid) or `troubled` (the trainer reported a problem).",
         ("job", "reason"),
     ),
     Metric("fog_job_restored_tasks_total", "counter", "Tasks that resumed from a checkpoint.", ("job",)),
@@ -419,16 +427,16 @@ METRICS: Final = (
     Metric(
         "fog_job_energy_joules_total",
         "counter",
-        "The job's share of its nodes' energy. `use` is `prepare`, `compute`, `send`, `receive`, `idle`, `tail` or `unknown`. If a worker "
-        "has several roles, compute is divided by their computing time and the rest equally. The role `none` is a worker that only holds "
-        "replicas.",
+        "The job's share of its nodes' energy. `use` is `prepare`, `compute`, `send`, `receive`, `idle`, `tail` or "
+        "`unknown`. If a worker has several roles, compute is divided by their computing time and the rest equally. "
+        "The role `none` is a worker that only holds replicas.",
         ("job", "role", "source", "use"),
     ),
     Metric(
         "fog_job_budget_used_ratio",
         "gauge",
-        "Fraction of a budget that has been used. The job stops at 1. `budget` is `time`, `bytes` or `joules`, or for the node that used "
-        "most, `node_cpu`, `node_bytes` or `node_joules`.",
+        "Fraction of a budget that has been used. The job stops at 1. `budget` is `time`, `bytes` or `joules`, "
+        "or for the node that used most, `node_cpu`, `node_bytes` or `node_joules`.",
         ("job", "budget"),
     ),
     # -- workers: one job on one node ------------------------------------------------------

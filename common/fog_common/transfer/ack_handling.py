@@ -107,7 +107,8 @@ def _received_masks(connection: PeerConnection, ack: Ack) -> list[tuple[BlobFlow
             mask = full_mask if state.status == frames.DONE else mask_of(state.contiguous_chunks, state.bitmap)
             if mask & ~full_mask:
                 raise WireError(
-                    f"{connection.to.node} has chunks behind the {flow.blob.chunk_count} of blob {flow.blob.digest[:12]}"
+                    f"{connection.to.node} has chunks behind the {flow.blob.chunk_count} of blob "
+                    f"{flow.blob.digest[:12]}"
                 )
             masks.append((flow, state, mask | flow.received_mask if state.status == frames.TRUNCATED else mask))
     return masks

@@ -367,7 +367,8 @@ class Receiver:
             or len(payload) - frames.CHUNK_HEADER_BYTES != assembly.chunk_length(header.chunk_index)
         ):
             raise WireError(
-                f"chunk {header.chunk_index} of {header.chunk_count} with {len(payload)} B does not fit blob {assembly.digest[:12]}",
+                f"chunk {header.chunk_index} of {header.chunk_count} with {len(payload)} B does not fit blob "
+                f"{assembly.digest[:12]}",
                 "misfit",
             )
         content = frames.chunk_content(payload, self.limits.sealed)

@@ -32,21 +32,30 @@ def version_mismatch(agent_version: str, min_coordinator_version: str) -> str | 
             f"{_describe_versions(agent_version)}, which needs agents of {MIN_PEER_VERSION} or later: upgrade the node"
         )
     if is_before(VERSION, min_coordinator_version):
-        return f"{_describe_versions(agent_version)}, but the agent needs {_sanitise_version(min_coordinator_version)} or later: upgrade the coordinator"
+        return (
+            f"{_describe_versions(agent_version)}, "
+            f"but the agent needs {_sanitise_version(min_coordinator_version)} or later: upgrade the coordinator"
+        )
     return None
 
 
 def sealing_refusal(agent_version: str) -> str | None:
     """Return why an agent of that version cannot join end-to-end encrypted jobs, or None if it is new enough."""
     if is_before(agent_version, MIN_VERSION_FOR_SEALING):
-        return f"{_describe_versions(agent_version)}; sealed jobs need {MIN_VERSION_FOR_SEALING} or later: upgrade the node, then `fogctl enroll` it"
+        return (
+            f"{_describe_versions(agent_version)}; sealed jobs need {MIN_VERSION_FOR_SEALING} or later: "
+            "upgrade the node, then `fogctl enroll` it"
+        )
     return None
 
 
 def string_serving_refusal(agent_version: str) -> str | None:
     """Return why an agent of that version cannot serve a model that takes strings, or None if it can."""
     if is_before(agent_version, MIN_VERSION_FOR_STRINGS):
-        return f"{_describe_versions(agent_version)}; models that take words need {MIN_VERSION_FOR_STRINGS} or later: upgrade the node"
+        return (
+            f"{_describe_versions(agent_version)}; "
+            f"models that take words need {MIN_VERSION_FOR_STRINGS} or later: upgrade the node"
+        )
     return None
 
 

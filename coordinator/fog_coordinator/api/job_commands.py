@@ -66,7 +66,8 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
     )
     if same_name_job is not None:
         raise Refused(
-            f"a job named {file.name!r} is {same_name_job.state.replace('_', ' ')}; cancel it, wait for its end, or choose another name"
+            f"a job named {file.name!r} is {same_name_job.state.replace('_', ' ')}; "
+            "cancel it, wait for its end, or choose another name"
         )
     if sum(job.state not in ENDED_STATES for job in core.job_table.jobs) >= MAX_UNENDED_JOBS:
         raise Refused(f"{MAX_UNENDED_JOBS} jobs have not ended yet; cancel some first")
@@ -178,7 +179,8 @@ def remove(core: Core, now: float, job: Job, discard_digest: str) -> None:
         version = core.models.get(job.name, job.registered_as)
         consequence = "be lost" if version is None else f"stay only as {version.ref} in the registry"
         raise Refused(
-            f"{job.id} has a model, which would {consequence}; `fogctl job result {job.id}` fetches it, --yes removes the job"
+            f"{job.id} has a model, which would {consequence}; "
+            f"`fogctl job result {job.id}` fetches it, --yes removes the job"
         )
     core.remove_job(now, job)
     core.files.release(now, (job.digest, *job.kept_digests.values(), *job.personalised_digests))

@@ -21,7 +21,8 @@ def job_result(core: Core, now: float, job: Job, requested_round: str) -> JobRes
     """Return the result of the requested round. Raise Refused if the job has none, or did not keep that round."""
     if (serving := serving_info(core, job)) is not None:
         raise Refused(
-            f"{job.id} is a serving job and has no result; `fogctl model pull {serving.model}:{serving.version}` fetches its model"
+            f"{job.id} is a serving job and has no result; "
+            f"`fogctl model pull {serving.model}:{serving.version}` fetches its model"
         )
     has_model = job.state in ENDED_STATES and (
         job.digest or job.personalised_digests

@@ -126,7 +126,8 @@ def require_job(core: Core, name: str) -> Job:
     """Return the job with this id, or raise ConfigError."""
     if name not in core.job_table:
         raise ConfigError(
-            f"job {name!r}: {config.unknown_name_message(name, sorted(core.job_table.names), 'job') if len(core.job_table) else 'there are no jobs yet'}"
+            f"job {name!r}: "
+            f"{config.unknown_name_message(name, sorted(core.job_table.names), 'job') if len(core.job_table) else 'there are no jobs yet'}"
         )
     return core.job_table[name].job
 
@@ -300,7 +301,10 @@ def status_line(core: Core, now: float, job: Job) -> str:
             return f"{job.state}{rounds}, {reason_suffix}"  # cancelled after 3 of 9 rounds, by its user
         return f"{job.state}{rounds}{f': {reason}' if reason else ''}"
     if job.state == PAUSED:
-        return f"{job.reason} after {current_round(core, job)} of {job.rounds} rounds; `fogctl job resume {job.id}` resumes it"
+        return (
+            f"{job.reason} after {current_round(core, job)} of {job.rounds} rounds; "
+            f"`fogctl job resume {job.id}` resumes it"
+        )
     current_waits = job_waits(core, now, job)
     if job.state in {WAITING, QUEUED}:
         return current_waits[0].text

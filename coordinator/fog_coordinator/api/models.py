@@ -105,7 +105,8 @@ def push_state(core: Core, request: ReadPush) -> ModelPushed:
     if (pushed := _find_pushed_version(core, check)) is not None or core.models.checks.has(check):
         return pushed or ModelPushed(model="")
     raise ConfigError(
-        f"no version of {check.name} was made: {core.models.checks.recent_failure(check) or 'push the file again to learn why'}"
+        f"no version of {check.name} was made: "
+        f"{core.models.checks.recent_failure(check) or 'push the file again to learn why'}"
     )
 
 

@@ -37,14 +37,16 @@ def remove(core: Core, now: float, name: str) -> None:
     )
     if node is not None and node.state != OFFLINE:
         raise Refused(
-            f"{name} {'is' if node.online else 'may still be'} online; stop its agent, and remove it once it is shown as offline"
+            f"{name} {'is' if node.online else 'may still be'} online; "
+            "stop its agent, and remove it once it is shown as offline"
         )
     for job in (entry.job for entry in core.job_table.live if not entry.job.serves):
         if name in job.roster or any(
             name in (assignment.node, assignment.checkpoint_source) for assignment in job.assignments
         ):
             raise Refused(
-                f"{name} has a task of {job.id}, which is {job.state.replace('_', ' ')}; remove it when that job has ended"
+                f"{name} has a task of {job.id}, which is {job.state.replace('_', ' ')}; "
+                "remove it when that job has ended"
             )
     core.enrolments.withdraw_token(name)
     core.remove_node(now, name)
@@ -146,7 +148,8 @@ def revoke_node(core: Core, now: float, user: str, name: str) -> NodeRevoked:
     if not repeated:
         if name == user or name in core.operators:
             raise ConfigError(
-                f"{name!r} is an operator; remove it from `operators:` of the coordinator's configuration, and restart the coordinator"
+                f"{name!r} is an operator; remove it from `operators:` of the coordinator's configuration, "
+                "and restart the coordinator"
             )
         if name not in core.node_table.records and name not in core.node_table.public_keys:
             require_node(core, name)  # ConfigError if it was never seen either

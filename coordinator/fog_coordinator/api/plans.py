@@ -158,8 +158,8 @@ def _assign_helpers(job: Job, file: JobFile, method: Method, node_table: NodeTab
             shortages.append((entry.node, pool.shortage_reason(entry)))
     shortage_suffix = f"; too few nodes behind {'; '.join(merge_problems(shortages)[:3])}" if shortages else ""
     return (
-        f"serves {job.spec['model']['registry']} until it is stopped; the chain of each entry node is chosen once the nodes have measured "
-        f"blocks and links{shortage_suffix}"
+        f"serves {job.spec['model']['registry']} until it is stopped; "
+        f"the chain of each entry node is chosen once the nodes have measured blocks and links{shortage_suffix}"
     )
 
 
@@ -168,7 +168,10 @@ def _dry_run_note(job: Job) -> str:
         memory_suffix = (
             "" if job.serving is not None else " and room for two versions, whose size is known after the export"
         )
-        return f"serves {job.spec['model']['registry']} until it is stopped; each node keeps {job.serving_bytes() / 1e6:.0f} MB for it{memory_suffix}"
+        return (
+            f"serves {job.spec['model']['registry']} until it is stopped; "
+            f"each node keeps {job.serving_bytes() / 1e6:.0f} MB for it{memory_suffix}"
+        )
     if job.spec.get("topology") == "auto":
         return "the tree is chosen from the links"
     return (

@@ -66,7 +66,8 @@ def missing_metric_problems(entry: JobEntry) -> list[str]:
             )
             reason += f", or too few have ({METRIC_RULE})" if entry.file.privacy.secure else ""
             lines.append(
-                f"learner.metrics: {name} has no value in any round: {reason}; check the Learner's {'train' if is_training_metric else 'evaluate'}"
+                f"learner.metrics: {name} has no value in any round: {reason}; "
+                f"check the Learner's {'train' if is_training_metric else 'evaluate'}"
             )
     return lines
 

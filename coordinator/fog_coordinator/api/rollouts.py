@@ -60,7 +60,8 @@ def _require_serving_job(core: Core, name: str) -> Job:
     names = sorted(job.id for job in core.job_table.jobs if job.serves)
     if name not in names:
         raise ConfigError(
-            f"job {name!r}: {config.unknown_name_message(name, names, 'serving job') if names else 'no job serves a model'}"
+            f"job {name!r}: "
+            f"{config.unknown_name_message(name, names, 'serving job') if names else 'no job serves a model'}"
         )
     return core.job_table[name].job
 
@@ -79,7 +80,8 @@ def _resolve_serving_job(core: Core, request: ReadRollout) -> Job:
         raise ConfigError(f"name the model that is served: {' or '.join(sorted(jobs_by_model))}")
     served_suffix = f" (served: {', '.join(sorted(jobs_by_model))})" if jobs_by_model else ""
     raise ConfigError(
-        f"no job serves {request.model or 'a model'}{served_suffix}; `fogctl serve {request.model or 'NAME'}` starts one"
+        f"no job serves {request.model or 'a model'}{served_suffix}; "
+        f"`fogctl serve {request.model or 'NAME'}` starts one"
     )
 
 
@@ -96,7 +98,8 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
     if last_rollout is not None and not last_rollout.settled:
         if last_rollout.new_version != version.number or last_rollout.phase not in FORWARD_PHASES:
             raise Refused(
-                f"{rollout_line(serving.model, last_rollout)}; wait for its end, or `fogctl rollout {serving.model} --abort`"
+                f"{rollout_line(serving.model, last_rollout)}; "
+                f"wait for its end, or `fogctl rollout {serving.model} --abort`"
             )
         if (
             policy := _parse_policy({**msgspec.to_builtins(last_rollout.policy), **request.policy})
@@ -114,7 +117,8 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
     policy = _parse_policy(request.policy)
     if job.state != RUNNING:
         raise Refused(
-            f"{job.id} is {job.state.replace('_', ' ')}, and a rollout needs a job that runs; see `fogctl job status {job.id}`"
+            f"{job.id} is {job.state.replace('_', ' ')}, and a rollout needs a job that runs; "
+            f"see `fogctl job status {job.id}`"
         )
     if version.number != serving.active.version:
         validate_candidate(job, version, policy, core.models, core.node_table)
@@ -149,7 +153,8 @@ def _apply_action(core: Core, now: float, user: str, job: Job, action: str) -> N
     is_rolled_back = rollout.phase not in (*FORWARD_PHASES, "done")
     if action == "promote" and is_rolled_back:
         raise Refused(
-            f"{rollout_line(model, rollout)}; `fogctl rollout {model}:{rollout.new_version} --canary 0%` repeats it without the gates"
+            f"{rollout_line(model, rollout)}; "
+            f"`fogctl rollout {model}:{rollout.new_version} --canary 0%` repeats it without the gates"
         )
     if action == "abort" and rollout.phase == "done":
         raise Refused(f"{rollout_line(model, rollout)} already; `fogctl rollout {model} --rollback` goes back")

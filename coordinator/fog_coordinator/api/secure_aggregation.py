@@ -18,8 +18,8 @@ from fog_learning.protocols.secure.channel import CLIPPED_COUNT_METRIC
 EXPOSED_SHARE: Final = 0.4
 """A sum closely follows the update of a node with more than this share of its rows (docs/results/privacy.md)."""
 METRIC_RULE: Final = (
-    f"secure aggregation hides a metric unless {MIN_GROUP_SIZE} nodes of each group contribute to it, and class counts unless all nodes send them "
-    f"and each class is on {MIN_GROUP_SIZE}"
+    f"secure aggregation hides a metric unless {MIN_GROUP_SIZE} nodes of each group contribute to it, "
+    f"and class counts unless all nodes send them and each class is on {MIN_GROUP_SIZE}"
 )
 
 
@@ -46,8 +46,9 @@ def _clipping_problems(entry: JobEntry, bound: float) -> list[str]:
     if not counts:
         return []
     return [
-        f"privacy.secure_aggregation.bound: {sum(counts):.0f} changes of weights in {len(counts)} of {entry.history.newest_round} rounds were cut to "
-        f"{bound:g}, so the model differs from that of plain averaging; raise the bound, or lower the learning rate if training diverges"
+        f"privacy.secure_aggregation.bound: {sum(counts):.0f} changes of weights in {len(counts)} of "
+        f"{entry.history.newest_round} rounds were cut to {bound:g}, so the model differs from that of plain "
+        "averaging; raise the bound, or lower the learning rate if training diverges"
     ]
 
 
@@ -72,7 +73,8 @@ def _exposure_problems(entry: JobEntry) -> list[str]:
     if not exposed:
         return []
     return [
-        f"privacy.secure_aggregation: a sum hardly hides the update of a node with so large a share of its group's rows: {format_list(exposed, 8)}; "
+        "privacy.secure_aggregation: a sum hardly hides the update of a node "
+        f"with so large a share of its group's rows: {format_list(exposed, 8)}; "
         "add nodes with as many rows to the group, give the node fewer rows, or add privacy.dp"
     ]
 
@@ -94,7 +96,10 @@ def _hidden_metric_problems(entry: JobEntry) -> list[str]:
     ]
     return (
         [
-            f"evaluation: no round has a value of {format_list(names)}: {METRIC_RULE}; use larger groups, or evaluate centrally"
+            (
+                f"evaluation: no round has a value of {format_list(names)}: {METRIC_RULE}; "
+                "use larger groups, or evaluate centrally"
+            )
         ]
         if names
         else []

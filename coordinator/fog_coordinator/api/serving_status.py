@@ -79,7 +79,10 @@ def serving_line(job: Job, info: ServingInfo) -> str:
         f" ({info.errors} failed)" if info.errors else ""
     )
     if job.state in ENDED_STATES:
-        return f"{job.reason if job.stop_reason or job.reason.startswith(job.state) else f'{job.state}: {job.reason}'}; {requests}"
+        return (
+            f"{job.reason if job.stop_reason or job.reason.startswith(job.state) else f'{job.state}: {job.reason}'}; "
+            f"{requests}"
+        )
     if job.state == PAUSED:
         return f"{job.reason}, no node answers; `fogctl job resume {job.id}` resumes it"
     if job.state not in PLACED_STATES:

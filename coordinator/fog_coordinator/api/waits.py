@@ -295,7 +295,10 @@ def _offline_outlook(
         return f"{offline}; it moves to another node in", until
     remedy = f"; bring {node.node} back, or start another node" if assignment.dataless_slot else ""
     return (
-        f"{offline}; no other node is available to take it{_refusals_suffix(core, job, assignment, busy_nodes)}{remedy}",
+        (
+            f"{offline}; "
+            f"no other node is available to take it{_refusals_suffix(core, job, assignment, busy_nodes)}{remedy}"
+        ),
         None,
     )
 

@@ -146,7 +146,10 @@ class StoredFiles:
             f"files/{digest} in the coordinator's state folder is damaged: restore it from a backup"
             for digest in sorted(self._scrubber.damaged)
         ] + [
-            f"file {digest} is damaged in the store or in the state folder, and the other lacks it: restore it from a backup"
+            (
+                f"file {digest} is damaged in the store or in the state folder, and the other lacks it: "
+                "restore it from a backup"
+            )
             for digest in sorted(damaged_shared)
         ]
 

@@ -113,11 +113,13 @@ class Enrolments:
         """
         if self._fleet_state.credentials.issuer is None:
             raise Refused(
-                "the coordinator cannot sign certificates: its configuration lacks `ca_key:`; `fogctl broker init` makes a CA"
+                "the coordinator cannot sign certificates: its configuration lacks `ca_key:`; "
+                "`fogctl broker init` makes a CA"
             )
         if operator is None:
             raise Refused(
-                "the lines are secret, and are sent only to a fogctl with `identity:` in its configuration; `fogctl broker init` writes one"
+                "the lines are secret, and are sent only to a fogctl with `identity:` in its configuration; "
+                "`fogctl broker init` writes one"
             )
         names = tuple(dict.fromkeys(request.nodes))
         new_names = [
@@ -300,7 +302,10 @@ class Enrolments:
         accepts_unsealed = (
             node.profile.insecure and node.certificate_holder is not None and self._fleet_state.credentials.seals_jobs
         )
-        downgrade = "would accept jobs that are not sealed; remove `insecure: true` from its agent.yaml once its older jobs have ended, and restart it"
+        downgrade = (
+            "would accept jobs that are not sealed; remove `insecure: "
+            "true` from its agent.yaml once its older jobs have ended, and restart it"
+        )
         problems = self._certificate_problems(now, node)
         if accepts_unsealed:
             problems.append(downgrade)
@@ -315,11 +320,17 @@ class Enrolments:
         if (remaining_s := node.certificate_holder.expires_at - self._wall_clock.unix_time(now)) <= 0:
             today = format_utc(self._wall_clock.unix_time(now)).partition(" ")[0]
             return [
-                f"its certificate has expired, and can no longer be renewed; {remedy}, unless the coordinator's date, {today}, is wrong"
+                (
+                    "its certificate has expired, and can no longer be renewed; "
+                    f"{remedy}, unless the coordinator's date, {today}, is wrong"
+                )
             ]
         if remaining_s < self._fleet_state.rules.certificate_s / 4:
             return [
-                f"its certificate expires in {remaining_s / 86400:.1f} days; renewal needs the node online, and `ca_key:` at the coordinator"
+                (
+                    f"its certificate expires in {remaining_s / 86400:.1f} days; "
+                    "renewal needs the node online, and `ca_key:` at the coordinator"
+                )
             ]
         return []
 

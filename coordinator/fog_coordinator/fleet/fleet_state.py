@@ -339,8 +339,8 @@ class FleetState:
         jobs = [entry.job for entry in self.job_table.placed if entry.job.involves(name)]
         tasks = sum(len(job.assignments) for job in jobs)
         node.unsent_reason = (
-            f"the tables of its {len(jobs)} jobs, {tasks} tasks, take {size_bytes} B, more than the {limit_bytes} B of a message: "
-            "place them on fewer nodes (placement, topology), or fewer jobs at a time"
+            f"the tables of its {len(jobs)} jobs, {tasks} tasks, take {size_bytes} B, more than the {limit_bytes} B "
+            "of a message: place them on fewer nodes (placement, topology), or fewer jobs at a time"
         )
         for job in jobs:
             self.log(now, job, f"{name} cannot be sent its tasks: {node.unsent_reason}")

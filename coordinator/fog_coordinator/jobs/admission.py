@@ -441,4 +441,7 @@ def memory_by_node(assignments: Sequence[Assignment], memory_needs: Mapping[str,
 
 
 def _describe_busy(nodes: Sequence[str], busy_nodes: Mapping[str, str]) -> str:
-    return f"{format_list(list(dict.fromkeys(nodes)), MAX_NAMED_NODES)} busy with {', '.join(sorted({busy_nodes[node] for node in nodes}))}"
+    return (
+        f"{format_list(list(dict.fromkeys(nodes)), MAX_NAMED_NODES)} busy with "
+        f"{', '.join(sorted({busy_nodes[node] for node in nodes}))}"
+    )

@@ -78,7 +78,8 @@ def enforce_budgets(now: float, entry: JobEntry, fleet_state: FleetState, *repor
             fleet_state.log(
                 now,
                 job,
-                f"{node} is removed from the job, which continues: according to this node's reports alone, the job used {usage.text}",
+                f"{node} is removed from the job, which continues: "
+                f"according to this node's reports alone, the job used {usage.text}",
             )
             fleet_state.write_job(job)
             fleet_state.schedule_reconcile(now, job)

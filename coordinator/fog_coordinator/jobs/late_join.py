@@ -85,7 +85,10 @@ def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_tab
         open_slots.remove(slot)
         assignments = _slot_assignments(job, slot)
         has_run = any(assignment.has_run for assignment in assignments)
-        text = f"{newcomer.node} takes slot {slot} of {job.roster[slot]}, which {'is gone for good' if has_run else 'never came'}"
+        text = (
+            f"{newcomer.node} takes slot {slot} of {job.roster[slot]}, "
+            f"which {'is gone for good' if has_run else 'never came'}"
+        )
     elif (
         file.data.local
         and file.nodes.count is None

@@ -82,7 +82,8 @@ def _forget_checkpoints(now: float, job: Job, name: str, fleet_state: FleetState
             fleet_state.log(
                 now,
                 job,
-                f"{assignment.task} {f'is restored from {source}' if source else 'restarts from scratch'}: its latest checkpoint is on {name}",
+                f"{assignment.task} {f'is restored from {source}' if source else 'restarts from scratch'}: "
+                f"its latest checkpoint is on {name}",
             )
         assignment.checkpoint_fetched = False
         job.assignment_index.reindex(assignment)

@@ -180,6 +180,7 @@ class Reconciler:
             fleet_state.log(
                 now,
                 job,
-                f"preflight passed on {passed}: {'training' if job.rounds else 'the job'} begins{strategy_suffix(entry)}",
+                f"preflight passed on {passed}: "
+                f"{'training' if job.rounds else 'the job'} begins{strategy_suffix(entry)}",
             )
         return True

@@ -73,7 +73,10 @@ def _replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy
         if assignment.binding == "free" and node is not None:
             assignment.node, assignment.site, assignment.tier = node.node, node.profile.site, node.profile.tier
             job.assignment_index.reindex(assignment)
-    return f"measured: a step takes {current_plan.seconds * 1000:.1f} ms with {current_plan.title}; better: {better_plan.title}, {better_plan.seconds * 1000:.1f} ms"
+    return (
+        f"measured: a step takes {current_plan.seconds * 1000:.1f} ms with {current_plan.title}; better: "
+        f"{better_plan.title}, {better_plan.seconds * 1000:.1f} ms"
+    )
 
 
 def relocate(

@@ -74,7 +74,8 @@ def _pin_parent(file: JobFile, models: ModelRegistry) -> JobFile:
     )
     if parent_model != job_model:
         raise ConfigError(
-            f"model: {version.ref} is {parent_model}, and this job trains {job_model}; copy the section from the job that has made it"
+            f"model: {version.ref} is {parent_model}, and this job trains {job_model}; "
+            "copy the section from the job that has made it"
         )
     outputs = {"classes": card.outputs} if card.outputs else {}
     model = file.model if file.learner else {**outputs, **file.model, "weights": version.ref}

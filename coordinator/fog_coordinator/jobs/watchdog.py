@@ -73,7 +73,10 @@ class Watchdog:
             ):
                 extra_wait_s = 0.0 if (terms := personalised_model_terms(entry.file)) is None else terms.wait_s
                 if now >= job.cancel_by + extra_wait_s:
-                    reason = f"{job.root} did not deliver its model within {rules.cancel_s + extra_wait_s:.0f} s, so none is kept"
+                    reason = (
+                        f"{job.root} did not deliver its model within {rules.cancel_s + extra_wait_s:.0f} s, "
+                        "so none is kept"
+                    )
                     fleet_state.end_job(now, job, CANCELLED, f"{CANCELLED_BY_USER}; {reason}")
             if is_full_check and job.state == RUNNING and not job.serves:
                 self._relocate(now, entry)

@@ -183,7 +183,10 @@ class Exchange:
             try:
                 payloads = self._codec.encode(effect.reply)
             except TooLarge as error:
-                text = f"the answer is {error.size_bytes} B, more than the {error.limit_bytes} B of a message: ask for less"
+                text = (
+                    f"the answer is {error.size_bytes} B, more than the {error.limit_bytes} B of a message: "
+                    "ask for less"
+                )
                 payloads = self._codec.encode(Reply(effect.reply.id, exit_code=1, error=text))
             return [(topic, payload) for payload in payloads]
         topic = topics.from_coordinator(self._fleet, effect.site, effect.node, effect.kind)

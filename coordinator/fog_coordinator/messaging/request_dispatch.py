@@ -173,7 +173,8 @@ def _authorise(core: Core, user: str, request: Request) -> None:
     """
     if core.node_table.get(user) is not None or user in core.node_table.records:
         raise Forbidden(
-            f"{user!r} is a node, and nodes may not send requests to the coordinator: use an operator's user (`fogctl broker init --operator NAME`)"
+            f"{user!r} is a node, and nodes may not send requests to the coordinator: "
+            "use an operator's user (`fogctl broker init --operator NAME`)"
         )
     request_type, owner = API_REQUESTS.get(request.command), None
     is_owner_only = request_type is not None and (

@@ -178,7 +178,10 @@ def _hand_over_slot(now: float, job: Job, assignment: Assignment, node_table: No
         source = assignment.node
     else:
         source = newest_holder(available_replicas(job, assignment.task, node_table, exclude=assignment.node))
-    text = f"{assignment.task} moves from {assignment.node}, which {'leaves' if is_leaving else 'is gone'}, to its neighbour {target.node}, with its samples"
+    text = (
+        f"{assignment.task} moves from {assignment.node}, which {'leaves' if is_leaving else 'is gone'}, "
+        f"to its neighbour {target.node}, with its samples"
+    )
     _assign_to_node(job, assignment, target, source)
     return [text]
 
@@ -234,7 +237,10 @@ def _recover(
     target = _choose_target(job, assignment, node_table, busy, recovery_plan.source)
     if target is None:
         return []
-    text = f"{assignment.task} moves from {assignment.node}, which {'is gone' if assignment.away_since is not None else 'refuses it'}, to {target.node}"
+    text = (
+        f"{assignment.task} moves from {assignment.node}, "
+        f"which {'is gone' if assignment.away_since is not None else 'refuses it'}, to {target.node}"
+    )
     _assign_to_node(job, assignment, target, recovery_plan.source)
     if recovery_plan.source:
         text += f", from checkpoint {recovery_plan.label} on {recovery_plan.source}"

@@ -114,7 +114,8 @@ def update_table(
         elif assignment.incarnation and old_peer is not None and not old_peer.live:
             restarted_nodes.add(assignment.node)
             log_lines.append(
-                f"{assignment.task} is back on {assignment.node}{_absence_suffix(now, node_table.get(assignment.node), rules)}"
+                f"{assignment.task} is back on "
+                f"{assignment.node}{_absence_suffix(now, node_table.get(assignment.node), rules)}"
             )
         elif not assignment.incarnation and old_peer is not None and old_peer.live:
             assignment.left_reason = (

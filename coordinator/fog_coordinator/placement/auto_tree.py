@@ -186,7 +186,10 @@ def explain_tree(job: Job, file: JobFile, node_table: NodeTable) -> tuple[str, .
         clusters.setdefault(head, []).append(name)
     heads = [head for head in clusters if head not in ("", root)]
     lines = [
-        f"chosen for {placement.objective}, with the root on {root}: a round takes {_format_cost(costs.cost(parents)[0])} (modelled)"
+        (
+            f"chosen for {placement.objective}, with the root on {root}: "
+            f"a round takes {_format_cost(costs.cost(parents)[0])} (modelled)"
+        )
     ]
     star = {root: ""} | {name: root for name in job.roster if name != root}
     lines.append(
@@ -197,7 +200,8 @@ def explain_tree(job: Job, file: JobFile, node_table: NodeTable) -> tuple[str, .
     for head in heads[:MAX_CLUSTERS_SHOWN]:
         link_kinds = sorted({_LINK_DESCRIPTIONS[costs.hop(name, head).kind] for name in clusters[head]})
         lines.append(
-            f"{head} averages {format_list(sorted(clusters[head]), 6)} over {' and '.join(link_kinds)}, for {parents[head]}"
+            f"{head} averages {format_list(sorted(clusters[head]), 6)} over {' and '.join(link_kinds)}, "
+            f"for {parents[head]}"
         )
     if len(heads) > MAX_CLUSTERS_SHOWN:
         lines.append(f"and {len(heads) - MAX_CLUSTERS_SHOWN} more clusters")

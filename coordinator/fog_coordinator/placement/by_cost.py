@@ -96,7 +96,10 @@ class _MemoryCheck:
         """Explain why the task fits on no node beside the chosen tasks, quoting the node with the most free memory."""
         largest = max(nodes, key=lambda node: (node.free_bytes or 0, node.node))
         needed_bytes = self.needed_bytes({**chosen, task.task: largest}, largest)
-        return f"{task.task} needs {needed_bytes / 1e6:.0f} MB, largest free is {(largest.free_bytes or 0) / 1e6:.0f} MB on {largest.node}"
+        return (
+            f"{task.task} needs {needed_bytes / 1e6:.0f} MB, "
+            f"largest free is {(largest.free_bytes or 0) / 1e6:.0f} MB on {largest.node}"
+        )
 
 
 def _place_jointly(
@@ -146,7 +149,11 @@ def choose_placement(
         candidates_by_task = {task.task: candidates_by_task[task.task] for task in tasks}
         if unplaceable := next((task for task in tasks if not candidates_by_task[task.task]), None):
             return PlacementChoice(
-                reason=f"no node is free that is {describe_constraints(file.placement.constraints_for(unplaceable.role.name, unplaceable.role.rates))} (placement)"
+                reason=(
+                    "no node is free that is "
+                    f"{describe_constraints(file.placement.constraints_for(unplaceable.role.name, unplaceable.role.rates))} "
+                    "(placement)"
+                )
             )
     elif fallback_node is not None:
         candidates_by_task = {task.task: candidates_by_task[task.task] or [fallback_node] for task in tasks}

@@ -191,7 +191,8 @@ def _run_checks(node: Node, task: TaskNeeds, job: Job, busy_nodes: Mapping[str, 
     if task.constraints is not None and not meets_constraints(task.constraints, node):
         yield Refusal(
             "constraint",
-            f"not {describe_constraints(task.constraints)} ({'nodes.select' if task.binding == 'slot' else 'placement'})",
+            f"not {describe_constraints(task.constraints)} "
+            f"({'nodes.select' if task.binding == 'slot' else 'placement'})",
         )
     yield memory_refusal(node, task, job)
     yield worker_refusal(node, job)

@@ -31,8 +31,14 @@ def grouping_problem(file: JobFile, roster: Sequence[str], nodes_by_name: Mappin
         name for name, group in file.models.items() if group.select.tier or group.select.site or group.select.labels
     ]
     if groups_needing_profiles and (unseen := [name for name in roster if name not in nodes_by_name]):
-        return f"models.{groups_needing_profiles[0]}.select needs tier, site and labels of {format_list(unseen)}, which the coordinator has never seen"
+        return (
+            f"models.{groups_needing_profiles[0]}.select needs tier, site and labels of {format_list(unseen)}, "
+            "which the coordinator has never seen"
+        )
     used_groups = {group_for_slot(file, slot, name, nodes_by_name.get(name)) for slot, name in enumerate(roster)}
     if empty_group := next((name for name in file.models if name not in used_groups), ""):
-        return f"models.{empty_group}.select selects none of the job's nodes ({format_list(roster)}), or only those of an earlier group"
+        return (
+            f"models.{empty_group}.select selects none of the job's nodes ({format_list(roster)}), "
+            "or only those of an earlier group"
+        )
     return None

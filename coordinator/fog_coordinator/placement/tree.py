@@ -136,7 +136,8 @@ def plan_tree(
             head_count = sum(head.layer == layer_number for head in tree.heads)
             tree.shortage = LayerShortage(
                 layer.on,
-                f"layers[{layer_number - 1}]: {head_count} of {head_count + tree.headless_clusters} clusters have a head that has room",
+                f"layers[{layer_number - 1}]: "
+                f"{head_count} of {head_count + tree.headless_clusters} clusters have a head that has room",
             )
             return tree
     if topology.layers is None and len({member.site for member in pending_members}) > 1:
@@ -165,7 +166,8 @@ def _layer_shortage(
     if len(pending_members) < 2:
         return LayerShortage(
             "",
-            f"{name}: {len(pending_members)} member{'' if len(pending_members) == 1 else 's'}, 2 are needed for a cluster",
+            f"{name}: {len(pending_members)} member{'' if len(pending_members) == 1 else 's'}, "
+            "2 are needed for a cluster",
         )
     member_nodes = {member.node for member in pending_members}
     if layer.on == MEMBER and not any(node.node in member_nodes for node in candidates):
@@ -367,7 +369,10 @@ def heads_with_data_warning(job: Job) -> str | None:
         return None
     other_tiers = ", ".join(sorted(set(data_node_tiers.values()) - head_tiers, key=tier_rank))
     advice = f"; `nodes: {{select: {{tier: [{other_tiers}]}}}}` leaves them out" if other_tiers else ""
-    return f"the heads of tier {' and '.join(sorted(set(heads.values())))} also have data and train ({len(heads)} of {len(data_node_tiers)} nodes){advice}"
+    return (
+        f"the heads of tier {' and '.join(sorted(set(heads.values())))} also have data and train ({len(heads)} of "
+        f"{len(data_node_tiers)} nodes){advice}"
+    )
 
 
 def parent_for_new_node(job: Job, site: str, tier: str, root_task: str) -> str:

@@ -501,7 +501,10 @@ class _PlanSearch:
 
 def describe_memory_shortage(task_name: str, needed_bytes: int, profiles: Sequence[NodeProfile]) -> str:
     largest = max(profiles, key=_free_memory_sort_key)
-    return f"{task_name} needs {needed_bytes / 1e6:.0f} MB, largest free is {(largest.memory_bytes or 0) / 1e6:.0f} MB on {largest.node}"
+    return (
+        f"{task_name} needs {needed_bytes / 1e6:.0f} MB, "
+        f"largest free is {(largest.memory_bytes or 0) / 1e6:.0f} MB on {largest.node}"
+    )
 
 
 ENERGY_UNITS: Final = {"idle_w": "W idle", "core_w": "W more while computing", "byte_j": "J per byte"}

@@ -107,8 +107,8 @@ def flattened_column_warnings(job: Job, node_table: NodeTable) -> list[str]:
         if inputs is not None
     }
     return [
-        f"{name}: after scaling, all its samples have nearly the same {format_list(columns)}, because the values differ far more between the "
-        "nodes; set data.scale: per_node or data.ignore"
+        f"{name}: after scaling, all its samples have nearly the same {format_list(columns)}, "
+        "because the values differ far more between the nodes; set data.scale: per_node or data.ignore"
         for name, columns in flattened_columns.items()
         if columns
     ]
@@ -134,21 +134,27 @@ def late_worker_problem(job: Job, worker: WorkerState) -> str | None:
     worker_classes, job_classes = worker.classes, job.classes
     if worker_classes is not None and job_classes is not None and worker_classes.digest != job_classes.digest:
         return (
-            f"its labels mean {_describe_classes(worker_classes)}, but those of the job mean {_describe_classes(job_classes)}; give it the same classes under the same names and "
-            "restart its agent"
+            f"its labels mean {_describe_classes(worker_classes)}, but those of the job mean "
+            f"{_describe_classes(job_classes)}; give it the same classes under the same names and restart its agent"
         )
     if (
         worker_classes is not None
         and job_classes is not None
         and worker_classes.output_count != job_classes.output_count
     ):
-        return f"its data has {worker_classes.output_count} classes, but the job's model has {job_classes.output_count}; set model.classes in the job file"
+        return (
+            f"its data has {worker_classes.output_count} classes, but the job's model has {job_classes.output_count}; "
+            "set model.classes in the job file"
+        )
     if (
         worker_classes is not None
         and job_classes is not None
         and worker_classes.public_data_digest != job_classes.public_data_digest
     ):
-        return "its samples of data.public differ from those with which the job began; copy their files from another node and restart its agent"
+        return (
+            "its samples of data.public differ from those with which the job began; "
+            "copy their files from another node and restart its agent"
+        )
     if (
         worker.examples is not None
         and job.inputs is not None
@@ -158,8 +164,8 @@ def late_worker_problem(job: Job, worker: WorkerState) -> str | None:
     if job.initial_weights_digest and worker.weights_digest != job.initial_weights_digest:
         name = (job.spec.get("model") or {}).get("weights", "")
         return (
-            f"its file of model.weights {name} is {worker.weights_digest or 'none'}, but the job began with {job.initial_weights_digest}; copy it from another node and "
-            "restart its agent"
+            f"its file of model.weights {name} is {worker.weights_digest or 'none'}, "
+            f"but the job began with {job.initial_weights_digest}; copy it from another node and restart its agent"
         )
     return base_mismatch(job, worker)
 
@@ -170,7 +176,10 @@ def _late_examples_problem(examples: ExampleSummary, inputs: Inputs) -> str | No
     if job_inputs is None:
         return f"its data set {examples.data} is not one that the job uses; restart its agent"
     if examples.windows and job_inputs.windows and not examples.windows.is_compatible_with(job_inputs.windows):
-        return f"its windows have {examples.windows}, but those of the job {job_inputs.windows}; give it rows at the same rate and restart its agent"
+        return (
+            f"its windows have {examples.windows}, but those of the job {job_inputs.windows}; "
+            "give it rows at the same rate and restart its agent"
+        )
     if (examples.shape, examples.features) == (job_inputs.raw_shape, job_inputs.features):
         kinds = zip(job_inputs.features, column_kinds(examples), column_kinds(job_inputs), strict=False)
         mismatches = (
@@ -211,7 +220,10 @@ def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | 
         )
         if any(example_set.image for example_set in representatives):
             return f"the nodes' images differ: {groups}; set model.input_shape, to which all are then resized"
-        return f"the nodes' examples differ: {groups}; give every node the same columns, or choose common ones with data.features"
+        return (
+            f"the nodes' examples differ: {groups}; give every node the same columns, "
+            "or choose common ones with data.features"
+        )
     kinds = {
         name: dict(zip(example_set.features, column_kinds(example_set), strict=False))
         for name, example_set in examples.items()
@@ -221,7 +233,10 @@ def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | 
     ):
         if len(kind_groups := group_by_value({name: node_kinds.get(column) for name, node_kinds in kinds.items()})) > 1:
             groups = "; ".join(f"{_format_nodes_have(nodes)} {kinds[nodes[0]].get(column)}s" for nodes in kind_groups)
-            return f"column {column} is not of one kind on all nodes: {groups}; name its kind in data.kinds, or leave it out with data.ignore"
+            return (
+                f"column {column} is not of one kind on all nodes: {groups}; "
+                "name its kind in data.kinds, or leave it out with data.ignore"
+            )
     node_windows = sorted(
         ((name, example_set.windows) for name, example_set in examples.items() if example_set.windows),
         key=lambda pair: pair[1].period,
@@ -246,7 +261,10 @@ def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | 
         groups = "; ".join(
             f"{_format_nodes_have(nodes)} {examples[nodes[0]].image or examples[nodes[0]].text}" for nodes in media
         )
-        return f"the nodes read their images or texts in different ways: {groups}; name the column of a text in data.features"
+        return (
+            f"the nodes read their images or texts in different ways: {groups}; "
+            "name the column of a text in data.features"
+        )
     shift_groups = group_by_value({name: example_set.shift for name, example_set in examples.items()})
     if len(shift_groups) > 1:
         groups = "; ".join(
@@ -268,10 +286,16 @@ def _classes_mismatch(job: Job, node_table: NodeTable) -> str | None:
     )
     if len(meanings) > 1:
         groups = "; ".join(f"{_format_nodes_have(nodes)} {_describe_classes(classes[nodes[0]])}" for nodes in meanings)
-        return f"the nodes' labels do not mean the same: {groups}; give every node all classes under the same names, or number them from 0"
+        return (
+            f"the nodes' labels do not mean the same: {groups}; "
+            "give every node all classes under the same names, or number them from 0"
+        )
     if len(outputs) > 1:
         groups = "; ".join(f"{classes[nodes[0]].output_count} on {format_list(nodes, 4)}" for nodes in outputs)
-        return f"the nodes' data has different numbers of classes: {groups}; set model.classes: {max(class_set.output_count for class_set in classes.values())} or more"
+        return (
+            f"the nodes' data has different numbers of classes: {groups}; set model.classes: "
+            f"{max(class_set.output_count for class_set in classes.values())} or more"
+        )
     return None
 
 

@@ -32,12 +32,15 @@ def agree_on_base(job: Job, node_table: NodeTable) -> str:
         return ""
     if "" in nodes:
         return (
-            f"whole models are sent, because no frozen base is known on {format_list(nodes[''], 4)}; upgrade foglearn there, and if model.weights "
-            "is a file of `fogctl models init`, write it again"
+            f"whole models are sent, because no frozen base is known on {format_list(nodes[''], 4)}; "
+            "upgrade foglearn there, and if model.weights is a file of `fogctl models init`, write it again"
         )
     if len(nodes) > 1:
         bases = "; ".join(f"{digest} on {format_list(names, 4)}" for digest, names in list(nodes.items())[:4])
-        return f"whole models are sent, because the nodes' frozen bases differ ({bases}); to send only what is trained, {SAME_BASE_REMEDY}"
+        return (
+            f"whole models are sent, because the nodes' frozen bases differ ({bases}); "
+            f"to send only what is trained, {SAME_BASE_REMEDY}"
+        )
     (digest,) = nodes
     job.inputs = replace(job.inputs, frozen=digest)
     return f"the frozen base {digest} is the same on all nodes: only the trained weights are sent"
@@ -50,6 +53,7 @@ def base_mismatch(job: Job, worker: WorkerState) -> str | None:
     if job.spec["method"].get("layers"):  # such a job leaves nothing out, and has the digest only for its result
         return None
     return (
-        f"its frozen base is {worker.frozen_digest or 'unknown'}, but the job began with {job.inputs.frozen}; give it the same foglearn, module and "
-        f"files and restart its agent. If it is another kind of processor, {SAME_BASE_REMEDY}, then submit again"
+        f"its frozen base is {worker.frozen_digest or 'unknown'}, but the job began with {job.inputs.frozen}; "
+        "give it the same foglearn, module and files and restart its agent. "
+        f"If it is another kind of processor, {SAME_BASE_REMEDY}, then submit again"
     )

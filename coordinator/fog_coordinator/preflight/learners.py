@@ -42,8 +42,8 @@ BASE_MISMATCH_WARNING: Final = (
     "use the code, seed and pretrained weights of its own job"
 )
 DECLARATIONS_WARNING: Final = (
-    "the Learner's `classes`, `features`, `image` or `sound` differ from those of other nodes, so the average may mix up classes or columns; "
-    "list them in the code, instead of deriving them from each node's data"
+    "the Learner's `classes`, `features`, `image` or `sound` differ from those of other nodes, so the average may mix "
+    "up classes or columns; list them in the code, instead of deriving them from each node's data"
 )
 _T = TypeVar("_T")
 
@@ -107,7 +107,10 @@ def learners_mismatch(job: Job, node_table: NodeTable) -> str | None:
         for count in worker.examples.rows.values()
     ]
     if rows and not any(rows):
-        return "num_examples is 0 on every node, so there is nothing to train on; check where the Learner looks for its data"
+        return (
+            "num_examples is 0 on every node, so there is nothing to train on; "
+            "check where the Learner looks for its data"
+        )
     return None
 
 
@@ -177,9 +180,15 @@ def late_learner_problem(job: Job, worker: WorkerState) -> str | None:
     if not worker.layout or not job.layout:
         return None
     if worker.layout != job.layout:
-        return f"its Learner shares different arrays from those with which the job began; {SAME_ARRAYS_REMEDY}, and restart its agent"
+        return (
+            "its Learner shares different arrays from those with which the job began; "
+            f"{SAME_ARRAYS_REMEDY}, and restart its agent"
+        )
     if worker.weights_digest != job.initial_weights_digest:
-        return f"its frozen base is {worker.weights_digest or 'none'}, but the job began with {job.initial_weights_digest or 'none'}; {SAME_BASE_REMEDY}, and restart its agent"
+        return (
+            f"its frozen base is {worker.weights_digest or 'none'}, "
+            f"but the job began with {job.initial_weights_digest or 'none'}; {SAME_BASE_REMEDY}, and restart its agent"
+        )
     return None
 
 

@@ -27,7 +27,10 @@ def privacy_problems(job: Job, file: JobFile, node_table: NodeTable) -> list[str
     job.simulated = "simulated" in kinds.values()
     if outdated_nodes := [name for name, kind in kinds.items() if not kind]:
         return [
-            f"privacy: the agents of {format_list(outdated_nodes, 8)} are too old for secure aggregation and differential privacy; upgrade them, or choose other nodes"
+            (
+                f"privacy: the agents of {format_list(outdated_nodes, 8)} are too old for secure aggregation and "
+                "differential privacy; upgrade them, or choose other nodes"
+            )
         ]
     if not file.privacy.secure:
         return []
@@ -90,9 +93,15 @@ def _cluster_problem(job: Job, file: JobFile) -> str | None:
     }
     for head, nodes in clusters.items():
         if len(nodes) < MIN_GROUP_SIZE:
-            return f"the cluster of {format_list(nodes)} has fewer than the {MIN_GROUP_SIZE} nodes that a sum needs; add nodes to it, change `topology`, or use fedavg"
+            return (
+                f"the cluster of {format_list(nodes)} has fewer than the {MIN_GROUP_SIZE} nodes that a sum needs; "
+                "add nodes to it, change `topology`, or use fedavg"
+            )
         if head not in lowest_heads and (
             ("compressed" in file.method and file.compression) or (not lowest_heads and file.averaging.rule != "mean")
         ):
-            return f"`compression` and `aggregation` apply only above the lowest cluster heads, and {format_list(nodes, 4)} have none; add a layer to `topology`"
+            return (
+                "`compression` and `aggregation` apply only above the lowest cluster heads, "
+                f"and {format_list(nodes, 4)} have none; add a layer to `topology`"
+            )
     return None

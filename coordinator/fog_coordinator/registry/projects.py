@@ -26,7 +26,8 @@ def check_files(spec: Mapping[str, Any], files: StoredFiles) -> None:
     for section, project in job_projects(spec).items():
         if project.shipped is not None and not files.has(project.shipped.file):
             raise ConfigError(
-                f"{section}: the coordinator does not have project {project.shipped.title}; submit a job file from the project's folder"
+                f"{section}: the coordinator does not have project {project.shipped.title}; "
+                "submit a job file from the project's folder"
             )
     if missing := next((name for name, file in job_base_weights(spec).items() if not files.has(file)), ""):
         raise ConfigError(f"weights: the coordinator does not have the file of {missing}; push it again")

@@ -111,7 +111,8 @@ class Registrar:
             self._effects.write(
                 entry.log.add(
                     now,
-                    f"its result has the personalised models of {len(job.personalised_digests)} of {len(job.personalised_models)} nodes",
+                    f"its result has the personalised models of {len(job.personalised_digests)} of "
+                    f"{len(job.personalised_models)} nodes",
                 )
             )
         for export in files.exports:

@@ -41,7 +41,10 @@ def module_only_message(version: ModelVersion) -> str:
 
 
 def weights_only_message(version: ModelVersion) -> str:
-    return f"{version.ref} is base weights without a model; a job uses them with `weights: {version.ref}` in its section `model` or `learner`"
+    return (
+        f"{version.ref} is base weights without a model; a job uses them with `weights: "
+        f"{version.ref}` in its section `model` or `learner`"
+    )
 
 
 def needs_torch(version: ModelVersion) -> bool:
@@ -109,7 +112,8 @@ class ModelRegistry:
                 raise ConfigError(self._unreadable_reason(name, number))
         if not versions and name in MODELS:
             raise ConfigError(
-                f"{name} is an architecture (`fogctl models show {name}`); trained models have their job's name (`fogctl model list`)"
+                f"{name} is an architecture (`fogctl models show {name}`); "
+                "trained models have their job's name (`fogctl model list`)"
             )
         if not versions:
             names = sorted({version.name for version in self})
@@ -141,7 +145,8 @@ class ModelRegistry:
         if precision != "float32" or needs_torch(version):
             failed = f" (the last one was refused: {version.failed[precision]})" if precision in version.failed else ""
             return MissingExport(
-                f"{version.ref} has no {precision} export{failed}; `fogctl model export {version.ref} --precision {precision}` makes it on a node"
+                f"{version.ref} has no {precision} export{failed}; "
+                f"`fogctl model export {version.ref} --precision {precision}` makes it on a node"
             )
         if reason := self.checks.recent_failure(export_check_for(version)):
             return MissingExport(f"{version.ref} cannot be exported: {reason}")
@@ -220,4 +225,7 @@ class ModelRegistry:
     def _unreadable_reason(self, name: str, number: int) -> str:
         if (error := self.unreadable[name, number]) is not None:
             return str(error)
-        return f"the record of model {name}:{number} cannot be read: restore files/versions/{name}.{number}.json, or `fogctl model rm {name}:{number}`"
+        return (
+            f"the record of model {name}:{number} cannot be read: "
+            f"restore files/versions/{name}.{number}.json, or `fogctl model rm {name}:{number}`"
+        )

@@ -27,7 +27,8 @@ def find_registered_module(models: ModelRegistry, requested: ShippedModule) -> S
         if version.module is not None and version.module.code_identity == requested.code_identity:
             return version.module
     raise ConfigError(
-        f"module {requested.title} is not in the registry; add it: fogctl model push --module FILE.py --factory {requested.factory} --name {requested.name}"
+        f"module {requested.title} is not in the registry; add it: "
+        f"fogctl model push --module FILE.py --factory {requested.factory} --name {requested.name}"
     )
 
 
@@ -35,5 +36,6 @@ def check_model_name(models: ModelRegistry, name: str) -> None:
     """Raise ConfigError if `name` belongs to a module. A trained model of the same name would make it ambiguous."""
     if any(version.module is not None for version in models.versions(name)):
         raise ConfigError(
-            f"name: {name!r} is a module in the registry, and a trained model needs a name of its own; choose another (--name)"
+            f"name: {name!r} is a module in the registry, and a trained model needs a name of its own; "
+            "choose another (--name)"
         )

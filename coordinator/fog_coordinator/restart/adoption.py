@@ -201,7 +201,10 @@ class Adoption:
                 entry = None
             live = (peer.node for peer in table.placement.tasks if peer.live)
             if not is_authentic:
-                reason = "its table was not made by this coordinator; the one that made it had another password at the broker, or ran another version"
+                reason = (
+                    "its table was not made by this coordinator; "
+                    "the one that made it had another password at the broker, or ran another version"
+                )
                 _remember(self.unadoptable, table.job, reason)
             elif entry is None and fleet_state.job_table.would_be_pruned(
                 table.submitted_at, fleet_state.rules.keep_jobs

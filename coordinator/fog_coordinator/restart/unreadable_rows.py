@@ -57,6 +57,7 @@ def drop_unreadable_rows(tables: JournalTables) -> tuple[JournalTables, tuple[st
         if bad:
             readable_tables[name] = rows
             lines.append(
-                f"the journal's table {name} has {len(bad)} rows that cannot be read and are left out; the first, {bad[0][0]}: {bad[0][1]}"
+                f"the journal's table {name} has {len(bad)} rows that cannot be read and are left out; "
+                f"the first, {bad[0][0]}: {bad[0][1]}"
             )
     return readable_tables, tuple(lines)

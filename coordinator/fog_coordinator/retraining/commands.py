@@ -38,7 +38,8 @@ def start_loop(core: Core, now: float, user: str, request: StartLoop) -> LoopSta
         raise Refused(f"no job serves {file.model}; `fogctl serve {file.model}` starts one")
     if serving_job.name == file.model:
         raise Refused(
-            f"the loop's jobs need the name {file.model}, which the serving job has; serve the model under another --name"
+            f"the loop's jobs need the name {file.model}, which the serving job has; "
+            "serve the model under another --name"
         )
     check_owner(core, user, serving_job.id, serving_job.user)
     check_label_gate(serving_job.serving)
@@ -77,7 +78,8 @@ def read_loops(core: Core, now: float, model: str) -> LoopList:
 def _require_loop(core: Core, model: str) -> Loop:
     if model not in (loops := core.loops.by_model):
         raise ConfigError(
-            f"loop {model!r}: {config.unknown_name_message(model, sorted(loops), 'loop') if loops else 'there is none; see `fogctl docs loop`'}"
+            f"loop {model!r}: "
+            f"{config.unknown_name_message(model, sorted(loops), 'loop') if loops else 'there is none; see `fogctl docs loop`'}"
         )
     return loops[model]
 

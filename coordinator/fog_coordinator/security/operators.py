@@ -33,7 +33,10 @@ class Operators:
             return None
         role = self._roles.get(user)
         if role is None:
-            return f"user {user!r} is not an operator of this fleet; an admin can add it to `operators:` of the coordinator's configuration"
+            return (
+                f"user {user!r} is not an operator of this fleet; "
+                "an admin can add it to `operators:` of the coordinator's configuration"
+            )
         if OPERATOR_ROLES.index(role) < OPERATOR_ROLES.index(required_role):
             return f"{command} needs the role {required_role}; operator {user!r} has {role}"
         if owner is not None and not self.may_change(user, owner):

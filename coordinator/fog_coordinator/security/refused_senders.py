@@ -57,7 +57,10 @@ class RefusedSenders:
         if sender is None:
             return None
         if now < sender.quarantined_until:
-            return f"is ignored for another {sender.quarantined_until - now:.0f} s: its messages caused internal errors in the coordinator, see its log"
+            return (
+                f"is ignored for another {sender.quarantined_until - now:.0f} s: "
+                "its messages caused internal errors in the coordinator, see its log"
+            )
         return f"{sender.refused_count} of its messages were refused, the last one as {sender.last_reason}"
 
     def problems(self, now: float) -> list[tuple[str, str]]:

@@ -55,7 +55,10 @@ class Revocations:
         """Return the reason why the name cannot be used, or None if it can."""
         if name not in self._revoked:
             return None
-        return f"{name} was revoked by {self.revoked_by(name)}, and its old certificate would pass for a new one; choose another name"
+        return (
+            f"{name} was revoked by {self.revoked_by(name)}, and its old certificate would pass for a new one; "
+            "choose another name"
+        )
 
     def record_certificate(self, certificate_holder: CertificateHolder) -> None:
         """Remember a certificate, for a later list of revoked ones."""

@@ -98,7 +98,10 @@ class RequestAuthenticator:
         if signed_request.reply is None and operator.expires_at <= self._wall_clock.unix_time(
             now
         ):  # the refusal is stored, so that a replay after the clock is corrected has no effect
-            dates = f"it ended on {format_utc(operator.expires_at)}, and the coordinator's clock says {format_utc(self._wall_clock.unix_time(now))}"
+            dates = (
+                f"it ended on {format_utc(operator.expires_at)}, "
+                f"and the coordinator's clock says {format_utc(self._wall_clock.unix_time(now))}"
+            )
             refusal = _refusal_reply(
                 request,
                 f"fogctl's certificate has expired: {dates}; if that is wrong, set the coordinator's clock; otherwise",

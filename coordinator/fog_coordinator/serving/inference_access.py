@@ -60,11 +60,13 @@ class InferenceAccess:
         jobs = self._jobs_serving(model, version_number, request.node)
         if SESSION_SEPARATOR in user or len(user) > 64 or any(job.assignment_of(user) for job in jobs):
             raise Refused(
-                f"user {printable(user, 80)!r} cannot send requests to nodes; use a name of a-z, 0-9 and '-' that no task has"
+                f"user {printable(user, 80)!r} cannot send requests to nodes; "
+                "use a name of a-z, 0-9 and '-' that no task has"
             )
         if certificate_holder is None and (sealed := next((job for job in jobs if job.sealed), None)) is not None:
             raise Refused(
-                f"job {sealed.id} is sealed, and a request needs the operator's certificate: {REMEDY.format(user=printable(user))}"
+                f"job {sealed.id} is sealed, and a request needs the operator's certificate: "
+                f"{REMEDY.format(user=printable(user))}"
             )
         job_keys = self._fleet_state.desired_state.job_keys
         for job in jobs:

@@ -55,8 +55,9 @@ def check_serving_job(
         }
         if selected.isdisjoint(scaled_nodes):
             raise Refused(
-                f"{version.ref} was trained with data.scale: per_node, and has the input scaling of {format_list(scaled_nodes) or 'no node'} only; none "
-                f"of these is {node_selection.describe_selector(file.nodes)}"
+                f"{version.ref} was trained with data.scale: "
+                f"per_node, and has the input scaling of {format_list(scaled_nodes) or 'no node'} only; "
+                f"none of these is {node_selection.describe_selector(file.nodes)}"
             )
     return _new_serving_state(file, models, start=False)
 

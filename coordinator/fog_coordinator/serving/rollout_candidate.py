@@ -44,8 +44,8 @@ def validate_candidate(
         changes := "; ".join(_breaking_changes(active.export.signature, served.export.signature))
     ):
         raise Refused(
-            f"{version.ref} would break clients of {version.name}:{active.version}: {printable(changes, 1000)}; if they are ready for that, "
-            "pass --breaking"
+            f"{version.ref} would break clients of {version.name}:{active.version}: {printable(changes, 1000)}; "
+            "if they are ready for that, pass --breaking"
         )
     if policy.canary and (split_state := job.serving.split_state) is not None and split_state.plan.is_cut:
         entries = [
@@ -63,7 +63,8 @@ def validate_candidate(
             )
         ]:
             raise Refused(
-                f"a canary compares both versions on one node, and {format_list(incomplete_entries)} would not have all their blocks; pass --canary 0%"
+                "a canary compares both versions on one node, "
+                f"and {format_list(incomplete_entries)} would not have all their blocks; pass --canary 0%"
             )
     nodes = (node for node in map(node_table.get, job.roster) if node is not None and is_available(node))
     if refusal_lines := merge_problems(
@@ -81,7 +82,8 @@ def check_label_gate(serving: ServingJobState) -> None:
         raise Refused(f"{serving.model}: {reason}")
     if serving.split_state is not None:
         raise Refused(
-            f"the gate on labels needs the whole model on each node; serve {serving.model} without a cut and without exits"
+            "the gate on labels needs the whole model on each node; "
+            f"serve {serving.model} without a cut and without exits"
         )
 
 

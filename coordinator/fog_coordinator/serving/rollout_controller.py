@@ -154,7 +154,8 @@ class RolloutController:
         )[:3]
         if old_stage[0] == rollout.phase == "canary" and old_transitions != rollout.transitions.keys():
             lines.append(
-                f"canaries of {serving.model}:{rollout.new_version}: {format_list(sorted(rollout.transitions)) or 'none'}"
+                f"canaries of {serving.model}:{rollout.new_version}: "
+                f"{format_list(sorted(rollout.transitions)) or 'none'}"
             )
         for text in lines:
             fleet_state.log(now, job, text)

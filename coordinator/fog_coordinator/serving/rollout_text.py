@@ -36,12 +36,18 @@ def rollout_line(model: str, rollout: Rollout, awaited: Sequence[str] = ()) -> s
 def rollout_advice(model: str, rollout: Rollout) -> str:
     """Return what the user can do next, or an empty string if there is nothing to do."""
     if rollout.stalled and not rollout.transitions:
-        return f"if no worker can run {model}:{rollout.old_version}, stop the job and run `fogctl serve {model}:{rollout.new_version}`"
+        return (
+            f"if no worker can run {model}:{rollout.old_version}, "
+            f"stop the job and run `fogctl serve {model}:{rollout.new_version}`"
+        )
     if rollout.awaits_promotion:
         return f"`fogctl rollout {model} --promote` lets it answer, `--abort` drops it"
     if rollout.phase == "canary":
         needed = "labels" if rollout.policy.labels else "requests"
-        return f"it continues automatically as {needed} arrive; `fogctl rollout {model} --promote` skips the gates, `--abort` goes back"
+        return (
+            f"it continues automatically as {needed} arrive; "
+            f"`fogctl rollout {model} --promote` skips the gates, `--abort` goes back"
+        )
     if rollout.phase == "rolled_back" and (
         gates := [each.gate for each in failed_gates(rollout.policy, rollout.shadow_counts) or ()]
     ):
@@ -50,7 +56,10 @@ def rollout_advice(model: str, rollout: Rollout) -> str:
             if gates == ["agreement"]
             else "if that is acceptable"
         )
-        return f"{prefix}, repeat `fogctl rollout {model}:{rollout.new_version}` with {' and '.join(_GATE_OPTIONS[gate] for gate in gates)}"
+        return (
+            f"{prefix}, repeat `fogctl rollout {model}:{rollout.new_version}` with "
+            f"{' and '.join(_GATE_OPTIONS[gate] for gate in gates)}"
+        )
     if rollout.settled and any(transition.reason for transition in rollout.lagging.values()):
         return f"`fogctl rollout {model}:{rollout.stable_version}` retries on the nodes that are behind"
     if rollout.phase == "rolled_back" and rollout.previous_version:
@@ -59,15 +68,24 @@ def rollout_advice(model: str, rollout: Rollout) -> str:
 
 
 def earlier_version_advice(model: str, rollout: Rollout) -> str:
-    return f"`fogctl rollout {model}:{rollout.previous_version} --canary 0%` goes back to the version before {model}:{rollout.old_version}"
+    return (
+        f"`fogctl rollout {model}:{rollout.previous_version} --canary 0%` goes back to the version before "
+        f"{model}:{rollout.old_version}"
+    )
 
 
 def _canary_progress(rollout: Rollout) -> str:
     if gate := rollout.policy.labels:
-        return f"{'only ' * rollout.stalled}{rollout.label_counts.rows} held-out labels are compared, and the gate needs {gate.min_labels}"
+        return (
+            f"{'only ' * rollout.stalled}{rollout.label_counts.rows} held-out labels are compared, "
+            f"and the gate needs {gate.min_labels}"
+        )
     counts, needed = rollout.shadow_counts, rollout.policy.min_requests
     if counts.requests >= needed and failed_gates(rollout.policy, counts) is None:
-        text = f"{counts.requests} of up to {JITTER_REQUESTS_FACTOR * needed} shadowed requests, as its p95 is too high so far"
+        text = (
+            f"{counts.requests} of up to {JITTER_REQUESTS_FACTOR * needed} shadowed requests, "
+            "as its p95 is too high so far"
+        )
     else:
         text = f"{'only ' * rollout.stalled}{counts.requests} of {needed} shadowed requests"
     return f"{text} ({counts.skipped} more were beyond method.shadow_budget)" if counts.skipped else text

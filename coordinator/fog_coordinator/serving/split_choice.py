@@ -188,7 +188,8 @@ class CutChooser:
         if chain != choice.chain:
             description = "has no chain" if chain is None else f"runs {describe_chain(self._job, chain, served.export)}"
             self.log_lines.append(
-                f"{self._serving.model}:{served.version} of {self._node.node} {description}{f': {reason}' if reason else ''}"
+                f"{self._serving.model}:{served.version} of {self._node.node} "
+                f"{description}{f': {reason}' if reason else ''}"
             )
             self._replace_chain(choice, chain)
             if chain is None:
@@ -334,7 +335,10 @@ class CutChooser:
             for node in map(self._node_of, tasks)
             for inputs in (True, False)
         )
-        return f"no cut fits the memory and the policies of the nodes: {'; '.join(reasons + merge_problems((n.node, reason) for n, reason in policy_refusals if reason))}"
+        return (
+            "no cut fits the memory and the policies of the nodes: "
+            f"{'; '.join(reasons + merge_problems((n.node, reason) for n, reason in policy_refusals if reason))}"
+        )
 
     def _sort_by_tier(self, tasks: set[str]) -> list[str]:
         return sorted(tasks, key=lambda task: (TIERS.index(self._node_of(task).profile.tier), task))

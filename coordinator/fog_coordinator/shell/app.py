@@ -43,7 +43,10 @@ app = typer.Typer(
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
-    help="The coordinator of a foglearn fleet. It places the tasks of jobs on nodes, keeps results and models, and answers fogctl.",
+    help=(
+        "The coordinator of a foglearn fleet. It places the tasks of jobs on nodes, "
+        "keeps results and models, and answers fogctl."
+    ),
 )
 File = Annotated[
     Path | None,
@@ -304,7 +307,8 @@ def _load_credentials(config: CoordinatorConfig) -> Credentials:
     keys = Keyring.read(config.identity)
     if keys.local_holder.kind != "coordinator":
         raise ConfigError(
-            f"identity.certificate: {config.identity.certificate} belongs to the {keys.local_holder.kind} {keys.local_holder.name}, not to the coordinator"
+            f"identity.certificate: {config.identity.certificate} belongs to the {keys.local_holder.kind} "
+            f"{keys.local_holder.name}, not to the coordinator"
         )
     issuer = CertificateAuthority.read(config.identity.ca, config.ca_key) if config.ca_key else None
     return Credentials(

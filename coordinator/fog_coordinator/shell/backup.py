@@ -56,7 +56,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def summary(self) -> str:
         ca = "with" if self.has_ca_key else "without"
-        return f"fleet {self.fleet}: {self.nodes} nodes, {self.jobs} jobs, {self.model_versions} model versions, {ca} the CA's key"
+        return (
+            f"fleet {self.fleet}: {self.nodes} nodes, {self.jobs} jobs, "
+            f"{self.model_versions} model versions, {ca} the CA's key"
+        )
 
 
 def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, state: Path) -> Manifest:
@@ -116,7 +119,8 @@ def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, sta
             f"no backup was written: {error.filename or file}: {error.strerror or error}{remedy}"
         ) from None
     raise FogError(
-        f"no backup was written: results or models in {state} changed during each of {MAX_ATTEMPTS} tries; try again, or stop the coordinator first"
+        f"no backup was written: results or models in {state} changed during each of {MAX_ATTEMPTS} tries; "
+        "try again, or stop the coordinator first"
     )
 
 

@@ -50,5 +50,6 @@ def describe_error(error: Exception, url: str) -> str:
 
 def unusable_journal_error(error: Exception, url: str) -> ConfigError:
     return ConfigError(
-        f"journal {without_password(url)}: {describe_error(error, url)}; check the database, and `journal` in the coordinator's configuration"
+        f"journal {without_password(url)}: {describe_error(error, url)}; "
+        "check the database, and `journal` in the coordinator's configuration"
     )

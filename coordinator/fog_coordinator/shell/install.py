@@ -35,6 +35,7 @@ def plan_service_files(config_path: Path, prefix: Path = Path("/")) -> dict[Path
     ca_key_path = CONFIG_DIR / Path(config.ca_key).name
     if config.ca_key and read_if_present(prefix / ca_key_path) not in {None, files[ca_key_path]}:
         raise ConfigError(
-            f"{config_path}: ca_key: {prefix / ca_key_path} is the key of another CA, and would be lost; move it away first"
+            f"{config_path}: ca_key: {prefix / ca_key_path} is the key of another CA, "
+            "and would be lost; move it away first"
         )
     return files

@@ -390,7 +390,8 @@ def copy_journal(url: str, file: Path | str) -> dict[str, int]:
                         counts[table.name] += len(rows)
     except (SQLAlchemyError, ImportError, ValueError) as error:
         raise JournalError(
-            f"the journal {without_password(url)} cannot be copied: {redact_url_secrets(describe_error(error, url), target_url)}"
+            f"the journal {without_password(url)} cannot be copied: "
+            f"{redact_url_secrets(describe_error(error, url), target_url)}"
         ) from None
     return counts
 

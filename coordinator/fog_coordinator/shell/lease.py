@@ -106,7 +106,10 @@ class Lease:
         return (
             None
             if self.is_held()
-            else f"the coordinator's journal {without_password(self._url)} is away ({self._error or ''}); bring PostgreSQL back"
+            else (
+                f"the coordinator's journal {without_password(self._url)} is away ({self._error or ''}); "
+                "bring PostgreSQL back"
+            )
         )
 
     def fence(self, connection: sql.Connection) -> None:

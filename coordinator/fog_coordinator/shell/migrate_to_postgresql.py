@@ -23,7 +23,8 @@ def check_source(config: CoordinatorConfig, state: Path) -> None:
     """Raise ConfigError unless there is a journal to migrate and a destination is configured."""
     if not is_postgresql(config.journal) or config.store is None:
         raise ConfigError(
-            "first add the destination to the configuration: `journal: postgresql://…` and `store:`; see `fogctl docs cluster`"
+            "first add the destination to the configuration: `journal: postgresql://…` and `store:`; "
+            "see `fogctl docs cluster`"
         )
     if not (state / JOURNAL_FILE).is_file():
         raise ConfigError(f"{state} holds no {JOURNAL_FILE}; pass the coordinator's --state-dir")
@@ -40,7 +41,8 @@ def migrate(config: CoordinatorConfig, state: Path) -> dict[str, int]:
     with contextlib.closing(Lease(config.journal)) as lease:
         if any(count_rows(config.journal).values()) or not lease.acquire():
             raise Refused(
-                f"the journal {without_password(config.journal)} is in use already; name an empty database, and start no coordinator on it yet"
+                f"the journal {without_password(config.journal)} is in use already; "
+                "name an empty database, and start no coordinator on it yet"
             )
         files = SharedFiles(state, store, lease.is_held)
         try:
@@ -51,7 +53,8 @@ def migrate(config: CoordinatorConfig, state: Path) -> dict[str, int]:
             raise ConfigError(describe_store_error(store, error)) from None
         if files.damaged:
             raise FogError(
-                f"{files.path(min(files.damaged))} is damaged, so the journal was not copied; restore the file from a backup, or delete it"
+                f"{files.path(min(files.damaged))} is damaged, so the journal was not copied; "
+                "restore the file from a backup, or delete it"
             )
         row_counts = copy_journal(f"sqlite:///{state / JOURNAL_FILE}", config.journal)
     return {

@@ -74,7 +74,10 @@ class ModelChecker:
                     for file in (check.source, *(files_of(check.claimed_export) if check.claimed_export else ()))
                 )
             if not self._is_intact(check):
-                reason = f"files/{check.source.digest} in the coordinator's state folder is missing or damaged: restore it from a backup"
+                reason = (
+                    f"files/{check.source.digest} in the coordinator's state folder is missing or damaged: "
+                    "restore it from a backup"
+                )
                 return CheckOutcome(check, "unknown", reason=reason)
             shutil.rmtree(self._scratch, ignore_errors=True)
             self._scratch.mkdir()

@@ -60,13 +60,17 @@ def open_store(config: StoreConfig, fleet: str) -> ObjectStore:
         return FolderStore(Path(config.url), fleet)
     if not (url := re.fullmatch(r"s3://([\w.-]+)(/[\w./=-]*)?", config.url)):
         raise ConfigError(
-            f"store.url: expected s3://BUCKET[/PREFIX] or the absolute path of a folder, got {without_password(config.url)!r}"
+            "store.url: expected s3://BUCKET[/PREFIX] or the absolute path of a folder, "
+            f"got {without_password(config.url)!r}"
         )
     return S3Store(config, url[1], f"{(url[2] or '').strip('/')}/{fleet}".lstrip("/"))
 
 
 def describe_store_error(store: ObjectStore, error: OSError) -> str:
-    return f"the store {store.name} cannot be used ({error.strerror or error}); check it, and `store` in the coordinator's configuration"
+    return (
+        f"the store {store.name} cannot be used ({error.strerror or error}); "
+        "check it, and `store` in the coordinator's configuration"
+    )
 
 
 def download(store: ObjectStore, digest: str, size_bytes: int, folder: FolderFileStore) -> bool:
@@ -202,7 +206,8 @@ def _check_s3_config(config: StoreConfig) -> None:
         ) from None
     if config.endpoint.startswith("http:") and not (config.insecure or is_loopback(host)):
         raise ConfigError(
-            f"store.endpoint: the network can read all that goes to {config.endpoint}; use https, or set store.insecure: true"
+            f"store.endpoint: the network can read all that goes to {config.endpoint}; "
+            "use https, or set store.insecure: true"
         )
 
 

@@ -82,7 +82,8 @@ def remaining_steps(manifest: Manifest, state: Path, config: Path | None) -> lis
     steps = []
     if manifest.journal_url:
         steps.append(
-            f"remove `journal` from {manifest.config}: the journal is now {state / JOURNAL_FILE}; or run `fog-coordinator migrate`"
+            f"remove `journal` from {manifest.config}: the journal is now {state / JOURNAL_FILE}; "
+            "or run `fog-coordinator migrate`"
         )
     if manifest.state_dir and Path(manifest.state_dir).expanduser().resolve() != state.resolve():
         steps.append(f"the state was in {manifest.state_dir}; start the coordinator with {state} as its state_dir")
@@ -158,5 +159,6 @@ def _plan_moves(source: Path, target: Path) -> list[tuple[Path, Path]]:
     if target.is_file() and filecmp.cmp(source, target, shallow=False):
         return []
     raise Refused(
-        f"{target} differs from the backup's, so nothing was restored; move it away, or keep this machine's configuration with --state-only"
+        f"{target} differs from the backup's, so nothing was restored; "
+        "move it away, or keep this machine's configuration with --state-only"
     )

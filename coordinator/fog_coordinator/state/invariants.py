@@ -46,7 +46,10 @@ def _job_violations(entry: JobEntry) -> Iterator[str]:
     if job.state in ENDED_STATES and job.ended_at is None:
         yield "the job has ended without an end"
     if history.newest_round != max(history.rounds, default=0) or history.last_reported_round > history.newest_round:
-        yield f"history: newest {history.newest_round}, seen {history.last_reported_round}, of rounds {sorted(history.rounds)[-3:]}"
+        yield (
+            f"history: newest {history.newest_round}, seen {history.last_reported_round}, "
+            f"of rounds {sorted(history.rounds)[-3:]}"
+        )
     if job.serving is not None and job.serving.split_state is not None:
         yield from _split_violations(job, job.serving.split_state)
     watched = {assignment.task for assignment in entry.watched_assignments}
@@ -58,11 +61,17 @@ def _job_violations(entry: JobEntry) -> Iterator[str]:
         if assignment.live_since_view > job.view:
             yield f"{assignment.task} is live since view {assignment.live_since_view}, which is still to come"
         if assignment.incarnation and (assignment.node, assignment.incarnation) != assignment.last_instance:
-            yield f"{assignment.task} is live as incarnation {assignment.incarnation} on {assignment.node}, and was last seen as {assignment.last_instance}"
+            yield (
+                f"{assignment.task} is live as incarnation {assignment.incarnation} on {assignment.node}, "
+                f"and was last seen as {assignment.last_instance}"
+            )
         if assignment.slot >= len(job.roster):
             yield f"{assignment.task} has slot {assignment.slot} of {len(job.roster)}"
         elif assignment.slot >= 0 and job.roster[assignment.slot] != assignment.node:
-            yield f"{assignment.task} sits on {assignment.node}, slot {assignment.slot} belongs to {job.roster[assignment.slot]}"
+            yield (
+                f"{assignment.task} sits on {assignment.node}, "
+                f"slot {assignment.slot} belongs to {job.roster[assignment.slot]}"
+            )
 
 
 def _split_violations(job: Job, split_state: SplitState) -> Iterator[str]:
@@ -90,4 +99,7 @@ def _split_violations(job: Job, split_state: SplitState) -> Iterator[str]:
                     or first_blocks != sorted(set(first_blocks))
                     or len(tasks.intersection(cuts.helpers)) != len(first_blocks)
                 ):
-                    yield f"{entry} has a chain of version {version} that is not its own, is out of order, or passes a task that is not its helper"
+                    yield (
+                        f"{entry} has a chain of version {version} that is not its own, is out of order, "
+                        "or passes a task that is not its helper"
+                    )

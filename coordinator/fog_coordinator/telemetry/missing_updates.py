@@ -131,7 +131,10 @@ def missing_update_lines(entry: JobEntry) -> list[str]:
     """Return lines such as 'agent-2 contributed nothing in 4 of 4 rounds: …'. Nodes with the same text share a line."""
     problems: list[tuple[str, str]] = []
     for missing in find_missing_updates(entry):
-        rounds = f"{'the last ' if missing.in_latest_rounds else ''}{missing.missed_rounds} of {max(1, missing.expected_rounds)} rounds"
+        rounds = (
+            f"{'the last ' if missing.in_latest_rounds else ''}{missing.missed_rounds} of "
+            f"{max(1, missing.expected_rounds)} rounds"
+        )
         rounds += " in which it was expected" if missing.expected_rounds < entry.history.newest_round else ""
         problems.append((missing.node, f"contributed nothing in {rounds}: {missing.reason}"))
     return [f"{format_list(list(group.nodes))} {group.text}" for group in group_similar(problems)]

@@ -39,7 +39,10 @@ def init(
         str,
         typer.Option(
             metavar="ADDRESS[:PORT]",
-            help="Address on which the broker listens: this machine's address on the network, or 0.0.0.0 for all interfaces.",
+            help=(
+                "Address on which the broker listens: this machine's address on the network, "
+                "or 0.0.0.0 for all interfaces."
+            ),
         ),
     ] = "",
     out: Annotated[
@@ -49,7 +52,10 @@ def init(
         bool,
         typer.Option(
             "--install",
-            help="Write to /etc/foglearn, start the broker, the coordinator and the cloud agent as services, and configure your fogctl.",
+            help=(
+                "Write to /etc/foglearn, start the broker, the coordinator and the cloud agent as services, "
+                "and configure your fogctl."
+            ),
         ),
     ] = False,
     node: Annotated[
@@ -63,7 +69,10 @@ def init(
         list[str] | None,
         typer.Option(
             metavar="NAME[:ROLE]",
-            help="Add an operator with the role read, submit or admin (the default). Repeatable. Without it, one admin called operator is added.",
+            help=(
+                "Add an operator with the role read, submit or admin (the default). Repeatable. "
+                "Without it, one admin called operator is added."
+            ),
         ),
     ] = None,
     device: Annotated[
@@ -94,7 +103,10 @@ def init(
             max=65_535,
             metavar="PORT",
             show_default=False,
-            help="Port on which devices and enrolling nodes log in with a password (default: the port after that of --listen).",
+            help=(
+                "Port on which devices and enrolling nodes log in with a password (default: "
+                "the port after that of --listen)."
+            ),
         ),
     ] = 0,
     insecure: Annotated[
@@ -138,7 +150,8 @@ def init(
         raise ConfigError("--insecure opens the listener that --close-plain removes; give one of them")
     if rabbitmq and (listen or install):
         raise ConfigError(
-            "--rabbitmq takes the place of --listen, and installs nothing; give --out DIR, and run the commands that it prints"
+            "--rabbitmq takes the place of --listen, and installs nothing; "
+            "give --out DIR, and run the commands that it prints"
         )
     out = _output_folder(out, install)
     hosts: list[str] = []
@@ -164,7 +177,8 @@ def init(
     operators = operators or [member for member in existing_members if member.role]
     if not operators and any(member.kind == "operator" for member in existing_members):
         raise ConfigError(
-            f"{out / COORDINATOR_FILE} lists none of the earlier operators under `operators:`; name one with --operator NAME[:ROLE]"
+            f"{out / COORDINATOR_FILE} lists none of the earlier operators under `operators:`; "
+            "name one with --operator NAME[:ROLE]"
         )
     operators = operators or [_parse_operator("operator")]
     members = [Member("coordinator", "coordinator"), *operators, *agents, *map(_parse_device, device or [])]
@@ -210,8 +224,8 @@ def crl(
         raise ConfigError(f"cannot write {out}: {error.strerror}") from None
     lines = [
         (
-            f"{out}: certificates of {', '.join(reply.nodes) or 'no node'}; a broker that has read this file (mosquitto: kill -HUP) refuses their "
-            "next connection"
+            f"{out}: certificates of {', '.join(reply.nodes) or 'no node'}; "
+            "a broker that has read this file (mosquitto: kill -HUP) refuses their next connection"
         )
     ]
     session.out.result(
@@ -282,7 +296,8 @@ def _parse_site(text: str) -> tuple[str, str]:
     name, _, address = text.partition(":")
     if not address or name in (CLOUD_SITE, ALL_SITES):
         raise ConfigError(
-            f"--site {text}: expected a site other than {CLOUD_SITE} and {ALL_SITES}, and its broker's address, such as hall:10.1.0.5"
+            f"--site {text}: expected a site other than {CLOUD_SITE} and {ALL_SITES}, and its broker's address, "
+            "such as hall:10.1.0.5"
         )
     return validate_id(name, "--site"), address
 
@@ -312,7 +327,8 @@ def _check_mosquitto_can_enter(folder: Path) -> None:
         path for path in (folder, *folder.parents) if path.exists() and not path.stat().st_mode & 0o001
     ]:
         raise ConfigError(
-            f"{inaccessible[-1]} cannot be read by the user mosquitto, which a broker switches to when root starts it; choose --out /etc/foglearn"
+            f"{inaccessible[-1]} cannot be read by the user mosquitto, "
+            "which a broker switches to when root starts it; choose --out /etc/foglearn"
         )
 
 
@@ -326,7 +342,10 @@ def _setup_instructions(setup: dict[str, Any]) -> list[str]:
     for member in setup["members"]:
         if member["kind"] == "operator" and "installed" in setup:
             lines += [
-                f"# operator {member['name']}, who may {ROLE_DESCRIPTIONS[member['role'] or 'admin']}: {config_files[member['name']]} {extra_files[member['name']]}"
+                (
+                    f"# operator {member['name']}, who may {ROLE_DESCRIPTIONS[member['role'] or 'admin']}: "
+                    f"{config_files[member['name']]} {extra_files[member['name']]}"
+                )
             ]
         elif member["kind"] == "operator":
             lines += [
@@ -349,7 +368,10 @@ def _setup_instructions(setup: dict[str, Any]) -> list[str]:
         if member["kind"] == "device":
             lines += [
                 "",
-                f"# device {member['name']} (site {member['site']}): its port, user and password are in {member['file']}",
+                (
+                    f"# device {member['name']} (site {member['site']}): "
+                    f"its port, user and password are in {member['file']}"
+                ),
             ]
             lines += [f"#{line}" for line in topic_lines(setup["fleet"], member["name"], member["site"])]
     coordinator, *others = setup["members"]
@@ -357,7 +379,10 @@ def _setup_instructions(setup: dict[str, Any]) -> list[str]:
     if setup["unrecorded"]:
         lines += [
             "",
-            f"# {coordinator['file']} lacks these lines; add them, and restart the coordinator (see `fogctl docs coordinator`)",
+            (
+                f"# {coordinator['file']} lacks these lines; "
+                "add them, and restart the coordinator (see `fogctl docs coordinator`)"
+            ),
         ]
         for section, entries in setup["unrecorded"].items():
             lines += [f"{section}:", *(f"  {line}" for line in config_edits.format_entries(entries))]
@@ -367,7 +392,10 @@ def _setup_instructions(setup: dict[str, Any]) -> list[str]:
         )
         lines += [
             "",
-            f"# if the coordinator is already running, restart it{'' if needs_restart else ', or admit the new ones at once'}",
+            (
+                "# if the coordinator is already running, "
+                f"restart it{'' if needs_restart else ', or admit the new ones at once'}"
+            ),
         ]
         if not needs_restart:
             for member in new_members:
@@ -380,7 +408,10 @@ def _setup_instructions(setup: dict[str, Any]) -> list[str]:
     for name in setup["removed"]:
         lines += [
             "",
-            f"# {name} is not under `operators:` in {coordinator['file']}, and has no rights; --operator {name}:ROLE would restore them",
+            (
+                f"# {name} is not under `operators:` in {coordinator['file']}, and has no rights; "
+                f"--operator {name}:ROLE would restore them"
+            ),
         ]
     return [*lines, *_next_steps(setup)]
 
@@ -427,7 +458,10 @@ def _next_steps(setup: dict[str, Any]) -> list[str]:
     if setup["missing_plugin"]:
         lines += [
             "",
-            f"# {setup['missing_plugin']} is missing: install mosquitto 2 with its plugin for dynamic security, and run this again",
+            (
+                f"# {setup['missing_plugin']} is missing: "
+                "install mosquitto 2 with its plugin for dynamic security, and run this again"
+            ),
         ]
     for site in setup["sites"]:
         lines += ["", f"# site {site['site']}: its nodes name {site['host']} as broker.host"]
@@ -442,7 +476,10 @@ def _next_steps(setup: dict[str, Any]) -> list[str]:
         unsealed_files = ", ".join(setup["unsealed"])
         lines += [
             "",
-            f"# when the jobs that are not sealed have ended: remove `insecure: true` from {unsealed_files} and the other nodes' files, and restart them",
+            (
+                "# when the jobs that are not sealed have ended: remove `insecure: "
+                f"true` from {unsealed_files} and the other nodes' files, and restart them"
+            ),
         ]
     if ports["plain"]:
         advice = (

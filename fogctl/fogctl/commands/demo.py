@@ -206,7 +206,8 @@ def run_demo(
     started_at = time.monotonic()
     if sites > agents or (sites and broker == "embedded"):
         raise ConfigError(
-            f"--sites {sites}: at least one agent for each, and mosquitto as the broker (the embedded one does not support bridges)"
+            f"--sites {sites}: at least one agent for each, "
+            "and mosquitto as the broker (the embedded one does not support bridges)"
         )
     method_options = {"methods": list(session.methods())}
     if unequal and agents < 3:
@@ -226,7 +227,8 @@ def run_demo(
             out.note(DESCRIPTION)
         for site, site_broker in fleet.site_brokers.items():
             out.note(
-                f"{site}: broker {site_broker.name}, bridged to it; {', '.join(name for name in fleet.agents if fleet.site_of(name) == site)}"
+                f"{site}: broker {site_broker.name}, bridged to it; "
+                f"{', '.join(name for name in fleet.agents if fleet.site_of(name) == site)}"
             )
         with fleet.client_without_timeout(out.note) as client:
             fleet.wait_for_nodes(client, agents + 1, math.inf, out.note)
@@ -246,7 +248,8 @@ def run_demo(
         if broker_bytes:
             data |= {"broker_bytes": broker_bytes, "stray_bytes": stray_bytes}
             lines.append(
-                f"{stray_bytes} bytes of a site's own traffic (d2d, broadcasts within the site) were seen at another broker"
+                f"{stray_bytes} bytes of a site's own traffic (d2d, "
+                "broadcasts within the site) were seen at another broker"
             )
         if web_server is not None:
             data["ui_link"] = web_server.link

@@ -112,7 +112,8 @@ def check_machine() -> Iterator[Check]:
             "torch",
             "warning",
             "not installed: no training on this machine",
-            "only agents need it; install the package foglearn-agent-torch, or torch from PyTorch's CPU index (see `fogctl docs install`)",
+            "only agents need it; install the package foglearn-agent-torch, "
+            "or torch from PyTorch's CPU index (see `fogctl docs install`)",
         )
     else:
         yield Check("torch", "ok", version("torch"))
@@ -278,7 +279,10 @@ def _check_coordinator(client: Client) -> Iterator[Check]:
     try:
         reply = client.ask(Ping())
     except FogError as error:
-        start_hint = f"start `fog-coordinator run` with this broker and fleet {client.settings.fleet!r}; if it runs, see its log and check its clock"
+        start_hint = (
+            f"start `fog-coordinator run` with this broker and fleet {client.settings.fleet!r}; "
+            "if it runs, see its log and check its clock"
+        )
         hint = (
             f"for comparison, this machine's clock says {format_utc(time.time())}"
             if isinstance(error, Refused) and "clock" in str(error)
@@ -292,7 +296,10 @@ def _check_coordinator(client: Client) -> Iterator[Check]:
         yield Check("coordinator", "failed", text, "correct its access list", 4)
         return
     online = reply.nodes_online
-    text = f"answers, {online} of {reply.nodes} nodes online, {reply.jobs_active} active job{'' if reply.jobs_active == 1 else 's'}, version {reply.version}"
+    text = (
+        f"answers, {online} of {reply.nodes} nodes online, "
+        f"{reply.jobs_active} active job{'' if reply.jobs_active == 1 else 's'}, version {reply.version}"
+    )
     yield Check(
         "coordinator",
         "ok" if online else "warning",
@@ -307,7 +314,10 @@ def _check_coordinator(client: Client) -> Iterator[Check]:
             "nodes": "every node is admitted as it announces itself, and may run any task",
             "operators": "every operator may do everything",
         }
-        message = f"its configuration has no {' and no '.join(f'`{name}:`' for name in reply.open)}: {'; '.join(consequences[name] for name in reply.open)}"
+        message = (
+            f"its configuration has no {' and no '.join(f'`{name}:`' for name in reply.open)}: "
+            f"{'; '.join(consequences[name] for name in reply.open)}"
+        )
         yield Check(
             "trust",
             "warning",

@@ -101,11 +101,13 @@ def enroll(
         and abs(clock_offset_s := max(issued.made_at for issued in reply.tickets) - time.time()) > MAX_CLOCK_SKEW_S
     ):
         session.out.note(
-            f"the coordinator's clock is {format_clock_skew(clock_offset_s)} this machine's, and certificates follow it; run `fogctl doctor`"
+            f"the coordinator's clock is {format_clock_skew(clock_offset_s)} this machine's, "
+            "and certificates follow it; run `fogctl doctor`"
         )
     if not reply.password_port:
         session.out.note(
-            "the coordinator cannot create users at this broker: each node needs its own user under `broker:` in its agent.yaml first"
+            "the coordinator cannot create users at this broker: "
+            "each node needs its own user under `broker:` in its agent.yaml first"
         )
 
 
@@ -142,7 +144,8 @@ def issue_enrolment_tokens(
         time.sleep(POLL_INTERVAL_S)
     if reply.certificate_ends_at is not None and reply.certificate_ends_at <= (now := time.time()):
         raise Refused(
-            f"the coordinator would issue certificates that ended on {format_utc(reply.certificate_ends_at)}, and this machine's clock says {format_utc(now)}; "
+            f"the coordinator would issue certificates that ended on {format_utc(reply.certificate_ends_at)}, "
+            f"and this machine's clock says {format_utc(now)}; "
             "set the wrong clock (`fogctl doctor` compares them), and enrol again"
         )
     endpoints = settings.broker.endpoints
@@ -166,6 +169,7 @@ def _parse_expiry_s(text: str) -> float:
     match = re.fullmatch(r"(\d{1,7})([smhd])", text)
     if match is None or not 0 < (seconds := int(match[1]) * SECONDS_PER_UNIT[match[2]]) <= MAX_TOKEN_LIFETIME_S:
         raise ConfigError(
-            f"--expires: expected a time of up to {MAX_TOKEN_LIFETIME_S // 86_400}d, such as 90s, 10m, 1h or 7d, got {text!r}"
+            f"--expires: expected a time of up to {MAX_TOKEN_LIFETIME_S // 86_400}d, such as 90s, 10m, "
+            f"1h or 7d, got {text!r}"
         )
     return seconds

@@ -44,7 +44,10 @@ def export(
         str,
         typer.Argument(
             metavar="MODEL",
-            help="NAME:N, NAME:TAG, or NAME for the latest version. Or the .safetensors file of a Learner's result, to export it on this machine.",
+            help=(
+                "NAME:N, NAME:TAG, or NAME for the latest version. "
+                "Or the .safetensors file of a Learner's result, to export it on this machine."
+            ),
             autocompletion=model_names,
         ),
     ],
@@ -69,7 +72,10 @@ def export(
         Path | None,
         typer.Option(
             metavar="FOLDER|JOB.yaml",
-            help="Export a Learner's result with the code in this folder, or with the code and the arguments of this job file.",
+            help=(
+                "Export a Learner's result with the code in this folder, "
+                "or with the code and the arguments of this job file."
+            ),
         ),
     ] = None,
     key: KeyOption = None,
@@ -139,7 +145,8 @@ def export(
                 and (job.serving.model, job.serving.version) == (version.name, version.number)
             ):
                 write_note(
-                    f"warning: {job.job} still serves the earlier file; run `fogctl job stop {job.job}`, and `fogctl serve {version.ref}`"
+                    f"warning: {job.job} still serves the earlier file; "
+                    f"run `fogctl job stop {job.job}`, and `fogctl serve {version.ref}`"
                 )
     session.out.result(reply, version_lines(reply))
 

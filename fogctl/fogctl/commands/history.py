@@ -109,7 +109,10 @@ def compare(
     target: Annotated[
         float | None,
         typer.Option(
-            help="Compare the costs of reaching this value, such as an accuracy (default: the best value that all jobs reach)."
+            help=(
+                "Compare the costs of reaching this value, such as an accuracy (default: "
+                "the best value that all jobs reach)."
+            )
         ),
     ] = None,
 ) -> None:

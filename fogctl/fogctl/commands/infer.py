@@ -28,10 +28,11 @@ def infer(
         list[str],
         typer.Argument(
             metavar="FILE",
-            help="Raw samples: an image, a WAV file, a folder of either, npy, npz, JSON, or a table (CSV, Parquet, JSON Lines, xlsx). "
-            "A text model also takes a .txt file with a text on each line. "
-            "Use - for standard input. "
-            "For a model with several inputs, give NAME=FILE for each.",
+            help=(
+                "Raw samples: an image, a WAV file, a folder of either, npy, npz, JSON, or a table (CSV, "
+                "Parquet, JSON Lines, xlsx). A text model also takes a .txt file with a text on each line. "
+                "Use - for standard input. For a model with several inputs, give NAME=FILE for each."
+            ),
         ),
     ],
     node: Annotated[

@@ -63,7 +63,10 @@ def submit(
         str | None,
         typer.Option(
             metavar="TEXT",
-            help="Idempotency token of up to 64 characters. Repeating the command with the same token submits no second job.",
+            help=(
+                "Idempotency token of up to 64 characters. "
+                "Repeating the command with the same token submits no second job."
+            ),
         ),
     ] = None,
     at_most: AtMostOption = None,
@@ -190,7 +193,10 @@ def cancel(
         client.ask(CancelJob(job, keep=not discard))
         final_status = wait_until_ended(client, job)
     if final_status.state not in ENDED_STATES:
-        advice = f"it ends once it has delivered its model; `fogctl job cancel {job} --discard` ends it now, without the model"
+        advice = (
+            "it ends once it has delivered its model; "
+            f"`fogctl job cancel {job} --discard` ends it now, without the model"
+        )
         session.out.result(
             {"job": job, "state": final_status.state, "why": final_status.why, "digest": ""},
             [f"{job}: {final_status.line}", advice],

@@ -108,7 +108,8 @@ def _loop_status_lines(loop: LoopStatus) -> list[str]:
         lines.append(f"  privacy of the served version: {loop.privacy.text}")
     for cycle in loop.cycles[-MAX_CYCLES_SHOWN:]:
         lines.append(
-            f"  cycle {cycle.number}, {format_timestamp(cycle.started_at)}, from {loop.model}:{cycle.parent}: {cycle.reason}"
+            f"  cycle {cycle.number}, {format_timestamp(cycle.started_at)}, "
+            f"from {loop.model}:{cycle.parent}: {cycle.reason}"
         )
         lines.append(f"    {cycle.phase}{cycle.outcome and ': '}{cycle.outcome}")
     return lines

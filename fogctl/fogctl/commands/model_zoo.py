@@ -47,7 +47,10 @@ def show(
         str,
         typer.Argument(
             metavar="NAME",
-            help="A model that `fogctl models` lists, or a custom one as package.module:Factory (needs torch on this machine).",
+            help=(
+                "A model that `fogctl models` lists, "
+                "or a custom one as package.module:Factory (needs torch on this machine)."
+            ),
         ),
     ],
     input_: Annotated[
@@ -206,7 +209,9 @@ def _parse_settings(pairs: list[str]) -> dict[str, Any]:
 
 def _parameter_defaults_text(struct_type: Any) -> str:
     return " ".join(
-        f"{field.name}={'(required)' if field.required else format_literal(field.default if field.default is not msgspec.NODEFAULT else field.default_factory())}"
+        (
+            f"{field.name}={'(required)' if field.required else format_literal(field.default if field.default is not msgspec.NODEFAULT else field.default_factory())}"
+        )
         for field in msgspec.structs.fields(struct_type)
         if field.name != "base"  # set when the job is submitted
     )

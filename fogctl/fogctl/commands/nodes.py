@@ -169,7 +169,10 @@ def set_(
     session.out.result(
         reply,
         [
-            f"{reply.node}: tier {reply.tier}, site {reply.site}, {_rights_text(reply.rights)}{labels}{f'; link: {link}' if link else ''}{unseen_remark}"
+            (
+                f"{reply.node}: tier {reply.tier}, site {reply.site}, "
+                f"{_rights_text(reply.rights)}{labels}{f'; link: {link}' if link else ''}{unseen_remark}"
+            )
         ],
     )
 
@@ -187,13 +190,21 @@ def revoke(session: Session, node: NodeArgument) -> None:
             reply = replace(reply, barred=client.ask(RevokeNode(node)).barred)
     broker_outcomes = {
         True: "the broker has ended its connections and refuses it every topic",
-        False: "the broker has not yet confirmed that it blocks the node; the coordinator keeps trying, and `fogctl doctor` reports any problem",
-        None: "the broker still lets it in: remove its password there, or give the broker the list of `fogctl broker crl`",
+        False: (
+            "the broker has not yet confirmed that it blocks the node; "
+            "the coordinator keeps trying, and `fogctl doctor` reports any problem"
+        ),
+        None: (
+            "the broker still lets it in: remove its password there, or give the broker the list of `fogctl broker crl`"
+        ),
     }
     session.out.result(
         reply,
         [
-            f"{node}: revoked{', and removed from ' + ', '.join(reply.jobs) if reply.jobs else ''}; {broker_outcomes[reply.barred]}"
+            (
+                f"{node}: revoked{', and removed from ' + ', '.join(reply.jobs) if reply.jobs else ''}; "
+                f"{broker_outcomes[reply.barred]}"
+            )
         ],
     )
 
@@ -238,7 +249,8 @@ def node_detail_lines(reply: NodeDetails) -> list[str]:
     """Return the lines of `fogctl node show`."""
     lines = [
         f"{reply.node}: {reply.state}, tier {reply.tier}, site {reply.site}{', draining' if reply.draining else ''}",
-        f"  {reply.cores} cores, {format_bytes(reply.memory_bytes or None)} memory ({format_bytes(reply.memory_free_bytes or None)} free), "
+        f"  {reply.cores} cores, "
+        f"{format_bytes(reply.memory_bytes or None)} memory ({format_bytes(reply.memory_free_bytes or None)} free), "
         f"{reply.profile.arch or 'unknown architecture'}, torch {'yes' if reply.torch else 'no'}, "
         f"onnxruntime {'yes' if reply.onnx else 'no'}, foglearn {reply.version or 'unknown'}",
     ]
@@ -269,7 +281,8 @@ def node_detail_lines(reply: NodeDetails) -> list[str]:
     for worker in reply.workers:
         tasks = ", ".join(worker.tasks)
         lines.append(
-            f"  job {worker.job}: {worker.phase}, {tasks or 'no tasks'}, memory {format_bytes(worker.gauges.get('rss_bytes'))}"
+            f"  job {worker.job}: {worker.phase}, {tasks or 'no tasks'}, "
+            f"memory {format_bytes(worker.gauges.get('rss_bytes'))}"
         )
         if worker.provider:
             lines.append(f"    {provider_text(worker.provider, worker.provider_note)}")

@@ -94,7 +94,10 @@ def run(
             min=1,
             max=256,
             metavar="N",
-            help="Run seeds and settings in N processes, each of which loads torch and the data set. Only timings of this machine change.",
+            help=(
+                "Run seeds and settings in N processes, each of which loads torch and the data set. "
+                "Only timings of this machine change."
+            ),
         ),
     ] = 1,
     fresh: Annotated[
@@ -191,7 +194,10 @@ def _run_experiment(
     except BaseException as error:
         if runs := list(runner.finished.values())[earlier_run_count:]:
             file = report.write_partial(folder, experiment, command_line, runs)
-            resume_hint = f"the finished runs ({len(runs)}) are in {file}; the same command resumes from them, unless it has --fresh"
+            resume_hint = (
+                f"the finished runs ({len(runs)}) are in {file}; "
+                "the same command resumes from them, unless it has --fresh"
+            )
             if isinstance(error, KeyboardInterrupt):
                 raise KeyboardInterrupt(resume_hint) from None
             session.out.note(resume_hint)

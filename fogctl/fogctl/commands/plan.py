@@ -24,7 +24,10 @@ MEASUREMENT_TITLES: Final = {
     "bytes_s": "link rate",
     "message_s": "message cost",
 }
-EPILOG: Final = f"What the job's `placement.objective` minimises: {'; '.join(f'{row.name}: {row.help}' for row in OBJECTIVES.values())}."
+EPILOG: Final = (
+    "What the job's `placement.objective` minimises: "
+    f"{'; '.join(f'{row.name}: {row.help}' for row in OBJECTIVES.values())}."
+)
 
 
 def plan(
@@ -57,7 +60,10 @@ def _plan_lines(reply: DryRun) -> Iterator[str]:
     if reply.waits_for:
         yield f"  it would wait for {', '.join(reply.waits_for)}"
     if reply.unknown:
-        yield f"  it would wait for {', '.join(reply.unknown)}, which the coordinator does not know: see `fogctl node list`"
+        yield (
+            f"  it would wait for {', '.join(reply.unknown)}, which the coordinator does not know: "
+            "see `fogctl node list`"
+        )
     yield from (f"  {line}" for line in reply.tree)
     if reply.heads_with_data:
         yield f"  {reply.heads_with_data}"
@@ -65,13 +71,19 @@ def _plan_lines(reply: DryRun) -> Iterator[str]:
         others = f" and {item.count - len(item.receivers)} more" if item.count > len(item.receivers) else ""
         yield f"  samples of {item.sender} do not go to {', '.join(item.receivers)}{others}: {item.why}"
     if reply.checkpoint_bytes:
-        yield f"  memory: {', '.join(f'{role} {memory_bytes / 1e6:.0f} MB' for role, memory_bytes in reply.memory_bytes.items())}"
+        yield (
+            "  memory: "
+            f"{', '.join(f'{role} {memory_bytes / 1e6:.0f} MB' for role, memory_bytes in reply.memory_bytes.items())}"
+        )
         pending_updates_text = (
             f", and up to {reply.waiting_bytes / 1e6:.0f} MB more on the server for updates"
             if reply.waiting_bytes
             else ""
         )
-        yield f"  disk: {reply.checkpoint_bytes / 1e6:.0f} MB each on the server and its replica holder{pending_updates_text}"
+        yield (
+            "  disk: "
+            f"{reply.checkpoint_bytes / 1e6:.0f} MB each on the server and its replica holder{pending_updates_text}"
+        )
     if reply.codecs:
         yield "  compression chosen from the announced links; the job measures them and may choose again:"
         yield from (f"    {line}" for line in reply.codecs)
@@ -94,11 +106,17 @@ def _plan_lines(reply: DryRun) -> Iterator[str]:
     yield from format_table(columns, rows, indent="  ")
     yield "  in each step: " + ", ".join(f"{part.what} {format_step_time(part.seconds)}" for part in reply.choice.parts)
     if reply.choice.dominated_by_messaging:
-        yield f"  dominated by messaging: a step takes {format_step_time(reply.choice.messaging_s)} even with empty messages, so its time is a rough figure"
+        yield (
+            f"  dominated by messaging: a step takes {format_step_time(reply.choice.messaging_s)} even with empty "
+            "messages, so its time is a rough figure"
+        )
     if (faster := reply.with_placement) is not None:
         saved_percent = 100 * (1 - faster.step_s / reply.choice.step_s)
         if saved_percent >= 1:
-            yield f"  hint: `placement: {{objective: latency}}` in the job file would save {saved_percent:.0f} % of the time ({faster.title})"
+            yield (
+                "  hint: `placement: {objective: "
+                f"latency}}` in the job file would save {saved_percent:.0f} % of the time ({faster.title})"
+            )
     if reply.choice.guessed:
         yield f"  not measured yet, guessed by tier: {_guessed_values_text(reply.choice.guessed)}"
     if reply.choice.assumed:

@@ -34,9 +34,12 @@ def predict(
         list[str],
         typer.Argument(
             metavar="FILE",
-            help="Raw samples: a table (CSV, Parquet, JSON Lines, xlsx), JSON, npy, npz, an image, a WAV file, a folder of either, or the body of an HTTP request. "
-            "Use - for standard input. Labels are not needed. "
-            "For a model with several sources, give one file for all of them or NAME=FILE for each. The features of a source without a file are 0.",
+            help=(
+                "Raw samples: a table (CSV, Parquet, JSON Lines, xlsx), JSON, npy, npz, an image, a WAV file, "
+                "a folder of either, or the body of an HTTP request. Use - for standard input. Labels are not needed. "
+                "For a model with several sources, give one file for all of them or NAME=FILE for each. "
+                "The features of a source without a file are 0."
+            ),
         ),
     ],
     node: Annotated[
@@ -49,7 +52,10 @@ def predict(
         list[str] | None,
         typer.Option(
             metavar="MODULE",
-            help="Allow the result to import this Python module here, if its model is a custom one. For a shipped module, give its FILE.py.",
+            help=(
+                "Allow the result to import this Python module here, if its model is a custom one. "
+                "For a shipped module, give its FILE.py."
+            ),
         ),
     ] = None,
     project: Annotated[
@@ -71,15 +77,16 @@ def predict(
     card = None if path.suffix == ".onnx" else read_learner_card(path)
     if card is not None and project is None and not allow_model:
         raise ConfigError(
-            f"{result} is the result of a Learner, and only your code knows how a file becomes its inputs; give its folder with --project. "
-            f"In Python, foglearn.load({str(result)!r}, project=FOLDER) gives the model"
+            f"{result} is the result of a Learner, and only your code knows how a file becomes its inputs; give its "
+            f"folder with --project. In Python, foglearn.load({str(result)!r}, project=FOLDER) gives the model"
         )
     if card is None and project is not None:
         raise ConfigError(f"--project: {result} is not the result of a Learner; leave the option out")
     if card is not None or path.suffix == ".onnx":
         if node or trained_on or scale or model:
             raise ConfigError(
-                "--node, --trained-on, --scale and --model do not apply to a Learner's result or an ONNX file; leave them out"
+                "--node, --trained-on, --scale and --model do not apply to a Learner's result or an ONNX file; "
+                "leave them out"
             )
         predictions = _predict_as_served(path, card, project, allow_model or (), files, format or ())
     else:

@@ -155,7 +155,8 @@ def push(
         return
     if factory or key or unsigned or file.suffix == ".py":
         raise ConfigError(
-            "code is pushed as `fogctl model push --module FILE.py --factory NAME`; other files take no --factory, --key or --unsigned"
+            "code is pushed as `fogctl model push --module FILE.py --factory NAME`; "
+            "other files take no --factory, --key or --unsigned"
         )
     if weights or (not (trained_on or scale or model) and registry.is_plain_weights(file)):
         _push_weights(session, file, registry.model_name(file, name))
@@ -184,7 +185,8 @@ def _parse_key_values(option: str, settings: list[str] | None) -> dict[str, Any]
             raise ConfigError(f"{option}: give one KEY=VALUE at a time, as in {option} {key}=… {option} …")
         if not value:
             raise ConfigError(
-                f"{option}: expected KEY=VALUE, got {printable(setting, 60)!r}; `fogctl docs photos-and-sound` lists the keys"
+                f"{option}: expected KEY=VALUE, got {printable(setting, 60)!r}; "
+                "`fogctl docs photos-and-sound` lists the keys"
             )
         keys[key] = parse_assignment(f"{key}=[{value.strip('[]()')}]" if "," in value else setting, option)[1]
     return keys
@@ -209,7 +211,10 @@ def _push_weights(session: Session, file: Path, name: str) -> None:
     session.out.result(
         reply,
         [
-            f"{file.name} is {reply.model}{repeated_remark}, as weights without a model; use it in a job with `weights: {reply.model}`"
+            (
+                f"{file.name} is {reply.model}{repeated_remark}, as weights without a model; "
+                f"use it in a job with `weights: {reply.model}`"
+            )
         ],
     )
 
@@ -224,7 +229,10 @@ def _push_module(session: Session, file: Path, name: str, factory: str, key: Pat
     with session.client() as client:
         reply = push_module(client, module, source)
     lines = [
-        f"{file.name} is {reply.model}{' already' if reply.repeated else ''}; use it in a job with `model: {{module: {reply.model}}}`",
+        (
+            f"{file.name} is {reply.model}{' already' if reply.repeated else ''}; use it in a job with `model: "
+            f"{{module: {reply.model}}}`"
+        ),
         f"it runs on the nodes that list this under policy.modules.{'digests' if unsigned else 'keys'}:",
         module.key or module.file.digest,
     ]

@@ -23,7 +23,10 @@ from fogctl.show.output import Output, format_table, screen_width
 from foglearn import job_polling
 from foglearn.job_polling import RequestClient, brief_status
 
-EPILOG: Final = "Exit codes: 0 done, 1 rolled back automatically or incomplete, 5 still in progress (for example, too few requests)."
+EPILOG: Final = (
+    "Exit codes: 0 done, 1 rolled back automatically or incomplete, "
+    "5 still in progress (for example, too few requests)."
+)
 DEFAULT_POLICY: Final = RolloutPolicy()
 PROGRESS_INTERVAL_S: Final = 2.0
 """The shortest time between two progress notes within one phase."""
@@ -116,7 +119,10 @@ def rollout(
         str,
         typer.Option(
             metavar="agreement|labels",
-            help="With labels, both versions answer the labelled, held-out examples of all nodes, and a sign test decides.",
+            help=(
+                "With labels, both versions answer the labelled, held-out examples of all nodes, "
+                "and a sign test decides."
+            ),
             rich_help_panel="Canary and gates",
         ),
     ] = "agreement",
@@ -151,7 +157,8 @@ def rollout(
     name, has_version, _ = model.partition(":")
     if (action_count := bool(has_version) + promote + abort + rollback) > 1:
         raise ConfigError(
-            f"give only one of {name or 'NAME'}:N, --promote, --abort and --rollback; the last three take the name without a version"
+            f"give only one of {name or 'NAME'}:N, --promote, --abort and --rollback; "
+            "the last three take the name without a version"
         )
     if policy and not has_version:
         raise ConfigError(f"name the version to roll out: {name or 'NAME'}:N or {name or 'NAME'}:latest")
@@ -182,7 +189,8 @@ def _with_gate(gate: str, policy: dict[str, Any], label_options: dict[str, Any])
         label_options if gate == "agreement" else policy.keys() - {"canary", "load_timeout_s"}
     ):
         raise ConfigError(
-            f"--{inapplicable_keys[0].replace('_', '-')} does not go with --gate {gate}; leave it out, or choose the other gate"
+            f"--{inapplicable_keys[0].replace('_', '-')} does not go with --gate {gate}; "
+            "leave it out, or choose the other gate"
         )
     return policy if gate == "agreement" else {"canary": 1.0, **policy, "labels": {**label_options, "promote": "auto"}}
 
@@ -225,7 +233,8 @@ def _follow_rollout(
             status = job_polling.ask_with_retry(client, ReadRollout(initial_status.job))
             if status.started_at != initial_status.started_at:
                 raise JobFailed(
-                    f"another rollout has followed that of {initial_status.model}:{initial_status.new}; `fogctl job logs {initial_status.job}` shows how it ended"
+                    f"another rollout has followed that of {initial_status.model}:{initial_status.new}; "
+                    f"`fogctl job logs {initial_status.job}` shows how it ended"
                 )
     except KeyboardInterrupt:
         raise KeyboardInterrupt(

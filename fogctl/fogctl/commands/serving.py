@@ -37,8 +37,10 @@ def serve(
         str | None,
         typer.Option(
             metavar="BLOCKS",
-            help="Split the model across nodes: auto, none (default), or up to three blocks to cut after, such as c1,f1. `input` cuts "
-            "before the first block.",
+            help=(
+                "Split the model across nodes: auto, none (default), or up to three blocks to cut after, "
+                "such as c1,f1. `input` cuts before the first block."
+            ),
         ),
     ] = None,
     via: Annotated[
@@ -55,7 +57,10 @@ def serve(
     activations: Annotated[
         str | None,
         typer.Option(
-            help="Encoding of activations between nodes: float32 (default), float16, int8, or a codec such as quantize=4."
+            help=(
+                "Encoding of activations between nodes: "
+                "float32 (default), float16, int8, or a codec such as quantize=4."
+            )
         ),
     ] = None,
     exits: Annotated[

@@ -76,7 +76,10 @@ def sim(
             "--nodes",
             min=1,
             max=MAX_NODES,
-            help="Number of nodes with data, in addition to one cloud node (default: as many as the job names, otherwise 4).",
+            help=(
+                "Number of nodes with data, in addition to one cloud node (default: "
+                "as many as the job names, otherwise 4)."
+            ),
         ),
     ] = None,
     topology: Annotated[
@@ -92,15 +95,20 @@ def sim(
         typer.Option(
             "--links",
             metavar="NAME|FILE",
-            help="Model of the links: lan, wifi, lte, lte-cell, fog, sites, mobile, or a YAML file that describes links and nodes.",
+            help=(
+                "Model of the links: lan, wifi, lte, lte-cell, fog, sites, mobile, "
+                "or a YAML file that describes links and nodes."
+            ),
         ),
     ] = DEFAULT_LINKS,
     level: Annotated[
         LinkLevel,
         typer.Option(
             "--level",
-            help="With chunk, messages travel in frames of 256 KiB as in a real fleet. With message, each is one frame, which is faster "
-            "for large models on many nodes.",
+            help=(
+                "With chunk, messages travel in frames of 256 KiB as in a real fleet. "
+                "With message, each is one frame, which is faster for large models on many nodes."
+            ),
         ),
     ] = LinkLevel.CHUNK,
     faults: Annotated[
@@ -118,7 +126,10 @@ def sim(
         bool,
         typer.Option(
             "--local",
-            help="Only train, without links, times, bytes and energy. It is faster, and learns the same unless timing matters.",
+            help=(
+                "Only train, without links, times, bytes and energy. "
+                "It is faster, and learns the same unless timing matters."
+            ),
         ),
     ] = False,
     seed: Annotated[
@@ -164,7 +175,8 @@ def sim(
         raise ConfigError("--parallel runs seeds side by side, one simulation uses one core; add --seeds K")
     if local and (faults or trace or links != DEFAULT_LINKS or level != LinkLevel.CHUNK):
         raise ConfigError(
-            "--local has no links, faults or event log; leave it out, or leave out --links, --level, --faults and --trace"
+            "--local has no links, faults or event log; leave it out, or leave out --links, --level, "
+            "--faults and --trace"
         )
     if ui and (seeds > 1 or local):
         raise ConfigError("--ui shows one run with its links; leave out --seeds and --local")

@@ -17,7 +17,10 @@ TrainedOnOption = Annotated[
     typer.Option(
         "--trained-on",
         metavar="NAME[=PATH]",
-        help="For a result of format version 1: the data set it was trained on, which gives the input scaling, columns and classes.",
+        help=(
+            "For a result of format version 1: the data set it was trained on, which gives the input scaling, "
+            "columns and classes."
+        ),
     ),
 ]
 ScaleOption = Annotated[
@@ -25,7 +28,10 @@ ScaleOption = Annotated[
     typer.Option(
         "--scale",
         metavar="YAML",
-        help="The input scaling, instead of --trained-on: none, or your numbers in the form {shift: [4.88], divide: [6.02]}.",
+        help=(
+            "The input scaling, instead of --trained-on: none, or your numbers in the form {shift: "
+            "[4.88], divide: [6.02]}."
+        ),
     ),
 ]
 ModelOption = Annotated[

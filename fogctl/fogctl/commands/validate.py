@@ -35,21 +35,30 @@ def validate(
     data_origin = "each node's own" if job.data.local else partition_text
     shape_text = f"{'x'.join(map(str, job.model.get('input_shape', ())))} inputs and {job.model.get('classes')} outputs"
     data_text = f"{data_origin} {job.data.name}" if method_of(job).reads_data else shape_text
-    line = f"{file}: ok: {job.name}, {job.method['name']} over {model_name(job.model)}, {data_text}, {rounds_of(job)} rounds"
+    line = (
+        f"{file}: ok: {job.name}, {job.method['name']} over {model_name(job.model)}, {data_text}, "
+        f"{rounds_of(job)} rounds"
+    )
     if job.learner is not UNSET:
         code_location = (
             f"in {job.learner.project}"
             if job.learner.project
             else "not beside the job file, so the nodes must have it installed"
         )
-        line = f"{file}: ok: {job.name}, {job.method['name']} over {job.learner.reference} ({code_location}), {rounds_of(job)} rounds"
+        line = (
+            f"{file}: ok: {job.name}, {job.method['name']} over {job.learner.reference} ({code_location}), "
+            f"{rounds_of(job)} rounds"
+        )
     if job.strategy is not UNSET:
         code_location = (
             f"in {job.strategy.project}" if job.strategy.project else "the node that aggregates must have it installed"
         )
         line += f", strategy {job.strategy.title} ({code_location})"
     if "registry" in job.model:
-        line = f"{file}: ok: {job.name}, {job.method['name']} {job.model['registry']}; `fogctl plan` also asks the registry and the nodes"
+        line = (
+            f"{file}: ok: {job.name}, {job.method['name']} {job.model['registry']}; "
+            "`fogctl plan` also asks the registry and the nodes"
+        )
     session.out.result({"file": str(file), "job": job_spec(job), "warnings": warnings}, [line])
 
 

@@ -71,7 +71,8 @@ def predict_from_result(
     notes = [*assumptions(model.card), *samples.notes]
     if model.card.version1 and not model.features and any(map(table_suffix, paths.values())):
         notes.append(
-            f"{result_file} stores no column names, so they are taken in the order of the file, which must be that of the training data"
+            f"{result_file} stores no column names, so they are taken in the order of the file, "
+            "which must be that of the training data"
         )
     if (
         model.card.version1
@@ -79,7 +80,8 @@ def predict_from_result(
         and not all(map(str.isdecimal, filter(None, samples.labels)))
     ):
         notes.append(
-            f"{result_file} stores no class names, so the answers are their numbers, in alphabetical order; --trained-on gives the names"
+            f"{result_file} stores no class names, so the answers are their numbers, in alphabetical order; "
+            "--trained-on gives the names"
         )
         samples = replace(samples, labels=())
     outputs = _run_model(
@@ -117,11 +119,13 @@ def _load_samples(path: Path, model: LoadedModel, source: str, format: TableForm
         )
         if tensor is None:
             raise ConfigError(
-                f"{path} is a request with {len(request_tensors)} inputs; give one FILE with one input, or NAME=FILE for each source"
+                f"{path} is a request with {len(request_tensors)} inputs; "
+                "give one FILE with one input, or NAME=FILE for each source"
             )
         if tensor.shape[1:] != shape or not tensor.shape[0]:
             raise ConfigError(
-                f"{path} has an input of shape {list(tensor.shape)}, but {source or 'the model'} takes one or more samples of shape {shape}"
+                f"{path} has an input of shape {list(tensor.shape)}, "
+                f"but {source or 'the model'} takes one or more samples of shape {shape}"
             )
         return _require_finite(
             path,

@@ -75,7 +75,8 @@ def _load_text_column(file: Path, load_options: LoadOptions) -> PredictionInputs
     )
     if name not in column_indices:
         raise ConfigError(
-            f"{file} has no column {name}, which holds the model's text (found: {format_column_names(column_indices)}); a .txt file has a text on each line"
+            f"{file} has no column {name}, which holds the model's text (found: "
+            f"{format_column_names(column_indices)}); a .txt file has a text on each line"
         )
     label = load_options.label or next(
         (candidate for candidate in column_indices if candidate.lower() in LABEL_COLUMNS), ""

@@ -104,7 +104,8 @@ def rows_from_request(
     for spec, columns in column_inputs(signature):
         if spec.name not in tensors_by_name or tensors_by_name[spec.name].shape != (tensors[0].shape[0], len(columns)):
             raise ConfigError(
-                f"{file}: the request needs an input {spec.name!r} of shape [rows, {len(columns)}], or an input for each column"
+                f"{file}: the request needs an input {spec.name!r} of shape [rows, {len(columns)}], "
+                "or an input for each column"
             )
         values |= zip(
             (column.name for column in columns), tensor_array(tensors_by_name[spec.name]).T.tolist(), strict=True

@@ -128,7 +128,8 @@ def parse_source_files(file_args: Sequence[str], sources: Collection[str]) -> di
         name, _, file = argument.partition("=")
         if name not in sources or not file or name in paths:
             raise ConfigError(
-                f"{argument}: expected one file for each source, as NAME=FILE; the model has the sources {', '.join(sources)}"
+                f"{argument}: expected one file for each source, as NAME=FILE; "
+                f"the model has the sources {', '.join(sources)}"
             )
         paths[name] = Path(file).expanduser()
     return paths
@@ -244,11 +245,13 @@ def _match_labels_to_classes(labels: Sequence[str], classes: tuple[str, ...]) ->
     )
     if class_by_label:
         notes.append(
-            f"the labels are taken whatever their letter case: {format_column_names((f'{label} as {name}' for label, name in class_by_label.items()), 3)}"
+            "the labels are taken whatever their letter case: "
+            f"{format_column_names((f'{label} as {name}' for label, name in class_by_label.items()), 3)}"
         )
     if unknown := [repr(label) for label in unmatched_labels if label not in class_by_label]:
         notes.append(
-            f"the model does not know the labels {format_column_names(unknown)}, whose rows count as wrong; its classes are {format_column_names(classes)}"
+            f"the model does not know the labels {format_column_names(unknown)}, whose rows count as wrong; "
+            f"its classes are {format_column_names(classes)}"
         )
     return class_by_label, notes
 
@@ -288,7 +291,8 @@ def _regression_answers(samples: PredictionInputs, outputs: Array) -> dict[str, 
         return {"answers": answers, "rmse": None, "labelled": 0}
     if samples.targets.size != values.size:
         raise ConfigError(
-            f"the file has {samples.targets[0].size} target values per sample, but the model outputs {outputs.shape[1]}; leave them out"
+            f"the file has {samples.targets[0].size} target values per sample, "
+            f"but the model outputs {outputs.shape[1]}; leave them out"
         )
     labelled = int((~np.isnan(samples.targets.reshape(len(values), -1))).any(1).sum())
     return {

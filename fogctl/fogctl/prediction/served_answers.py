@@ -46,7 +46,8 @@ def query_served_model(
     inference_client = InferenceClient(client, model, node=node)
     if inference_client.signature.own_scale and not node:
         raise ConfigError(
-            f"{model} scales its inputs differently on each node (data.scale: per_node); pass --node to name the node that these samples come from"
+            f"{model} scales its inputs differently on each node (data.scale: per_node); "
+            "pass --node to name the node that these samples come from"
         )
     return predict_with_stdin(
         files,
@@ -208,7 +209,10 @@ def _load_tensor_rows(path: Path, load_options: LoadOptions, spec: TensorSpec, s
         samples = load_rows_of_shape(path, load_options, spec.shape[1:], source)
     except ConfigError as error:
         raise ConfigError(f"{error}; {HOW_TO_DECLARE}" if path.exists() else str(error)) from None
-    note = "the model declares no image, so it got the pixels unscaled; if it needs a scale, see `fogctl docs photos-and-sound`"
+    note = (
+        "the model declares no image, so it got the pixels unscaled; "
+        "if it needs a scale, see `fogctl docs photos-and-sound`"
+    )
     return dataclasses.replace(samples, notes=(*samples.notes, note)) if spec.datatype.startswith("FP") else samples
 
 

@@ -25,7 +25,10 @@ def stats_lines(stats: DataStats) -> list[str]:
     reporting_nodes = sum(bool(node.columns) for node in stats.nodes)
     total_text = f" of {len(stats.nodes)}" if reporting_nodes < len(stats.nodes) else ""
     lines = [
-        f"{stats.data}: {stats.rows} rows on {reporting_nodes}{total_text} {'node' if len(stats.nodes) == 1 else 'nodes'}"
+        (
+            f"{stats.data}: "
+            f"{stats.rows} rows on {reporting_nodes}{total_text} {'node' if len(stats.nodes) == 1 else 'nodes'}"
+        )
     ]
     if shown_columns := [
         each for index, each in enumerate(stats.columns) if index < MAX_COLUMNS_SHOWN or each.name == stats.label

@@ -97,7 +97,10 @@ def arrival_order_lines(status: JobStatus) -> list[str]:
     ]
     if not rows:
         return [
-            f"{status.job} has completed no asynchronous round; only a job with `rounds: {{mode: async}}` keeps the order of its updates"
+            (
+                f"{status.job} has completed no asynchronous round; only a job with `rounds: {{mode: "
+                "async}` keeps the order of its updates"
+            )
         ]
     return format_table(("round", "slot", "node", "turn", "from round", "staleness"), rows, ("node",))
 

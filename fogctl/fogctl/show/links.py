@@ -35,7 +35,8 @@ def link_lines(link: LinkReport) -> list[str]:
         lines.append(f"  last away because {printable(link.absence)}")
     for transfer in link.transfers:
         lines.append(
-            f"  job {transfer.job} {'sends to' if transfer.sending else 'receives from'} {printable(transfer.peer)}: {_transfer_progress_text(transfer)}"
+            f"  job {transfer.job} {'sends to' if transfer.sending else 'receives from'} {printable(transfer.peer)}: "
+            f"{_transfer_progress_text(transfer)}"
         )
     return lines
 

@@ -46,7 +46,10 @@ def radio_lines(report: RadioReport) -> list[str]:
     if not granted_updates:
         return [
             "",
-            "no node was allowed to send in any round, so the model is untrained; raise the cell's budgets or its power, or lower air.cutoff",
+            (
+                "no node was allowed to send in any round, so the model is untrained; "
+                "raise the cell's budgets or its power, or lower air.cutoff"
+            ),
         ]
     send_s, train_s = (
         sum(round_report.send_s for round_report in rounds) / len(rounds),
@@ -60,7 +63,10 @@ def radio_lines(report: RadioReport) -> list[str]:
         ("loss", f"{format_number(_loss_or_none(report))} on the held-out data"),
         (
             "convergence time",
-            f"{format_duration(report.seconds)}: {len(rounds)} rounds, {format_step_time(send_s)} to send, {format_step_time(train_s)} to train",
+            (
+                f"{format_duration(report.seconds)}: {len(rounds)} rounds, {format_step_time(send_s)} to send, "
+                f"{format_step_time(train_s)} to train"
+            ),
         ),
         ("energy", f"{report.joules:.3g} J: {send_j:.3g} J radiated, {report.joules - send_j:.3g} J to train"),
         (
@@ -80,11 +86,17 @@ def _over_the_air_rows(report: RadioReport) -> list[tuple[str, str]]:
     rows = [
         (
             "over the air",
-            f"{sum(round_report.symbols for round_report in rounds)} channel uses; the bytes above have reports in place of updates",
+            (
+                f"{sum(round_report.symbols for round_report in rounds)} channel uses; "
+                "the bytes above have reports in place of updates"
+            ),
         ),
         (
             "silent",
-            f"{silent_count} of {silent_count + sum(round_report.granted for round_report in report.rounds)} times that a node was scheduled",
+            (
+                f"{silent_count} of {silent_count + sum(round_report.granted for round_report in report.rounds)} times "
+                "that a node was scheduled"
+            ),
         ),
     ]
     if errors := [

@@ -13,7 +13,10 @@ def result_file_lines(written: dict[str, Any]) -> list[str]:
     personalised_files = list(written.get("own_models", {}).values())
     folder_lines = (
         [
-            f"{Path(personalised_files[0]).parent}/NODE.safetensors: the personalised models of {len(personalised_files)} node{'s' * (len(personalised_files) != 1)}"
+            (
+                f"{Path(personalised_files[0]).parent}/NODE.safetensors: "
+                f"the personalised models of {len(personalised_files)} node{'s' * (len(personalised_files) != 1)}"
+            )
         ]
         if personalised_files
         else []

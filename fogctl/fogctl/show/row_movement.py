@@ -33,7 +33,10 @@ def planned_movement_lines(spec: dict[str, Any], dry_run: DryRun) -> Iterator[st
         if plan.ignores_capacity
         else ""
     )
-    yield f"moving the samples saves {plan.saved_fraction:.0%} of their cost{note}; modelled, with the same number of samples on each node:"
+    yield (
+        f"moving the samples saves {plan.saved_fraction:.0%} of their cost{note}; "
+        "modelled, with the same number of samples on each node:"
+    )
     yield from (
         f"  {sender} sends {fraction:.0%} of its samples to {receiver}" for fraction, sender, receiver in plan.flows
     )
@@ -68,4 +71,7 @@ def movement_summary_rows(movement: RowMovementReport | None) -> list[tuple[str,
 
 
 def _format_costs(costs: RowCosts) -> str:
-    return f"{costs.total:.3g} (processing {costs.processing:.3g}, sending {costs.sending:.3g}, discarding {costs.discarding:.3g})"
+    return (
+        f"{costs.total:.3g} (processing {costs.processing:.3g}, sending {costs.sending:.3g}, "
+        f"discarding {costs.discarding:.3g})"
+    )

@@ -102,7 +102,10 @@ def provider_text(provider: str, note: str) -> str:
 def cut_lines(serving: ServingInfo) -> list[str]:
     """Describe the job's early exits, and how each entry node splits the model."""
     lines = [
-        f"exit after {early_exit.block}: from a confidence of {early_exit.threshold:.4g}, for {early_exit.share:.0%} of the held-out samples"
+        (
+            f"exit after {early_exit.block}: from a confidence of {early_exit.threshold:.4g}, "
+            f"for {early_exit.share:.0%} of the held-out samples"
+        )
         for early_exit in serving.exits
     ]
     for node, cut in ((server.node, server.cut) for server in serving.nodes if server.cut is not None):
@@ -111,7 +114,8 @@ def cut_lines(serving: ServingInfo) -> list[str]:
             parts.append(f"chosen: {cut.chosen}")
         if cut.settled and cut.row_s is not None and cut.row_j is not None and cut.row_bytes is not None:
             parts.append(
-                f"a sample is modelled at {1000.0 * cut.row_s:.3g} ms, {1000.0 * cut.row_j:.3g} mJ, {cut.row_bytes:.0f} B"
+                f"a sample is modelled at {1000.0 * cut.row_s:.3g} ms, {1000.0 * cut.row_j:.3g} mJ, "
+                f"{cut.row_bytes:.0f} B"
             )
         if serving.exits and cut.rows:
             parts.append(f"{cut.early_rows / cut.rows:.0%} of {cut.rows} samples exited early")

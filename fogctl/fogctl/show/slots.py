@@ -39,7 +39,10 @@ def slot_lines(status: JobStatus) -> list[str]:
         notes = ["a job with privacy.dp shows no accuracy of a single node"]
     else:
         notes = [
-            "no node has evaluated the model on its own data; set `evaluation.where: federated` (see `fogctl docs manage-jobs`)"
+            (
+                "no node has evaluated the model on its own data; set `evaluation.where: "
+                "federated` (see `fogctl docs manage-jobs`)"
+            )
         ]
     return [*format_table(columns, rows, ("of round", "not chosen", "rows")), *notes, *_adaptation_table(status)]
 

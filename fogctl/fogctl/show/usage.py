@@ -33,7 +33,10 @@ def byte_breakdown_rows(parts: BytesByUse, total: int) -> list[tuple[str, str]]:
     rows = [(f"  {use}", format_bytes(count)) for use, count in uses.items() if count] if parts.unknown < total else []
     rows += [("checkpoints on disks", format_bytes(parts.saved))] if parts.saved else []
     if parts.dense and parts.payload and not parts.unknown:
-        ratios = f"{parts.dense / (parts.payload + parts.joiners):.1f} times in tensors, {parts.dense / total:.1f} times in all"
+        ratios = (
+            f"{parts.dense / (parts.payload + parts.joiners):.1f} times in tensors, "
+            f"{parts.dense / total:.1f} times in all"
+        )
         rows.append(("saving", f"{ratios} (uncompressed: {format_bytes(parts.dense)} by formula)"))
     return rows
 

@@ -162,7 +162,10 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
     if (threshold := card.threshold) is not UNSET:
         yield (
             "threshold",
-            f"{format_number(threshold.score)}, for {100 * threshold.false_alarms:g} % false alarms, from round {threshold.round}",
+            (
+                f"{format_number(threshold.score)}, for {100 * threshold.false_alarms:g} % false alarms, "
+                f"from round {threshold.round}"
+            ),
         )
     scale = card.scale
     if card.version1 and scale == "shared":
@@ -197,13 +200,19 @@ def _early_exits_text(ref: str, export: Export) -> str:
 
     heads_text = f"side heads after {', '.join(export.exits)}"
     if export.exit_table is None:
-        return f"{heads_text}, without thresholds; `fogctl model export {ref} --precision {export.precision}` measures them"
+        return (
+            f"{heads_text}, without thresholds; "
+            f"`fogctl model export {ref} --precision {export.precision}` measures them"
+        )
     try:
         exits = choose_exits(export, None, EXAMPLE_ACCURACY_LOSS)
     except ConfigError as error:
         return f"{heads_text}; {error}"
     shares = ", ".join(f"{100 * early_exit.share:.1f} % after {early_exit.block}" for early_exit in exits)
-    return f"at threshold {exits[0].threshold:g} (at most {100 * EXAMPLE_ACCURACY_LOSS:g} points lost), {export.exit_table.rows} held-out samples exit: {shares}"
+    return (
+        f"at threshold {exits[0].threshold:g} (at most {100 * EXAMPLE_ACCURACY_LOSS:g} points lost), "
+        f"{export.exit_table.rows} held-out samples exit: {shares}"
+    )
 
 
 def _format_names(names: Sequence[str]) -> str:

@@ -40,7 +40,10 @@ MEDIA_TYPES: Final = {
     ".txt": "text/plain",
 }
 SECURITY_HEADERS: Final = {
-    "Content-Security-Policy": "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'",
+    "Content-Security-Policy": (
+        "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
+        "require-trusted-types-for 'script'"
+    ),
     "X-Content-Type-Options": "nosniff",
     "Cross-Origin-Resource-Policy": "same-origin",
     "Referrer-Policy": "same-origin",
@@ -125,7 +128,8 @@ class WebApp:
         if not self._access.is_allowed_host(host):
             raise HttpError(
                 403,
-                "this server does not answer under that name; use the address that `fogctl ui` printed, or one in its certificate",
+                "this server does not answer under that name; "
+                "use the address that `fogctl ui` printed, or one in its certificate",
             )
         if request.headers.get("origin") not in (None, f"{request.scope['scheme']}://{host}"):
             raise HttpError(403, "pages of another origin may not use this server")
@@ -157,7 +161,8 @@ class WebApp:
             if not self._access.redeem_code(arguments.code):
                 raise HttpError(
                     401,
-                    "this link was used already, or is from an earlier start; open the newest one that fogctl has printed",
+                    "this link was used already, or is from an earlier start; "
+                    "open the newest one that fogctl has printed",
                 )
             return _json_response(_ok_envelope(Token(self._access.token)))
         if (run := operation.run) is None:

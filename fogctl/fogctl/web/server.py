@@ -38,7 +38,8 @@ class ListenOptions:
             is_loopback = self.host == "localhost"
         if not is_loopback and not (self.tls_cert and self.token_file):
             raise ConfigError(
-                f"--host {self.host}: beyond loopback the server needs --tls-cert, --tls-key and --token-file; or use an SSH tunnel"
+                f"--host {self.host}: beyond loopback the server needs --tls-cert, --tls-key and --token-file; "
+                "or use an SSH tunnel"
             )
 
 
@@ -78,7 +79,8 @@ class WebServer:
             uvicorn_config.load()
         except OSError as error:
             raise ConfigError(
-                f"--tls-key {listen_options.tls_key}: expected the PEM key of {listen_options.tls_cert} ({error.strerror})"
+                f"--tls-key {listen_options.tls_key}: "
+                f"expected the PEM key of {listen_options.tls_cert} ({error.strerror})"
             ) from None
         try:
             self._socket = socket.create_server(
@@ -87,7 +89,8 @@ class WebServer:
             )
         except OSError as error:
             raise ConfigError(
-                f"cannot listen on {listen_options.host}:{listen_options.port}: {error.strerror}; choose another --port or --host"
+                f"cannot listen on {listen_options.host}:{listen_options.port}: {error.strerror}; "
+                "choose another --port or --host"
             ) from None
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
         name = (

@@ -254,7 +254,8 @@ def run_scenario(
     violations, rounds = [], [record["round"] for record in status["history"]]
     if status["state"] != "finished":
         violations.append(
-            f"no progress: {status['state']} after {world.kernel.now - started_at:.0f} s, and the links allow an end by {limit_s:.0f} s"
+            f"no progress: {status['state']} after {world.kernel.now - started_at:.0f} s, "
+            f"and the links allow an end by {limit_s:.0f} s"
         )
     elif rounds != list(range(1, scenario.rounds + 1)):
         violations.append(f"closed rounds {rounds}")

@@ -794,13 +794,15 @@ def _run_schedule(
             }
         ):
             violations.append(
-                f"the result lacks personalised models, though all faults were over {REJOIN_LIMIT_S:g} s before the end: {missing_models}"
+                "the result lacks personalised models, "
+                f"though all faults were over {REJOIN_LIMIT_S:g} s before the end: {missing_models}"
             )
         if scenario.name == SHARED_ROWS.name and faults_ended:
             violations += oracles[-1].sharing_violations(status, scenario.rows)
         if scenario.name == MULTI_SOURCE.name and status["history"][-1]["absent"] and faults_ended:
             violations.append(
-                f"sources {status['history'][-1]['absent']} take no part, though all faults were over {REJOIN_LIMIT_S:g} s before the end"
+                f"sources {status['history'][-1]['absent']} take no part, "
+                f"though all faults were over {REJOIN_LIMIT_S:g} s before the end"
             )
         if (
             "rounds" in scenario.job
@@ -881,7 +883,10 @@ def _lost_update_violations(
     }
     nodes = {task["slot"]: task["node"] for task in status["tasks"] if task["slot"] >= 0}
     return [
-        f"the update of slot {slot} in round {round_number} was durable at {durable_at - started_at:.1f} s and is in no round"
+        (
+            f"the update of slot {slot} in round {round_number} was durable at {durable_at - started_at:.1f} "
+            "s and is in no round"
+        )
         for (slot, round_number), durable_at in sorted(durable.items())
         if (slot, round_number) in verdict.trained - verdict.counted
         and durable_at + ON_ITS_WAY_S < ended_at
@@ -990,7 +995,10 @@ def _format_summary(name: str, outcomes: list[ScheduleOutcome]) -> str:
     )
     prefix = f"{name}: {len(outcomes)} schedules, {faults} faults, {violating_count} with violations"
     if name in SERVING_CAMPAIGNS:
-        return f"{prefix}; {sum(outcome.requests[0] for outcome in outcomes)} requests, {sum(outcome.requests[1] for outcome in outcomes)} answered"
+        return (
+            f"{prefix}; {sum(outcome.requests[0] for outcome in outcomes)} requests, "
+            f"{sum(outcome.requests[1] for outcome in outcomes)} answered"
+        )
     wall_times = sorted(outcome.wall_s for outcome in outcomes)
     return (
         f"{prefix}, {sum(outcome.whole for outcome in outcomes)} with every update in every round; "
@@ -1036,7 +1044,8 @@ def main(arguments: list[str] | None = None) -> int:
         print(_format_summary(name, results))  # noqa: T201
     violating_count = sum(bool(outcome.violations) for results in outcomes.values() for outcome in results)
     print(  # noqa: T201
-        f"{sum(counts.values())} schedules: {violating_count} with violations; {time.perf_counter() - started_at:.0f} s real"
+        f"{sum(counts.values())} schedules: {violating_count} with violations; "
+        f"{time.perf_counter() - started_at:.0f} s real"
     )
     return 1 if violating_count else 0
 

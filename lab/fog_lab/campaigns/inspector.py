@@ -122,7 +122,8 @@ class Inspector:
             counts = (item.record.updates, item.record.examples)
             if self.reported_rounds.setdefault(round_number, counts) != counts:
                 self.changed_rounds[round_number] = (
-                    f"round {round_number} was shown with (updates, examples) {self.reported_rounds[round_number]}, then with {counts}"
+                    f"round {round_number} was shown with (updates, "
+                    f"examples) {self.reported_rounds[round_number]}, then with {counts}"
                 )
         for node in self.world.nodes.values():
             for worker in node.workers.values():

@@ -229,7 +229,10 @@ def find_dataset(names: Sequence[str], env: Mapping[str, str]) -> str:
     if present:
         return present[0]
     expected_files = {
-        "mnist": "train-images-idx3-ubyte.gz, train-labels-idx1-ubyte.gz, t10k-images-idx3-ubyte.gz, t10k-labels-idx1-ubyte.gz",
+        "mnist": (
+            "train-images-idx3-ubyte.gz, train-labels-idx1-ubyte.gz, t10k-images-idx3-ubyte.gz, "
+            "t10k-labels-idx1-ubyte.gz"
+        ),
         "emnist-byclass-subset": "idx files of images and labels, train and test; or those of emnist-byclass, renamed",
         "uci-har": "uci-har-windows.npz (see `fogctl docs federated-methods`)",
         "cifar10": "one *train*.npz and one *test*.npz, each with x (uint8, N x 3 x 32 x 32) and y",
@@ -237,8 +240,8 @@ def find_dataset(names: Sequence[str], env: Mapping[str, str]) -> str:
     data_folder = env.get("FOGLEARN_DATA")
     problem = f"not found in {data_folder}" if data_folder else "FOGLEARN_DATA is not set"
     raise ConfigError(
-        f"this experiment needs the data set {' or '.join(names)}: {problem}; set FOGLEARN_DATA to a folder that holds {names[0]}/ with "
-        f"{expected_files.get(names[0], 'its files')}"
+        f"this experiment needs the data set {' or '.join(names)}: {problem}; "
+        f"set FOGLEARN_DATA to a folder that holds {names[0]}/ with {expected_files.get(names[0], 'its files')}"
     )
 
 

@@ -245,7 +245,8 @@ class FixedFleet:
 
         if not self._run_until(limit_s, has_ended):
             raise TimedOut(
-                f"{self.job.name} is in round {state.round} after {limit_s:g} simulated seconds; it waits for {state.waiting}"
+                f"{self.job.name} is in round {state.round} after {limit_s:g} simulated seconds; "
+                f"it waits for {state.waiting}"
             )
         if state.reason:
             raise JobFailed(state.reason)

@@ -67,7 +67,8 @@ def as_markdown(experiment: Experiment, outcome: ExperimentOutcome, data: dict[s
     ]
     if data.get("resumed_runs"):
         parts.append(
-            f"Resumed: an earlier command made {data['resumed_runs']} of the runs, which took another {data['resumed_s']} s."
+            f"Resumed: an earlier command made {data['resumed_runs']} of the runs, "
+            f"which took another {data['resumed_s']} s."
         )
     parts += (
         ["Quick run: fewer steps, seeds and points; the checks are meant for the full run."] if data["quick"] else []

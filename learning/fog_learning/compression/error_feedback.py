@@ -171,7 +171,10 @@ class Residual(Struct):
     def status_note(self) -> str:
         """Return a remark for the user if a rollback has lost updates, and otherwise an empty string."""
         return (
-            f"the root resumed from so old a checkpoint that the updates up to round {self.lost_up_to_round} cannot be added back to the residual"
+            (
+                f"the root resumed from so old a checkpoint that the updates up to round {self.lost_up_to_round} "
+                "cannot be added back to the residual"
+            )
             if self.lost_up_to_round
             else ""
         )

@@ -101,4 +101,7 @@ class ReceiptTracker(Struct):
         """Return a remark for the user if a residual is lost, and otherwise an empty string."""
         if not self.lost_residual_count:
             return ""
-        return f"{'1 residual was' if self.lost_residual_count == 1 else f'{self.lost_residual_count} residuals were'} lost with a disk or a node (total norm {self.lost_norm:.3g})"
+        return (
+            f"{'1 residual was' if self.lost_residual_count == 1 else f'{self.lost_residual_count} residuals were'} "
+            f"lost with a disk or a node (total norm {self.lost_norm:.3g})"
+        )

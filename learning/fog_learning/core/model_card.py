@@ -60,7 +60,10 @@ MODELS_ON_NODES_HINT: Final = (
     "if the models stayed on the nodes, as they do with fedavg unless the job sets `own_models: {to: result}`, "
     "each is the file models/JOB.safetensors in its agent's state folder"
 )
-PERSONALISED_MODEL_HINT: Final = f"take JOB.nodes/NODE.safetensors of `fogctl job result` (--node NODE); {MODELS_ON_NODES_HINT}; `fogctl model push` puts one into the registry"
+PERSONALISED_MODEL_HINT: Final = (
+    f"take JOB.nodes/NODE.safetensors of `fogctl job result` (--node NODE); {MODELS_ON_NODES_HINT}; "
+    "`fogctl model push` puts one into the registry"
+)
 MAX_FLOAT32_OFFSET: Final = 32.0
 """The largest distance of raw inputs from 0, in standard deviations, for which float32 is precise enough.
 
@@ -139,8 +142,8 @@ def check_base_digest(path: str, card: ModelCard, base: str) -> None:
     """
     if card.base_digest and card.base_digest != short_digest(base):
         raise ConfigError(
-            f"{path} was trained on the frozen base {card.base_digest}, but the Learner has {short_digest(base) or 'none'} here; "
-            "give it the code and the pretrained weights with which the job ran"
+            f"{path} was trained on the frozen base {card.base_digest}, but the Learner has "
+            f"{short_digest(base) or 'none'} here; give it the code and the pretrained weights with which the job ran"
         )
 
 
@@ -231,8 +234,9 @@ def tensor_shapes(content: tensors.Buffer) -> dict[str, Shape]:
 def missing_model_error(path: str) -> ConfigError:
     """Return the error for bare weights that do not make up a built-in model."""
     return ConfigError(
-        f"{path} does not describe its model, and its tensors are not all those of a built-in one. If it is a result of format version 1, give "
-        "the job's model section to `fogctl predict` or `fogctl model push`, as in --model '{import: \"our_models:Net\"}' (in Python model={…})"
+        f"{path} does not describe its model, and its tensors are not all those of a built-in one. "
+        "If it is a result of format version 1, give the job's model section to `fogctl predict` or `fogctl model "
+        "push`, as in --model '{import: \"our_models:Net\"}' (in Python model={…})"
     )
 
 
@@ -250,8 +254,9 @@ def missing_scale_error(path: str, card: ModelCard) -> ConfigError:
         else "NAME (digits, mnist …), --trained-on NAME=PATH (the job's data.name and its files)"
     )
     return ConfigError(
-        f"{path}: the scale of its inputs was never stored (format version 1). Give it to `fogctl predict` or `fogctl model push`: "
-        f"--trained-on {trained_on_hint} or --scale '{{shift: [..], divide: [..]}}'; in Python trained_on= or scale="
+        f"{path}: the scale of its inputs was never stored (format version 1). "
+        f"Give it to `fogctl predict` or `fogctl model push`: --trained-on {trained_on_hint} or --scale '{{shift: "
+        "[..], divide: [..]}'; in Python trained_on= or scale="
     )
 
 
@@ -321,7 +326,8 @@ def anomaly_threshold(path: str, card: ModelCard, spec: ModelSpec) -> float | No
         raise ConfigError(f"{path}: its loss is reconstruction, but its model {spec.name} is no autoencoder")
     if card.threshold is msgspec.UNSET:
         raise ConfigError(
-            f"{path} has no threshold, because no round of {card.job} was evaluated on held-out examples; train it again, see `fogctl docs anomalies`"
+            f"{path} has no threshold, because no round of {card.job} was evaluated on held-out examples; "
+            "train it again, see `fogctl docs anomalies`"
         )
     return card.threshold.score
 
@@ -383,8 +389,9 @@ def check_no_missing_blocks(path: str, card: ModelCard, spec: ModelSpec, weights
         and (missing_blocks := sorted({name.split(".")[0] for name in spec.parameter_shapes().keys() - weights.keys()}))
     ):
         raise ConfigError(
-            f"{path} lacks blocks of model {spec.name}: {', '.join(missing_blocks)}. With method.layers each node had its own, which a result of "
-            "format version 1 does not hold; a new job can begin with the shared blocks (model.weights)"
+            f"{path} lacks blocks of model {spec.name}: {', '.join(missing_blocks)}. "
+            "With method.layers each node had its own, which a result of format version 1 does not hold; "
+            "a new job can begin with the shared blocks (model.weights)"
         )
 
 
@@ -392,14 +399,16 @@ def check_shapes(path: str, spec: ModelSpec, shapes: Mapping[str, Shape], weight
     """Raise ConfigError unless the file has exactly the tensors of its model."""
     if missing_blocks := sorted({name.split(".")[0] for name in shapes.keys() - weights.keys()}):
         raise ConfigError(
-            f"{path} lacks blocks of model {spec.name}: {', '.join(missing_blocks)}; each node has its own; {PERSONALISED_MODEL_HINT}"
+            f"{path} lacks blocks of model {spec.name}: {', '.join(missing_blocks)}; each node has its own; "
+            f"{PERSONALISED_MODEL_HINT}"
         )
     stored_shapes = {name: tuple(tensor.shape) for name, tensor in weights.items()}
     if mismatched_tensor := next(
         (name for name in sorted(stored_shapes) if stored_shapes[name] != shapes.get(name)), None
     ):
         raise ConfigError(
-            f"{path}: its weights do not fit model {spec.name} here: {mismatched_tensor} is {stored_shapes[mismatched_tensor]}, the model has {shapes.get(mismatched_tensor, 'none')}"
+            f"{path}: its weights do not fit model {spec.name} here: {mismatched_tensor} is "
+            f"{stored_shapes[mismatched_tensor]}, the model has {shapes.get(mismatched_tensor, 'none')}"
         )
 
 
@@ -432,7 +441,8 @@ def node_inputs(path: str, card: ModelCard, inputs: Inputs, node: str) -> Inputs
         if node not in card.scales:
             known_nodes = ", ".join(card.scales) or "none"
             raise ConfigError(
-                f"each node of {card.job} scaled its data separately (data.scale: per_node): name the node whose scale to use; known: {known_nodes}"
+                f"each node of {card.job} scaled its data separately (data.scale: per_node): "
+                f"name the node whose scale to use; known: {known_nodes}"
             )
         inputs = replace(inputs, shift=card.scales[node].shift, divide=card.scales[node].divide)
     if not min(inputs.shape, default=0):

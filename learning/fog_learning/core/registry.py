@@ -90,13 +90,15 @@ class MethodRegistry(Mapping[str, Method]):
                 raise ConfigError(f"methods: {self._targets[name]} is not a descriptor of a method {name!r}")
             if unknown_gauges := sorted({primary_metric.metric for primary_metric in method.headline} - JOB_GAUGES):
                 raise ConfigError(
-                    f"methods: {name!r} names the metric {unknown_gauges[0]!r} in its headline, which is not a metric of jobs; leave it out"
+                    f"methods: {name!r} names the metric {unknown_gauges[0]!r} in its headline, "
+                    "which is not a metric of jobs; leave it out"
                 )
             if reserved_names := sorted(
                 {primary_metric.name for primary_metric in method.headline} & RESERVED_METRIC_NAMES
             ):
                 raise ConfigError(
-                    f"methods: {name!r} calls a headline number {reserved_names[0]!r}, which means something else in a status; rename it"
+                    f"methods: {name!r} calls a headline number {reserved_names[0]!r}, "
+                    "which means something else in a status; rename it"
                 )
             self._loaded[name] = method
         return self._loaded[name]

@@ -41,7 +41,8 @@ def check_fits_in_memory(location: object, size: int) -> None:
     """Raise `DataError` if `size` bytes exceed this machine's memory. `location` names the file or array."""
     if size > memory_bytes():
         raise DataError(
-            f"{location} unpacks to {size / 1e9:.1f} GB, this machine has {memory_bytes() / 1e9:.1f} GB of memory; divide it, or use a larger machine",
+            f"{location} unpacks to {size / 1e9:.1f} GB, this machine has {memory_bytes() / 1e9:.1f} GB of memory; "
+            "divide it, or use a larger machine",
             "it needs more memory than this machine has; divide it, or use a larger machine",
         )
 
@@ -125,7 +126,8 @@ def check_fits_float32(location: object, x: Array, offset: int = 0) -> None:
             row, *position = bad_positions[0].tolist()
             value = float(x[first + row][tuple(position)])
             raise DataError(
-                f"{location}{[offset + first + row, *position]} is {value}, {float32_problem(value)}; correct or remove the row",
+                f"{location}{[offset + first + row, *position]} is {value}, {float32_problem(value)}; "
+                "correct or remove the row",
                 "an array holds NaN, infinity or a number that is too large; correct or remove the row",
             )
 

@@ -146,12 +146,14 @@ class Dataset:
                 )
             if tuple(x.shape[1:]) != self.input_shape:
                 raise DataError(
-                    f"data set {self.name}: test examples have shape {tuple(x.shape[1:])}, training {self.input_shape} ({self.origin})",
+                    f"data set {self.name}: test examples have shape {tuple(x.shape[1:])}, "
+                    f"training {self.input_shape} ({self.origin})",
                     "the test examples have another shape than the training examples",
                 )
             if len(y) and y.dtype.kind != "f" and (y.min() < 0 or y.max() >= self.classes):
                 raise DataError(
-                    f"data set {self.name}: {part} labels run from {y.min()} to {y.max()}, it has {self.classes} classes ({self.origin})",
+                    f"data set {self.name}: {part} labels run from {y.min()} to {y.max()}, "
+                    f"it has {self.classes} classes ({self.origin})",
                     "a label is outside the range of the classes",
                 )
             if (

@@ -53,7 +53,8 @@ def parse_ids(location: object, values: Sequence[str] | Array) -> Array:
         one, other = (texts[row][:40] for row in order[duplicates[0] : duplicates[0] + 2])
         raise DataError(
             Problem(
-                f"{location}: id {one} appears twice{'' if one == other else f', once as {other}'}; each row needs a unique id",
+                f"{location}: id {one} appears twice{'' if one == other else f', once as {other}'}; "
+                "each row needs a unique id",
                 "an id appears twice; each row needs a unique id",
             ),
         )
@@ -66,7 +67,8 @@ def id_texts(location: object, values: Sequence[str] | Array) -> list[str]:
         values = values[:, 0] if values.shape[1:] == (1,) else values
         if values.ndim != 1 or values.dtype.kind not in "iufUS":
             raise DataError(
-                f"{location} has dtype {str(values.dtype)[:40]} and shape {values.shape}; ids are one whole number or text per row",
+                f"{location} has dtype {str(values.dtype)[:40]} and shape {values.shape}; "
+                "ids are one whole number or text per row",
                 "the ids are not one whole number or text per row",
             )
         values = [

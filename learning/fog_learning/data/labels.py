@@ -77,7 +77,8 @@ def class_names(location: object, label_names: Iterable[str]) -> tuple[tuple[str
     if all(_parse_float(name) is not None for name in names):
         non_integer_label = next(name for name in sorted(names) if not _INTEGER_PATTERN.fullmatch(name))
         raise Unclear(
-            f"{location}: labels such as {non_integer_label[:40]!r} are measurements, not classes; set `loss: mse` to learn numbers, or name classes by words",
+            f"{location}: labels such as {non_integer_label[:40]!r} are measurements, not classes; set `loss: "
+            "mse` to learn numbers, or name classes by words",
             "the labels are measurements, not classes; set `loss: mse` to learn numbers, or name classes by words",
         )
     return tuple(sorted(names)), len(names)
@@ -97,14 +98,15 @@ def class_labels_from_array(location: object, y: Array) -> Labels:
     if y.ndim == 2 and y.dtype.kind in "biuf":
         if not y.shape[1] or not ((y != 0).sum(1) == 1).all() or not (y.max(1, initial=0) == 1).all():
             raise Unclear(
-                f"{location} has shape {y.shape}, but not one 1 and otherwise 0 in each row; accepted: one class per row, or set `loss: "
-                "mse` to learn numbers",
+                f"{location} has shape {y.shape}, but not one 1 and otherwise 0 in each row; accepted: "
+                "one class per row, or set `loss: mse` to learn numbers",
                 "the labels are not one class per row; correct them, or set `loss: mse` to learn numbers",
             )
         return Labels(y.argmax(1).astype(np.int64), tuple(map(str, range(y.shape[1]))))
     if y.ndim != 1 or y.dtype.kind not in "biufUS":
         raise DataError(
-            f"{location} has dtype {str(y.dtype)[:40]} and shape {y.shape}; accepted: one whole number or word per row, or one-hot rows",
+            f"{location} has dtype {str(y.dtype)[:40]} and shape {y.shape}; accepted: "
+            "one whole number or word per row, or one-hot rows",
             "the labels are not one whole number or word per row",
         )
     values, index = np.unique(y.astype(np.uint8) if y.dtype.kind == "b" else y, return_inverse=True)
@@ -117,7 +119,8 @@ def class_labels_from_array(location: object, y: Array) -> Labels:
         raise DataError(f"{location} holds a word that is not text: {error}", "a label is not text") from None
     if "" in label_names:
         raise DataError(
-            f"{location}: the label of row {int(np.flatnonzero(index == label_names.index(''))[0])} is missing; complete or remove the row",
+            f"{location}: the label of row {int(np.flatnonzero(index == label_names.index(''))[0])} is missing; "
+            "complete or remove the row",
             "a label is missing; complete or remove the row",
         )
     return Labels(index.astype(np.int64), label_names)
@@ -129,7 +132,8 @@ def regression_targets(location: object, y: Array) -> Array:
 
     if y.dtype.kind not in "biuf" or y.ndim not in (1, 2) or y.shape[1:] == (0,):
         raise DataError(
-            f"{location} has dtype {str(y.dtype)[:40]} and shape {y.shape}; accepted with `loss: mse`: numbers, (rows,) or (rows, outputs)",
+            f"{location} has dtype {str(y.dtype)[:40]} and shape {y.shape}; accepted with `loss: mse`: "
+            "numbers, (rows,) or (rows, outputs)",
             "the labels are not numbers, which `loss: mse` learns",
         )
     with np.errstate(over="ignore", invalid="ignore"):  # a value that becomes infinite is found in the next line

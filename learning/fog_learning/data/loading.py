@@ -93,7 +93,8 @@ def load_dataset(
     )
     raise NoData(
         disclosure.public(
-            f"data set {name} {not_found_text}; put its files there, or use a built-in one ({', '.join(_BUILT_IN_LOADERS)})"
+            f"data set {name} {not_found_text}; "
+            f"put its files there, or use a built-in one ({', '.join(_BUILT_IN_LOADERS)})"
         )
     )
 
@@ -127,7 +128,8 @@ def _read_dataset(name: str, path: Path, options: LoadOptions) -> Dataset:
     )
     image_formats = ", ".join(suffix[1:] for suffix in IMAGE_SUFFIXES)
     raise DataError(
-        f"data set {name}: {folder} holds no idx or npz file, no table and no folder of images per class, {image_formats} ({contents_text})",
+        f"data set {name}: {folder} holds no idx or npz file, no table and no folder of images per class, "
+        f"{image_formats} ({contents_text})",
         "it holds no idx or npz file, no table and no folder of images per class",
     )
 

@@ -80,7 +80,8 @@ def partition(labels: Array, slots: int, spec: Partition, seed: int) -> list[Arr
             shard_count = slots * spec.shards_per_node
             if shard_count > rows:
                 raise ConfigError(
-                    f"{slots} nodes x {spec.shards_per_node} shards = {shard_count} shards of {rows} training examples; use fewer"
+                    f"{slots} nodes x {spec.shards_per_node} shards = {shard_count} shards of {rows} "
+                    "training examples; use fewer"
                 )
             shuffled = rng.permutation(rows)
             shards = np.array_split(shuffled[np.argsort(labels[shuffled], kind="stable")], shard_count)
@@ -96,7 +97,8 @@ def _partition_by_labels(labels: Array, slots: int, labels_per_slot: int, rng: n
     min_labels = -(-len(classes) // slots)
     if not min_labels <= labels_per_slot <= len(classes):
         raise ConfigError(
-            f"data.partition.labels_per_node: {slots} nodes share {len(classes)} labels; expected {min_labels} to {len(classes)}, got {labels_per_slot}"
+            f"data.partition.labels_per_node: {slots} nodes share {len(classes)} labels; "
+            f"expected {min_labels} to {len(classes)}, got {labels_per_slot}"
         )
     slots_by_label: list[list[int]] = [[] for _ in classes]
     for slot in range(slots):
@@ -109,7 +111,8 @@ def _partition_by_labels(labels: Array, slots: int, labels_per_slot: int, rng: n
         rows = rng.permutation(np.flatnonzero(labels == label))
         if len(rows) < len(label_slots):
             raise ConfigError(
-                f"{len(label_slots)} nodes share the {len(rows)} training examples of label {label}; use fewer nodes or more data"
+                f"{len(label_slots)} nodes share the {len(rows)} training examples of label {label}; "
+                "use fewer nodes or more data"
             )
         for slot, chunk in zip(label_slots, np.array_split(rows, len(label_slots)), strict=True):
             chunks_by_slot[slot].append(chunk)

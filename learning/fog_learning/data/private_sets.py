@@ -48,7 +48,8 @@ def with_declared_classes(dataset: Dataset, classes: Sequence[str | int]) -> Dat
         if dataset.has_class_names:
             raise DataError(
                 public(
-                    f"data set {dataset.name} names its classes, and may not tell which ones occur; list all of them in privacy.dp.classes"
+                    f"data set {dataset.name} names its classes, and may not tell which ones occur; "
+                    "list all of them in privacy.dp.classes"
                 )
             )
         return dataset

@@ -47,9 +47,9 @@ def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary]) -> Input
         case _:
             if total is None:
                 raise ConfigError(
-                    f"data.scale: shared needs the mean and standard deviation of some node's data, but no node has the {data.min_rows} training "
-                    "examples (data.min_rows) that it needs to share them; lower data.min_rows, or set scale: none, or scale: "
-                    "{shift: [..], divide: [..]}"
+                    "data.scale: shared needs the mean and standard deviation of some node's data, but no node "
+                    f"has the {data.min_rows} training examples (data.min_rows) that it needs to share them; "
+                    "lower data.min_rows, or set scale: none, or scale: {shift: [..], divide: [..]}"
                 )
             scale = scale_from_moments(total)
     targets = target_scale(total) if total is not None else Scale((), ())
@@ -82,8 +82,8 @@ def _with_columns(inputs: Inputs, data: Data, example_sets: list[ExampleSummary]
         ]
         if not parts and kind not in UNSCALED_KINDS and (data.missing == "mean" or data.scale == "shared"):
             raise ConfigError(
-                f"column {name[:80]} has no mean, because no node has the {data.min_rows if data.local else 1} values of it that it needs to share "
-                "one; lower data.min_rows, or leave the column out with data.ignore"
+                f"column {name[:80]} has no mean, because no node has the {data.min_rows if data.local else 1} values "
+                "of it that it needs to share one; lower data.min_rows, or leave the column out with data.ignore"
             )
         count, mean, m2 = (
             reduce(lambda one, other: (one[0] + other[0], *_merge_partial_moments(one, other)), parts)

@@ -79,7 +79,8 @@ def decode_sound(content: bytes, sound_input: SoundInput) -> Array:
     recording = read_wav(content)
     if recording.rate > MAX_RATE_RATIO * sound_input.rate:
         raise BadSound(
-            f"has {recording.rate} samples a second, over {MAX_RATE_RATIO} times the model's {sound_input.rate}; resample it"
+            f"has {recording.rate} samples a second, over {MAX_RATE_RATIO} times the model's {sound_input.rate}; "
+            "resample it"
         )
     needed_frames = (
         ceil(sound_input.length * recording.rate / sound_input.rate)

@@ -90,7 +90,8 @@ def find_train_test_files(path: Path, suffix: str) -> tuple[Path, Path | None] |
         return train[0], test[0]
     names = ", ".join(file.name for file in files[:5])
     raise DataError(
-        f"{path} holds {len(files)} {suffix[1:]} files ({names}{', …' if len(files) > 5 else ''}); needed: one, or one *train*{suffix} and one *test*{suffix}",
+        f"{path} holds {len(files)} {suffix[1:]} files ({names}{', …' if len(files) > 5 else ''}); needed: "
+        f"one, or one *train*{suffix} and one *test*{suffix}",
         f"its folder holds too many {suffix[1:]} files; needed: one, or one *train*{suffix} and one *test*{suffix}",
     )
 

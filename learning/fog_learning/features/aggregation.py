@@ -26,7 +26,8 @@ def check_parameters(job: JobFile) -> None:
         )
     if nodes and nodes < aggregation.min_updates:
         raise ConfigError(
-            f"aggregation.byzantine: {aggregation.rule} with {aggregation.byzantine} needs {aggregation.min_updates} nodes, the job has {nodes}; lower one of them"
+            f"aggregation.byzantine: {aggregation.rule} with {aggregation.byzantine} needs {aggregation.min_updates} "
+            f"nodes, the job has {nodes}; lower one of them"
         )
 
 
@@ -39,11 +40,13 @@ def check_decentralised_rule(job: JobFile, aggregators: str | None) -> None:
     rule, clip = job.averaging.rule, job.averaging.clip
     if aggregators and rule not in ("mean", "clipped"):
         raise ConfigError(
-            f"aggregation: {aggregators} never have all updates in one place, which {rule} compares; expected mean or clipped"
+            f"aggregation: {aggregators} never have all updates in one place, which {rule} compares; "
+            "expected mean or clipped"
         )
     if aggregators and rule == "clipped" and clip is None:
         raise ConfigError(
-            f"aggregation.clip: {aggregators} cannot compute the median distance of a round; set {{rule: clipped, clip: NUMBER}}"
+            f"aggregation.clip: {aggregators} cannot compute the median distance of a round; set {{rule: "
+            "clipped, clip: NUMBER}"
         )
 
 

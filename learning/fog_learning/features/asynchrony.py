@@ -16,7 +16,10 @@ from fog_learning.features.strategy import check_server_step
 from fog_learning.job.sections import JobFile
 
 _IN_ASYNC_MODE: Final = "with `rounds: {mode: async}`"
-_NO_COMMON_ROUND_REASON: Final = f"{_IN_ASYNC_MODE} there is no common round, which auto, sign and tcs need; name another codec, e.g. {{ternary: 0.01}}"
+_NO_COMMON_ROUND_REASON: Final = (
+    f"{_IN_ASYNC_MODE} there is no common round, which auto, sign and tcs need; "
+    "name another codec, e.g. {ternary: 0.01}"
+)
 
 
 def _synchronous_codec_errors(job: JobFile) -> dict[str, str]:
@@ -36,8 +39,10 @@ def _overshoot_warnings(job: JobFile) -> dict[str, str]:
     if (gain := round(job.rounds.server_lr * plan.server_lr / (1 - plan.beta1), 2)) <= 1:
         return {}
     return {
-        "method.server_optimizer": f"momentum applies each stale update {gain:g} times over, so the model may overshoot; keep method.server_lr "
-        "below 1 - beta1, e.g. beta1: 0.5 and server_lr: 0.3; see `fogctl docs async`"
+        "method.server_optimizer": (
+            f"momentum applies each stale update {gain:g} times over, so the model may overshoot; "
+            "keep method.server_lr below 1 - beta1, e.g. beta1: 0.5 and server_lr: 0.3; see `fogctl docs async`"
+        )
     }
 
 
@@ -68,8 +73,8 @@ WITHOUT_CLUSTERS: Final = Feature(
         ),
         Conflict(
             "participation.by: importance",
-            f"importance divides each update by its node's chance to be in the round, and {_IN_ASYNC_MODE} that chance depends on the nodes' speeds and is "
-            "unknown; choose random, fair or fast",
+            f"importance divides each update by its node's chance to be in the round, and {_IN_ASYNC_MODE} that "
+            "chance depends on the nodes' speeds and is unknown; choose random, fair or fast",
             uses_importance_sampling,
         ),
     ),
@@ -93,11 +98,13 @@ def check_buffer(job: JobFile, plan: OptimizerSettings) -> None:
     buffer_size, aggregation, nodes = job.rounds.buffer, job.averaging, job.stated_slots
     if buffer_size == 1 and job.rounds.server_lr * plan.server_lr >= 1 and job.strategy is UNSET:
         raise ConfigError(
-            "rounds.server_lr: with buffer: 1, full steps of stale updates make the model oscillate; set server_lr: 0.5 or less, or a larger buffer"
+            "rounds.server_lr: with buffer: 1, full steps of stale updates make the model oscillate; set server_lr: "
+            "0.5 or less, or a larger buffer"
         )
     if nodes and buffer_size > nodes - job.held_out:
         raise ConfigError(
-            f"rounds.buffer: {buffer_size} updates of different nodes in a round, but the job has {nodes - job.held_out} nodes that train; lower it"
+            f"rounds.buffer: {buffer_size} updates of different nodes in a round, "
+            f"but the job has {nodes - job.held_out} nodes that train; lower it"
         )
     if buffer_size < (
         min_updates := aggregation.min_updates
@@ -105,5 +112,6 @@ def check_buffer(job: JobFile, plan: OptimizerSettings) -> None:
         else max(3, aggregation.min_updates)
     ):
         raise ConfigError(
-            f"rounds.buffer: {aggregation.rule} compares at least {min_updates} updates, got {buffer_size}; raise it, or set aggregation: mean"
+            f"rounds.buffer: {aggregation.rule} compares at least {min_updates} updates, got {buffer_size}; "
+            "raise it, or set aggregation: mean"
         )

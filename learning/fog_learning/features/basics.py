@@ -49,7 +49,8 @@ def check_sections(job: JobFile) -> None:
     """Check that the job names a method and a model, and that the keys of `placement`, `data` and `nodes` agree."""
     if not job.model and job.learner is UNSET:
         raise ConfigError(
-            "key 'model' is missing; name a model (`fogctl models` lists them), or bring your own training code with `learner`"
+            "key 'model' is missing; name a model (`fogctl models` lists them), "
+            "or bring your own training code with `learner`"
         )
     for section in ("method", "model") if job.model else ("method",):
         table = getattr(job, section)
@@ -64,15 +65,18 @@ def check_sections(job: JobFile) -> None:
     ):
         weighted_objectives = " or ".join(name for name, objective in OBJECTIVES.items() if objective.uses_weights)
         raise ConfigError(
-            f"placement.weights: objective {job.placement.objective} does not use weights; set objective: {weighted_objectives}, or remove the weights"
+            f"placement.weights: objective {job.placement.objective} does not use weights; set objective: "
+            f"{weighted_objectives}, or remove the weights"
         )
     if job.data.scale == "per_node" and not job.data.local:
         raise ConfigError(
-            "data.scale: per_node needs nodes that own their data (data.local: true); the parts of one data set have one scale"
+            "data.scale: per_node needs nodes that own their data (data.local: true); "
+            "the parts of one data set have one scale"
         )
     if job.data.scale == "per_node" and job.data.missing == "mean":
         raise ConfigError(
-            "data.missing: the mean over all nodes does not go with data.scale: per_node; give a number, or set data.missing: drop"
+            "data.missing: the mean over all nodes does not go with data.scale: per_node; "
+            "give a number, or set data.missing: drop"
         )
     if isinstance(job.data.scale, FixedScale) and not (job.data.scale.shift and job.data.scale.divide):
         raise ConfigError("data.scale: shift and divide each need one number, or one per channel or column")
@@ -135,7 +139,8 @@ def check_unread_keys(job: JobFile) -> None:
         raise ConfigError("data.partition: kind: labels needs labels_per_node, the number of labels of each node")
     if job.evaluation.by != "root" and job.data.local:
         raise ConfigError(
-            "evaluation.by: with data.local a node would evaluate on its own data only; set `evaluation: {where: federated}`"
+            "evaluation.by: with data.local a node would evaluate on its own data only; "
+            "set `evaluation: {where: federated}`"
         )
 
 
@@ -154,14 +159,15 @@ def _check_keep_every(evaluation: Evaluation, rounds: int) -> None:
         return
     if keep_every % evaluation.every:
         raise ConfigError(
-            f"evaluation.keep_every: only evaluated rounds are kept: expected a multiple of evaluation.every ({evaluation.every}), got {keep_every}"
+            "evaluation.keep_every: only evaluated rounds are kept: "
+            f"expected a multiple of evaluation.every ({evaluation.every}), got {keep_every}"
         )
     if (rounds - 1) // keep_every > MAX_KEPT_MODELS:
         min_keep_every = (rounds - 1) // (MAX_KEPT_MODELS + 1) + 1
         min_keep_every += -min_keep_every % evaluation.every
         raise ConfigError(
-            f"evaluation.keep_every: {keep_every} keeps {(rounds - 1) // keep_every} models of {rounds} rounds, but the limit is {MAX_KEPT_MODELS}; "
-            f"set it to {min_keep_every} or more"
+            f"evaluation.keep_every: {keep_every} keeps {(rounds - 1) // keep_every} models of {rounds} rounds, "
+            f"but the limit is {MAX_KEPT_MODELS}; set it to {min_keep_every} or more"
         )
 
 
@@ -222,7 +228,8 @@ def with_model_shape(job: JobFile) -> JobFile:
     shape = method.shape(job, plan)
     if shape is None and not {"input_shape", "classes"} <= set(job.model):
         raise ConfigError(
-            f"model: method {method.name} cannot work out the sizes of this job's model; set model.input_shape and model.classes"
+            f"model: method {method.name} cannot work out the sizes of this job's model; "
+            "set model.input_shape and model.classes"
         )
     sizes = {} if shape is None else {"input_shape": list(shape[0]), "classes": shape[1]}
     for key, required_value in sizes.items():
@@ -253,6 +260,7 @@ def with_node_count(job: JobFile) -> JobFile:
         )
     if 0 < len(nodes.select.names) < slots:
         raise ConfigError(
-            f"nodes.select.names: {len(nodes.select.names)} nodes are listed, but the section `method` needs {slots}; name more"
+            f"nodes.select.names: {len(nodes.select.names)} nodes are listed, "
+            f"but the section `method` needs {slots}; name more"
         )
     return replace(job, nodes=replace(nodes, count=slots))

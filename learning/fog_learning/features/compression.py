@@ -34,7 +34,8 @@ def _check_auto(job: JobFile) -> None:
         raise ConfigError("compression.down: auto follows the choice for the updates; set up: auto, or name a codec")
     if section.down in ("union", "sign"):
         raise ConfigError(
-            f"compression.down: {section.down} fits only one kind of update, and up: auto chooses several; remove the key"
+            f"compression.down: {section.down} fits only one kind of update, and up: "
+            "auto chooses several; remove the key"
         )
     if not section.feedback:
         raise ConfigError("compression.feedback: up: auto chooses codecs that need error feedback; remove the key")
@@ -73,7 +74,9 @@ def _incomparable_update_errors(job: JobFile) -> dict[str, str]:
     if up.is_dense or rule in ("mean", "each", "clipped"):
         return {}
     return {
-        "compression.up": f"{rule} compares updates value by value, which {up.codec} does not preserve; use none, float16 or quantize"
+        "compression.up": (
+            f"{rule} compares updates value by value, which {up.codec} does not preserve; use none, float16 or quantize"
+        )
     }
 
 
@@ -81,11 +84,13 @@ def _check_rounding(job: JobFile) -> None:
     up, down = _schemes(job)
     if up.stochastic and up.amount < 4 and has_setting(job, "compression.feedback"):
         raise ConfigError(
-            "compression.up: stochastic rounding below 4 bits makes the residual grow; set rounding: nearest, or feedback: false"
+            "compression.up: stochastic rounding below 4 bits makes the residual grow; set rounding: "
+            "nearest, or feedback: false"
         )
     if down.stochastic and down.amount < 4:
         raise ConfigError(
-            "compression.down: stochastic rounding below 4 bits makes the model's error grow; set down: {quantize: BITS}"
+            "compression.down: stochastic rounding below 4 bits makes the model's error grow; "
+            "set down: {quantize: BITS}"
         )
 
 
@@ -96,7 +101,8 @@ def _check_directions(job: JobFile) -> None:
         raise ConfigError("compression.down: tcs takes its positions from the last compressed change; set down: union")
     if down.codec == "union" and (up.codec not in ("topk", "ternary", "tcs")):
         raise ConfigError(
-            f"compression.down: union needs sparse updates (topk, ternary, tcs), these are {up.codec}; name another codec"
+            "compression.down: union needs sparse updates (topk, ternary, tcs), "
+            f"these are {up.codec}; name another codec"
         )
     if up.codec != "sign":
         refuse_ineffective_keys(
@@ -104,7 +110,8 @@ def _check_directions(job: JobFile) -> None:
         )
         if down.codec == "sign":
             raise ConfigError(
-                "compression.down: sign is the result of a vote and needs up: sign; for one bit per value, use {quantize: 1}"
+                "compression.down: sign is the result of a vote and needs up: sign; "
+                "for one bit per value, use {quantize: 1}"
             )
     elif down.codec != "sign":
         raise ConfigError(

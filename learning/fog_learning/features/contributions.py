@@ -21,7 +21,10 @@ def too_many_nodes_reason(job: JobFile, nodes: int) -> str | None:
     """Return why a job with this many nodes has too many updates in a round to value, or None if it has not."""
     count = nodes_per_round(job, nodes)
     return (
-        f"a round can value at most {MAX_REPORTED_SLOTS} nodes, and this job has {count}; sample fewer with `participation`"
+        (
+            f"a round can value at most {MAX_REPORTED_SLOTS} nodes, and this job has {count}; "
+            "sample fewer with `participation`"
+        )
         if count > MAX_REPORTED_SLOTS
         else None
     )

@@ -17,7 +17,10 @@ from fog_learning.job.sections import JobFile
 
 MIN_RECOMMENDED_NODES: Final = 100
 """With fewer nodes in a round, the noise that hides a whole node drowns most models."""
-MEASURED_SCALE_REASON: Final = "the mean and standard deviation of the rows would get no noise; give numbers, as in `scale: {shift: [0], divide: [255]}`, or none"
+MEASURED_SCALE_REASON: Final = (
+    "the mean and standard deviation of the rows would get no noise; give numbers, as in `scale: {shift: "
+    "[0], divide: [255]}`, or none"
+)
 _EVALUATE_CENTRALLY_HINT: Final = "evaluate centrally on public rows, or set none"
 _ONLY_ACCURACY_REASON: Final = "the nodes release only a noisy accuracy"
 _PERIOD_REASON: Final = "the noise depends on the number of trainings; give one for each layer"
@@ -29,7 +32,10 @@ def few_nodes_warning(job: JobFile, nodes: int) -> dict[str, str]:
     if not job.privacy.per_node_dp or not 0 < (count := nodes_per_round(job, nodes)) < MIN_RECOMMENDED_NODES:
         return {}
     return {
-        "privacy.dp.unit": f"with {count} nodes in a round, the noise that hides one will drown the model; use about {MIN_RECOMMENDED_NODES} or more, or unit: row"
+        "privacy.dp.unit": (
+            f"with {count} nodes in a round, the noise that hides one will drown the model; "
+            f"use about {MIN_RECOMMENDED_NODES} or more, or unit: row"
+        )
     }
 
 
@@ -125,7 +131,8 @@ PER_ROW: Final = Feature(
         Conflict("learner.flower", "a Flower client runs its own loop; use TorchLearner with `loss=`, or unit: node"),
         Conflict(
             "data.windows",
-            "one row is in several windows, and moves all later ones; store each window as one example, or set unit: node",
+            "one row is in several windows, and moves all later ones; "
+            "store each window as one example, or set unit: node",
         ),
         Conflict(
             "data.train_limit",

@@ -23,7 +23,8 @@ FEATURE: Final = Feature(
         ),
         Conflict(
             "method.layers",
-            "each node keeps some blocks to itself in this job, so no model could be served; share all blocks, or remove the key",
+            "each node keeps some blocks to itself in this job, so no model could be served; "
+            "share all blocks, or remove the key",
             has_personalised_blocks,
         ),
         Conflict(

@@ -25,7 +25,8 @@ def with_input_shape(job: JobFile) -> JobFile:
     configured_shape = job.model.get("input_shape")
     if isinstance(configured_shape, list | tuple) and tuple(configured_shape[1:]) != image.height_and_width:
         raise ConfigError(
-            f"data.image.size: {list(image.height_and_width)}, but model.input_shape is {list(configured_shape)}; remove one of the two"
+            f"data.image.size: {list(image.height_and_width)}, but model.input_shape is {list(configured_shape)}; "
+            "remove one of the two"
         )
     return (
         replace(job, model=job.model | {"input_shape": [3, *image.height_and_width]})

@@ -29,7 +29,8 @@ def _check_code_and_method(job: JobFile) -> None:
     if not method.learners:
         supporting_methods = ", ".join(name for name in METHODS if METHODS[name].learners)
         raise ConfigError(
-            f"method.name: {method.name} depends on the built-in training loop, so it cannot run a Learner; choose one of {supporting_methods}"
+            f"method.name: {method.name} depends on the built-in training loop, so it cannot run a Learner; "
+            f"choose one of {supporting_methods}"
         )
 
 

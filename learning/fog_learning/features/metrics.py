@@ -36,7 +36,8 @@ def check_learner_metrics(job: JobFile) -> None:
     primary_name = next(iter(configured), "")
     if job.evaluation.keep_best and (not primary_name or primary_name.startswith(TRAIN_PREFIX)):
         raise ConfigError(
-            "evaluation.keep_best: list the metric of evaluate that decides the best round first in learner.metrics, such as `metrics: {f1: max}`"
+            "evaluation.keep_best: list the metric of evaluate that decides the best round first in learner.metrics, "
+            "such as `metrics: {f1: max}`"
         )
 
 
@@ -47,12 +48,14 @@ def _check_learner_metric(job: JobFile, name: str, configured: dict[str, Metric]
     if name.startswith(TRAIN_PREFIX):
         if formula:
             raise ConfigError(
-                f"{key}.formula: {TRAIN_PREFIX}NAME is a metric that train returns, and formulas read those of evaluate; rename it"
+                f"{key}.formula: {TRAIN_PREFIX}NAME is a metric that train returns, "
+                "and formulas read those of evaluate; rename it"
             )
         return
     if job.evaluation.where == "none":
         raise ConfigError(
-            f"{key}: nothing is evaluated with `evaluation: {{where: none}}`; a metric of train is named {TRAIN_PREFIX}{name}"
+            f"{key}: nothing is evaluated with `evaluation: {{where: none}}`; "
+            f"a metric of train is named {TRAIN_PREFIX}{name}"
         )
     if not formula:
         return

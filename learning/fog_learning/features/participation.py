@@ -41,7 +41,8 @@ def _check_enough_for_rule(job: JobFile) -> None:
     )
     if job.rounds is None and 0 < sample_size < aggregation.min_updates:
         raise ConfigError(
-            f"participation: {aggregation.rule} with byzantine: {aggregation.byzantine} needs {aggregation.min_updates} nodes in a round, not {sample_size}; choose more"
+            f"participation: {aggregation.rule} with byzantine: "
+            f"{aggregation.byzantine} needs {aggregation.min_updates} nodes in a round, not {sample_size}; choose more"
         )
 
 
@@ -88,7 +89,8 @@ LINK_GRANTS: Final = Feature(
         _check_supports_link_grants,
         Conflict(
             "compression.up: auto",
-            "a link that grants each round must know an update's size in advance, which auto does not allow; name a codec",
+            "a link that grants each round must know an update's size in advance, "
+            "which auto does not allow; name a codec",
         ),
     ),
 )

@@ -25,7 +25,8 @@ def _check_held_out(job: JobFile) -> None:
         )
     if job.held_out and job.data.may_move_rows:
         raise ConfigError(
-            "adaptation.held_out: examples move between the nodes of this job, so others would train on those of held-out nodes; remove the key"
+            "adaptation.held_out: examples move between the nodes of this job, "
+            "so others would train on those of held-out nodes; remove the key"
         )
 
 

@@ -29,7 +29,8 @@ def _check_method(job: JobFile) -> None:
     if method.segments is not None or method.branches or not method.reads_data:
         reason = "cuts its model" if method.reads_data else "reads no data set"
         raise ConfigError(
-            f"model.name: method {method.name} {reason}, so it cannot train a pretrained one; choose a method such as fedavg"
+            f"model.name: method {method.name} {reason}, so it cannot train a pretrained one; "
+            "choose a method such as fedavg"
         )
 
 

@@ -41,5 +41,6 @@ UPDATE_EXPOSURE_CONFLICTS: Final = (
 def check_secret_seeds(job: JobFile) -> None:
     if job.privacy.secret_seeds and job.learner is UNSET and job.strategy is UNSET:
         raise ConfigError(
-            "privacy.secret_seeds: it protects the noise of a Learner or a Strategy, and the job has neither; use privacy.dp"
+            "privacy.secret_seeds: it protects the noise of a Learner or a Strategy, "
+            "and the job has neither; use privacy.dp"
         )

@@ -16,7 +16,8 @@ def _check_source(job: JobFile) -> None:
     assert data.public is not UNSET
     if data.public.name is None and data.local:
         raise ConfigError(
-            "data.public.name: nodes that own their data (data.local: true) have no rows in common; name a data set that all have"
+            "data.public.name: nodes that own their data (data.local: true) have no rows in common; "
+            "name a data set that all have"
         )
     if data.public.name == data.name:
         hint = "name another data set" if data.local else "remove the key, and data.public.rows are set aside"

@@ -47,7 +47,8 @@ FEATURE: Final = Feature(
         Conflict("contributions", "valuing a node needs its single update, which the sum hides; remove one of the two"),
         Conflict(
             "topology: auto",
-            "the links that nodes announce would decide who shares a sum; give `layers` or `parents`, or remove the key",
+            "the links that nodes announce would decide who shares a sum; "
+            "give `layers` or `parents`, or remove the key",
         ),
         Conflict(
             "aggregation",

@@ -23,13 +23,15 @@ def _check_code_and_method(job: JobFile) -> None:
         raise ConfigError('strategy: give exactly one of `import: "module:Strategy"` and `name: ENTRY_POINT`')
     if job.strategy.name and (job.strategy.project or job.strategy.shipped):
         raise ConfigError(
-            "strategy.project: strategy.name is that of an installed package, so no folder is sent; remove the key, or use `import`"
+            "strategy.project: strategy.name is that of an installed package, so no folder is sent; "
+            "remove the key, or use `import`"
         )
     method = method_of(job)
     if not method.strategies:
         supporting_methods = ", ".join(name for name in METHODS if METHODS[name].strategies)
         raise ConfigError(
-            f"strategy: method {method.name} does not run a Strategy; remove the section, or choose one of {supporting_methods}"
+            f"strategy: method {method.name} does not run a Strategy; "
+            f"remove the section, or choose one of {supporting_methods}"
         )
 
 
@@ -67,7 +69,8 @@ FEATURE: Final = Feature(
         _check_code_and_method,
         Conflict(
             "method.server_optimizer",
-            "the section `strategy` also defines the server's step; remove the key, and call foglearn.FedAdam or its like from your Strategy",
+            "the section `strategy` also defines the server's step; "
+            "remove the key, and call foglearn.FedAdam or its like from your Strategy",
             _has_server_optimizer,
         ),
     ),
@@ -86,7 +89,8 @@ def check_server_step(job: JobFile, plan: OptimizerSettings) -> None:
     """Check the job's strategy or server optimiser, for the `Method.check` of a method whose root has them."""
     if job.averaging.rule == "each" and job.strategy is UNSET:
         raise ConfigError(
-            "aggregation: each keeps every update for the job's `strategy`, and this job has none; use mean, which gives the same model"
+            "aggregation: each keeps every update for the job's `strategy`, and this job has none; "
+            "use mean, which gives the same model"
         )
     # A plug-in's plan may have another default than none.
     run_validation_step(

@@ -48,7 +48,8 @@ def _check_refused_features(job: JobFile) -> None:
         # Anomaly detection has its own rule, whose error names the methods that support it.
         if feature.is_requested(job) and feature is not anomalies.FEATURE:
             raise ConfigError(
-                f"{feature.key}: method {method.name} {reason}; do without it, or choose a method that has it (see `fogctl docs features`)"
+                f"{feature.key}: method {method.name} {reason}; "
+                "do without it, or choose a method that has it (see `fogctl docs features`)"
             )
 
 

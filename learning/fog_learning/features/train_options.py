@@ -95,7 +95,8 @@ def check_class_weights(weights: tuple[float, ...], classes: int) -> None:
     """Raise ConfigError unless there is one weight for each class."""
     if len(weights) != classes:
         raise ConfigError(
-            f"train.class_weights: {len(weights)} weights for {classes} classes; give one for each class, or use balanced"
+            f"train.class_weights: {len(weights)} weights for {classes} classes; "
+            "give one for each class, or use balanced"
         )
 
 
@@ -127,12 +128,13 @@ def _check_schedule(job: JobFile) -> None:
         )
     elif schedule.every >= train.rounds:
         raise ConfigError(
-            f"train.schedule: the learning rate would first fall after {schedule.every} rounds, and the job has {train.rounds}; set `schedule: "
-            "{kind: step, every: N}` with a smaller N"
+            f"train.schedule: the learning rate would first fall after {schedule.every} rounds, "
+            f"and the job has {train.rounds}; set `schedule: {{kind: step, every: N}}` with a smaller N"
         )
     if schedule.warmup_rounds >= train.rounds:
         raise ConfigError(
-            f"train.schedule.warmup_rounds: expected less than train.rounds ({train.rounds}), got {schedule.warmup_rounds:g}"
+            f"train.schedule.warmup_rounds: expected less than train.rounds ({train.rounds}), "
+            f"got {schedule.warmup_rounds:g}"
         )
     if schedule.min_lr >= train.lr:
         raise ConfigError(f"train.schedule.min_lr: expected less than train.lr ({train.lr:g}), got {schedule.min_lr:g}")

@@ -42,7 +42,8 @@ def _check_sources(job: JobFile) -> None:
     data, views, method = job.data, job.data.resolved_views, method_of(job)
     if data.local and not method.branches:
         raise ConfigError(
-            f"data.views: nodes that own their data (data.local: true) see it as it is with method {method.name}; remove the section"
+            "data.views: nodes that own their data (data.local: "
+            f"true) see it as it is with method {method.name}; remove the section"
         )
     for name, view in views.items():
         key_path = f"data.views.{name}"
@@ -54,7 +55,8 @@ def _check_sources(job: JobFile) -> None:
             )
         if view.model and method.models_differ:
             raise ConfigError(
-                f"{key_path}.model: this key is for the sources of one joint model; give a node a whole model in the section `models`"
+                f"{key_path}.model: this key is for the sources of one joint model; "
+                "give a node a whole model in the section `models`"
             )
         if view.model and not method.branches:
             raise ConfigError(f"{key_path}.model: method {method.name} trains one model for all nodes; remove the key")
@@ -62,13 +64,15 @@ def _check_sources(job: JobFile) -> None:
             (key for key in ("weights", "import", "module", "classes", "exits") if key in view.model), ""
         ):
             raise ConfigError(
-                f"{key_path}.model.{forbidden_key}: a source runs the first blocks of a built-in model, starting from random weights; remove the key"
+                f"{key_path}.model.{forbidden_key}: a source runs the first blocks of a built-in model, "
+                "starting from random weights; remove the key"
             )
         if view.model:
             check_model_section(key_path, view.model)
         if view.data is not None and known_shape(view.data) is None and "input_shape" not in view.model:
             raise ConfigError(
-                f"{key_path}.model: each node has its own {view.data}, so the model's shape cannot be read from the data; set its input_shape"
+                f"{key_path}.model: each node has its own {view.data}, "
+                "so the model's shape cannot be read from the data; set its input_shape"
             )
     if not any(view.uses_job_defaults for view in views.values()):
         raise ConfigError(
@@ -85,7 +89,8 @@ def _check_views(job: JobFile) -> None:
     data, slots, method = job.data, job.stated_slots, method_of(job)
     if slots != len(data.views):
         raise ConfigError(
-            f"nodes.count: {slots} nodes wanted, but data.views has {len(data.views)} views, one for each; remove the key"
+            f"nodes.count: {slots} nodes wanted, but data.views has {len(data.views)} views, "
+            "one for each; remove the key"
         )
     if not data.local:
         refuse_ineffective_keys(
@@ -105,7 +110,8 @@ def _check_views(job: JobFile) -> None:
         shape_mismatch := describe_shape_mismatch(data.resolved_views, dataset_shape and dataset_shape[0])
     ):
         raise ConfigError(
-            f"data.views: method {method.name} trains one model for all nodes, so their examples need one shape ({shape_mismatch})"
+            f"data.views: method {method.name} trains one model for all nodes, "
+            f"so their examples need one shape ({shape_mismatch})"
         )
 
 

@@ -19,13 +19,15 @@ def _with_forecast(job: JobFile) -> JobFile:
     for key, name in (("time", windows.time), ("group", windows.group)):
         if name is not None and (name in data.features or (name == data.label and (key == "time" or job.regression))):
             raise ConfigError(
-                f"data.windows.{key}: {name} orders the rows, so it cannot be {'the label' if name == data.label else 'a feature'} too"
+                f"data.windows.{key}: {name} orders the rows, "
+                f"so it cannot be {'the label' if name == data.label else 'a feature'} too"
             )
     if windows.forecast is None or "registry" in job.model:
         return job
     if not job.regression or data.label is None:
         raise ConfigError(
-            "data.windows.forecast: a forecast needs `loss: mse`, and data.label with the column whose next values it predicts"
+            "data.windows.forecast: a forecast needs `loss: "
+            "mse`, and data.label with the column whose next values it predicts"
         )
     if (outputs := job.model.get("classes", windows.forecast)) != windows.forecast:
         raise ConfigError(f"model.classes: {outputs}, but the forecast has {windows.forecast} values; remove the key")

@@ -35,7 +35,8 @@ def export_job_spec(version: ModelVersion, precision: Precision, caller_names_da
     if card.privacy and card.privacy.data and not caller_names_data:
         if precision != "float32":
             raise ConfigError(
-                f"{version.ref} protects the rows of {version.data}, so {precision} needs public ones: --set data.name=NAME"
+                f"{version.ref} protects the rows of {version.data}, so {precision} needs public ones: "
+                "--set data.name=NAME"
             )
     elif version.data_keys:
         spec |= {"data": dict(version.data_keys), "seed": version.seed}

@@ -86,7 +86,8 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
         names = [reference.partition(":")[0] for reference in self.weight_references]
         if duplicate_name := next((name for name in names if names.count(name) > 1), ""):
             raise ValueError(
-                f"weights names {duplicate_name} twice, but context.weights({duplicate_name!r}) gives one file; keep one"
+                f"weights names {duplicate_name} twice, but context.weights({duplicate_name!r}) gives one file; "
+                "keep one"
             )
 
     @property

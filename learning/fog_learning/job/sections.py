@@ -114,7 +114,8 @@ class Arrivals(Struct, frozen=True, forbid_unknown_fields=True):
     def __post_init__(self) -> None:
         if (self.rate == "live") == (self.intervals > 0):
             raise ValueError(
-                "intervals: set the number of intervals over which the examples arrive; with rate: live leave the key out"
+                "intervals: set the number of intervals over which the examples arrive; with rate: "
+                "live leave the key out"
             )
 
 

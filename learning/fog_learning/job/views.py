@@ -67,9 +67,15 @@ class View(Struct, frozen=True, forbid_unknown_fields=True):
     def mismatch_reason(self, full_shape: tuple[int, ...]) -> str | None:
         """Return why the view cannot be applied to examples of this shape, or None if it can."""
         if self.channels and max(self.channels) >= full_shape[0]:
-            return f"channel {max(self.channels)}, but its examples have shape {list(full_shape)}, so the last channel or column is {full_shape[0] - 1}"
+            return (
+                f"channel {max(self.channels)}, but its examples have shape {list(full_shape)}, "
+                f"so the last channel or column is {full_shape[0] - 1}"
+            )
         if self.transform != "none" and len(full_shape) != 3:
-            return f"{self.transform}, which needs images (channels, height, width), but its examples have shape {list(full_shape)}"
+            return (
+                f"{self.transform}, which needs images (channels, height, width), "
+                f"but its examples have shape {list(full_shape)}"
+            )
         return None
 
 

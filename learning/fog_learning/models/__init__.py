@@ -146,10 +146,12 @@ def resolve_model(
             if any(entry.partition("@")[0] in (factory, module) for entry in allow_models):  # so it has a digest
                 digest = _file_digest(module) or "unknown, as it cannot be found"
                 raise Refused(
-                    f"model {factory}: the file of {module} is not the one that allow_models of the agent allows; its SHA-256 is {digest}"
+                    f"model {factory}: the file of {module} is not the one that allow_models of the agent allows; "
+                    f"its SHA-256 is {digest}"
                 )
             raise Refused(
-                f"model {factory} may not be imported on this node (allowed: {allowed}); add it to allow_models in the agent's configuration"
+                f"model {factory} may not be imported on this node (allowed: {allowed}); "
+                "add it to allow_models in the agent's configuration"
             )
         return ModelSpec(factory, shape, outputs, factory=factory, arguments=dict(parameters))
     spec = entry.make_spec(parameters, shape, outputs)
@@ -201,7 +203,8 @@ def _parse_model_section(model: dict[str, Any]) -> tuple[ModelEntry | None, Any,
         config.convert(weights, ModelReference, key="model.weights")
     elif weights is not None and not (isinstance(weights, str) and is_id(weights)):
         raise ConfigError(
-            f"model.weights must be a name (letters, digits, - and _), got {weights!r}; `weights:` in each agent's configuration maps it to a file"
+            f"model.weights must be a name (letters, digits, - and _), got {weights!r}; "
+            "`weights:` in each agent's configuration maps it to a file"
         )
     if classes is not None and (not isinstance(classes, int) or isinstance(classes, bool) or classes < 1):
         raise ConfigError(f"model.classes must be a whole number of at least 1, got {classes!r}")
@@ -228,7 +231,8 @@ def _parse_model_section(model: dict[str, Any]) -> tuple[ModelEntry | None, Any,
             raise ConfigError("model.send_frozen must be true or false")
         if remaining_keys:
             raise ConfigError(
-                f"model.{min(remaining_keys)} is unknown beside model.{kind}; allowed: arguments, classes, input_shape, weights, send_frozen"
+                f"model.{min(remaining_keys)} is unknown beside model.{kind}; allowed: "
+                "arguments, classes, input_shape, weights, send_frozen"
             )
         return None, arguments, shape, classes
     name, entries = remaining_keys.pop("name", None), MODELS | NON_ZOO_MODELS

@@ -53,7 +53,8 @@ def parse_exit_keys(model: Mapping[str, Any]) -> ExitKeys:
         raise ConfigError("model.exits: a block is listed twice")
     if len(keys.exit_weights) not in (0, len(keys.exits)):
         raise ConfigError(
-            f"model.exit_weights: expected one number for each of the {len(keys.exits)} exits, got {len(keys.exit_weights)}"
+            f"model.exit_weights: expected one number for each of the {len(keys.exits)} exits, "
+            f"got {len(keys.exit_weights)}"
         )
     return keys
 
@@ -63,7 +64,8 @@ def with_exits(spec: ModelSpec, keys: ExitKeys) -> ModelSpec:
     inner_blocks = spec.block_names[:-1]
     if unknown := [name for name in keys.exits if name not in inner_blocks]:
         raise ConfigError(
-            f"model.exits: {unknown[0]!r} is not a block of model {spec.name} before its last; allowed: {', '.join(inner_blocks) or 'none'}"
+            f"model.exits: {unknown[0]!r} is not a block of model {spec.name} before its last; allowed: "
+            f"{', '.join(inner_blocks) or 'none'}"
         )
     weights, heads = (
         dict(zip(keys.exits, keys.exit_weights or [DEFAULT_EXIT_WEIGHT] * len(keys.exits), strict=True)),

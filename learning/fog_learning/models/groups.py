@@ -63,7 +63,8 @@ def check_groups(job: JobFile) -> None:
             )
         if key := next((key for key in ("weights", "exits", "registry") if key in group.model), ""):
             raise ConfigError(
-                f"models.{name}.model.{key}: a group's model starts from random weights and has no side heads; remove it"
+                f"models.{name}.model.{key}: "
+                "a group's model starts from random weights and has no side heads; remove it"
             )
         check_model_section(f"models.{name}", group.model)
 
@@ -81,7 +82,8 @@ def check_groups_match_fleet(job: JobFile, node_locations: Mapping[str, tuple[st
                 f"{node} ({tier}, {site})" for node, (tier, site) in list(node_locations.items())[:8]
             )
             raise ConfigError(
-                f"models.{name}.select: this fleet has no such node, only {available_nodes}, without labels; select by `slots`"
+                f"models.{name}.select: this fleet has no such node, only {available_nodes}, "
+                "without labels; select by `slots`"
             )
 
 

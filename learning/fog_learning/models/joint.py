@@ -169,6 +169,7 @@ def _widen_first_layer(module: nn.Module, spec: JointSpec, seed: int, dtype: tor
             module(torch.zeros(2, *widened_shape, dtype=dtype))
     except Exception as error:  # a user's module may raise any exception
         raise ConfigError(
-            f"block {block} of model {spec.full_model.name} cannot be widened from {original_shape} to the concatenated features {widened_shape} ({error}); join the "
-            "sources before a block that begins with a linear layer or a convolution and has no skip connection around it, or use a junction layer (fpl)"
+            f"block {block} of model {spec.full_model.name} cannot be widened from {original_shape} to the "
+            f"concatenated features {widened_shape} ({error}); join the sources before a block that begins with a "
+            "linear layer or a convolution and has no skip connection around it, or use a junction layer (fpl)"
         ) from None

@@ -134,12 +134,14 @@ def _window_output_shape(shape: Shape, kernel: int, stride: int, padding: int, l
     if len(shape) == 2:
         if shape[1] + 2 * padding < kernel:
             raise ConfigError(
-                f"{layer_description.replace(f'{kernel}x{kernel}', f'{kernel}-wide')} does not fit into a signal of length {shape[1]}"
+                f"{layer_description.replace(f'{kernel}x{kernel}', f'{kernel}-wide')} does not fit into a signal "
+                f"of length {shape[1]}"
             )
         return ((shape[1] + 2 * padding - kernel) // stride + 1,)
     if len(shape) != 3:
         raise ConfigError(
-            f"{layer_description} needs images (channels, height, width) or signals (channels, length), not shape {shape}"
+            f"{layer_description} needs images (channels, height, width) or signals (channels, "
+            f"length), not shape {shape}"
         )
     _, height, width = shape
     if min(height, width) + 2 * padding < kernel:

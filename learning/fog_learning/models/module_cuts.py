@@ -204,8 +204,8 @@ def _import_splitter() -> tuple[Callable[..., Any], Any]:
         from torch.distributed.pipelining import SplitPoint, pipeline
     except ImportError:
         raise ConfigError(
-            f"a custom module is cut by torch.distributed.pipelining, which torch {torch.__version__} on this node does not have; "
-            "install torch 2.5 or newer, built with distributed"
+            f"a custom module is cut by torch.distributed.pipelining, which torch {torch.__version__} on this node "
+            "does not have; install torch 2.5 or newer, built with distributed"
         ) from None
     return pipeline, SplitPoint
 
@@ -219,7 +219,10 @@ def _explain_split_failure(error: BaseException) -> str:
         problem = (
             "its control flow depends on data" if cause is not None else "torch.export cannot capture it as one graph"
         )
-        return f"{problem}; write forward without Python branches on tensor values, or choose a method that trains it uncut"
+        return (
+            f"{problem}; write forward without Python branches on tensor values, "
+            "or choose a method that trains it uncut"
+        )
     return text[:300] or type(error).__name__
 
 
@@ -229,13 +232,15 @@ def _check_cut_points(stages: list[nn.Module], cut_before: list[str]) -> None:
         count = sum(node.op == "placeholder" for node in _graph(stage).nodes)
         if count != 1:
             raise ConfigError(
-                f"the module cannot be cut before {name}: {count} tensors cross the cut (a skip connection?); cut it elsewhere"
+                f"the module cannot be cut before {name}: "
+                f"{count} tensors cross the cut (a skip connection?); cut it elsewhere"
             )
     for stage, name in zip(stages[:-1], cut_before, strict=True):
         (output,) = (node.args[0] for node in _graph(stage).nodes if node.op == "output")
         if isinstance(output, tuple | list) and len(output) != 1:
             raise ConfigError(
-                f"the module cannot be cut before {name}: {len(output)} tensors cross the cut (a skip connection?); cut it elsewhere"
+                f"the module cannot be cut before {name}: "
+                f"{len(output)} tensors cross the cut (a skip connection?); cut it elsewhere"
             )
 
 
@@ -250,8 +255,8 @@ def _check_not_recurrent(stages: list[nn.Module]) -> None:
             for node in _graph(part).nodes if hasattr(part, "graph") else ():
                 if str(node.target).startswith(_RECURRENT_OPS):
                     raise ConfigError(
-                        "the module cannot be cut: a recurrent layer (nn.LSTM, nn.GRU, nn.RNN) is captured for one size of batch only; "
-                        "choose a method that trains the module uncut"
+                        "the module cannot be cut: a recurrent layer (nn.LSTM, nn.GRU, "
+                        "nn.RNN) is captured for one size of batch only; choose a method that trains the module uncut"
                     )
 
 
@@ -293,7 +298,8 @@ def _check_results(full_module: nn.Module, stages: list[nn.Module], input_shape:
             outputs.append(value)
         if outputs[0].shape != outputs[1].shape or not torch.allclose(outputs[0], outputs[1], rtol=1e-4, atol=1e-5):
             raise ConfigError(
-                f"the module cannot be cut before {cut_description}: with a batch of {size} its parts give another result than the whole"
+                f"the module cannot be cut before {cut_description}: "
+                f"with a batch of {size} its parts give another result than the whole"
             )
 
 
@@ -310,8 +316,8 @@ def _check_batch_independence(module: nn.Module, input_shape: Shape) -> None:
         )
         if changed:
             raise ConfigError(
-                f"the module cannot be cut: training changes its buffer {changed}, so parts of a batch would give other statistics; "
-                "use GroupNorm or LayerNorm in the place of BatchNorm"
+                f"the module cannot be cut: training changes its buffer {changed}, "
+                "so parts of a batch would give other statistics; use GroupNorm or LayerNorm in the place of BatchNorm"
             )
         module_copy.eval()
         if not torch.allclose(

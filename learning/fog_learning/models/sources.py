@@ -78,7 +78,8 @@ def branch_spec(view: View, model: dict[str, Any], spec: ModelSpec, shape: Shape
     blocks = spec.blocks[: -1 if view.model else first_shared_block]
     if not blocks:
         raise ConfigError(
-            f"model {spec.name} has {', '.join(spec.block_names)}: none of them would run on its source, which runs all but the last"
+            f"model {spec.name} has {', '.join(spec.block_names)}: "
+            "none of them would run on its source, which runs all but the last"
         )
     return replace(spec, blocks=blocks)
 
@@ -111,8 +112,9 @@ class JointSpec(Struct, frozen=True):
             (each for each in spec_by_shape.values() if each.block_names != self.full_model.block_names), None
         ):
             raise ConfigError(
-                f"model {mismatch.name} has the blocks {', '.join(mismatch.block_names)} for examples of shape {mismatch.input_shape}, and "
-                f"{', '.join(self.full_model.block_names)} for {self.full_model.input_shape}; it needs the same blocks for all sources"
+                f"model {mismatch.name} has the blocks {', '.join(mismatch.block_names)} for examples "
+                f"of shape {mismatch.input_shape}, and {', '.join(self.full_model.block_names)} for "
+                f"{self.full_model.input_shape}; it needs the same blocks for all sources"
             )
         branches = (
             replace(each, told=spec_by_shape[each.input_shape].told[: self.first_shared_block])
@@ -135,7 +137,8 @@ class JointSpec(Struct, frozen=True):
             if len({each[1:] for each in features}) > 1:
                 shapes_text = " and ".join(dict.fromkeys(map(str, features)))
                 raise ConfigError(
-                    f"the sources have features of shape {shapes_text}, which cannot be concatenated; join them after the last convolution"
+                    f"the sources have features of shape {shapes_text}, which cannot be concatenated; "
+                    "join them after the last convolution"
                 )
             shape = (sum(each[0] for each in features), *shape[1:])
         measured_blocks = self.full_model.told[self.first_shared_block :]
@@ -168,7 +171,8 @@ class JointSpec(Struct, frozen=True):
             is not None
         ):
             raise ConfigError(
-                f"method.junction.init: {init} needs features of {size} values from each source, slot {mismatched_slot} has {widths[mismatched_slot]}; use random"
+                f"method.junction.init: {init} needs features of {size} values from each source, "
+                f"slot {mismatched_slot} has {widths[mismatched_slot]}; use random"
             )
 
     def parameter_shapes(self) -> dict[str, Shape]:

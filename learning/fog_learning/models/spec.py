@@ -84,7 +84,8 @@ class ModelSpec(Struct, frozen=True):
         end = len(self.blocks) if last is None else last
         if not 0 <= first < end <= len(self.blocks):
             raise ConfigError(
-                f"model {self.name} has blocks 0..{len(self.blocks) - 1} ({', '.join(self.block_names)}), not {first}..{end - 1}"
+                f"model {self.name} has blocks 0..{len(self.blocks) - 1} ({', '.join(self.block_names)}), "
+                f"not {first}..{end - 1}"
             )
         return self.blocks[first:end]
 

@@ -108,6 +108,7 @@ def import_factory(spec: ModelSpec) -> Any:
         raise ConfigError(f"model {spec.factory} cannot be imported here: {error}") from None
     if not _is_model_factory(factory, module_name):
         raise ConfigError(
-            f"model {spec.factory} is neither a torch.nn.Module nor a function of that module's own package; write one that returns the model"
+            f"model {spec.factory} is neither a torch.nn.Module nor a function of that module's own package; "
+            "write one that returns the model"
         )
     return factory

@@ -57,7 +57,8 @@ def autoencoder(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
         )
     if width >= values:
         raise ConfigError(
-            f"model.bottleneck must be less than the {values} values of an example, or the model can copy anomalies too; got {width}"
+            f"model.bottleneck must be less than the {values} values of an example, "
+            f"or the model can copy anomalies too; got {width}"
         )
     encoder, decoder = (
         [Block(f"{name}{i}", (Linear("linear", each), Relu())) for i, each in enumerate(widths, 1)]

@@ -278,7 +278,8 @@ class PrivacyGuard:
         except OSError as error:
             raise OpError(
                 public(
-                    f"the privacy ledger cannot be written: {error.strerror}; check the space and the owner of the state folder"
+                    f"the privacy ledger cannot be written: {error.strerror}; "
+                    "check the space and the owner of the state folder"
                 )
             ) from None
         return True
@@ -319,8 +320,9 @@ class PrivacyGuard:
             epsilon_after := compute_epsilon([*(each.charge for each in row_entries), *new_charges], budget.delta)
         ) > budget.epsilon:
             raise Refused(
-                f"data set {dataset_name} has spent ε {epsilon_spent(row_entries, budget.delta):.3g} of its budget of {budget.epsilon:g}, and this job would take it to "
-                f"{epsilon_after:.3g}; lower privacy.dp.epsilon, leave this node out, or ask its owner to raise policy.privacy_budgets"
+                f"data set {dataset_name} has spent ε {epsilon_spent(row_entries, budget.delta):.3g} of "
+                f"its budget of {budget.epsilon:g}, and this job would take it to {epsilon_after:.3g}; "
+                "lower privacy.dp.epsilon, leave this node out, or ask its owner to raise policy.privacy_budgets"
             )
 
 

@@ -235,7 +235,8 @@ def _decode_activations(coded: Tensor, shape: tuple[int, ...], wire: CutCodec) -
         or coded.shape[1] != coded_row_bytes(wire.scheme, size)
     ):
         raise OpError(
-            f"compressed rows {tuple(coded.shape)} were received for the shape {tuple(shape)}, which do not fit method.wire: {cut_codec_name(wire)}"
+            f"compressed rows {tuple(coded.shape)} were received for the shape {tuple(shape)}, "
+            f"which do not fit method.wire: {cut_codec_name(wire)}"
         )
     return torch.from_numpy(decode_rows(coded.numpy(), size, wire.scheme)).reshape(len(coded), *shape)
 

@@ -65,7 +65,8 @@ class Updates:
     def __iter__(self) -> Iterator[Update]:
         if not self._updates:
             raise TypeError(
-                "the server has kept only the mean of the updates; set `aggregation: each` in the job to iterate over them"
+                "the server has kept only the mean of the updates; set `aggregation: "
+                "each` in the job to iterate over them"
             )
         return iter(self._updates)
 

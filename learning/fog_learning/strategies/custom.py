@@ -74,8 +74,9 @@ def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
     )
     if CONFIG_TENSOR_NAME in sidecar.keys() - sent_weights.keys() or (sidecar and len(sent_weights) == len(weights)):
         raise OpError(
-            f"the strategy's {'configure' if CONFIG_TENSOR_NAME in sidecar else 'extras'} returned values that cannot reach the nodes: only a Learner reads them, "
-            "and only if round 1 has some too; give the job the section `learner` and return them from round 1 on, or remove the method"
+            f"the strategy's {'configure' if CONFIG_TENSOR_NAME in sidecar else 'extras'} returned values "
+            "that cannot reach the nodes: only a Learner reads them, and only if round 1 has some too; "
+            "give the job the section `learner` and return them from round 1 on, or remove the method"
         )
     _require_matching(
         "extras", extras_of(sidecar), extras_of(sent_weights), "keep the names, shapes and dtypes of round 1"
@@ -94,7 +95,8 @@ def initial_with_sidecar(strategy: Strategy, weights: Arrays, has_cluster_rounds
     sidecar = build_sidecar(strategy, weights, Arrays(), 1)
     if has_cluster_rounds and extras_of(sidecar):
         raise OpError(
-            "method.period: a strategy's extras go to the nodes and back once, but a cluster would train from their answers; remove the key"
+            "method.period: a strategy's extras go to the nodes and back once, "
+            "but a cluster would train from their answers; remove the key"
         )
     return Arrays(weights | sidecar, frozen=True)
 
@@ -112,11 +114,13 @@ def build_sidecar(
             text = json.dumps(dict(config), separators=(",", ":"), allow_nan=False).encode()
         except ValueError:
             raise OpError(
-                "the strategy's configure may return only finite numbers, strings and booleans; send arrays with `extras`"
+                "the strategy's configure may return only finite numbers, strings and booleans; "
+                "send arrays with `extras`"
             ) from None
         if len(text) > CONFIG_BYTES:
             raise OpError(
-                f"the strategy's configure returned {len(text)} bytes of JSON, and at most {CONFIG_BYTES} fit; send arrays with `extras`"
+                f"the strategy's configure returned {len(text)} bytes of JSON, and at most {CONFIG_BYTES} fit; "
+                "send arrays with `extras`"
             )
         sidecar[CONFIG_TENSOR_NAME] = np.frombuffer(text.ljust(CONFIG_BYTES), np.uint8).copy()
     return sidecar

@@ -258,5 +258,6 @@ def require_same_shapes(left: dict[str, Array], right: dict[str, Array]) -> None
     for name, tensor in left.items():
         if name != EXAMPLE_COUNT_KEY and tensor.shape != right[name].shape:
             raise OpError(
-                f"the two models differ: {name!r} is {tuple(tensor.shape)} in one, {tuple(right[name].shape)} in the other"
+                f"the two models differ: {name!r} is {tuple(tensor.shape)} in one, "
+                f"{tuple(right[name].shape)} in the other"
             )

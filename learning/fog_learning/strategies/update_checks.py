@@ -30,7 +30,8 @@ def require_matching_tensors(received: Mapping[str, Array], template: Arrays, pa
     template = template.only(parse_block_names(params.get("without")), inside=False)
     if differing_names := sorted(received.keys() ^ template.keys()):
         raise OpError(
-            f"{differing_names[0][:80]!r} is {'missing' if differing_names[0] in template else 'not a tensor of the model'}"
+            f"{differing_names[0][:80]!r} is "
+            f"{'missing' if differing_names[0] in template else 'not a tensor of the model'}"
         )
     for name, tensor in received.items():
         expected = template[name]

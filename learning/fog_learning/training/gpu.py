@@ -26,7 +26,8 @@ def gpu_problem(torch: Any, requested: str) -> str | None:
         return unused_gpu_warning(torch.version.cuda is not None)
     outcome = "cuda, but" if requested == "cuda" else "auto and this job computes on the CPU:"
     return (
-        f"nodes.device is {outcome} torch {torch.__version__} finds a GPU on which its first operation fails ({_probe_gpu_error(torch)}); "
+        f"nodes.device is {outcome} torch {torch.__version__} finds a GPU "
+        f"on which its first operation fails ({_probe_gpu_error(torch)}); "
         "install a torch that is built for this GPU, or free its memory (see `fogctl docs boards`)"
     )
 

@@ -95,8 +95,9 @@ class Context:
             )
             raise ConfigError(
                 public(
-                    f"data set {name} has no subfolder {subfolder_names[0]} for {consumer}: {path} holds only {listing}; "
-                    f"a job on {self.slots} node(s) needs one for each slot from slot-0 on, so add the missing ones or use fewer nodes"
+                    f"data set {name} has no subfolder {subfolder_names[0]} for {consumer}: "
+                    f"{path} holds only {listing}; a job on {self.slots} node(s) needs one for each slot from slot-0 "
+                    "on, so add the missing ones or use fewer nodes"
                 )
             )
         return path
@@ -133,7 +134,10 @@ class Context:
         if found := next((path for path in map(Path.expanduser, candidates) if path.exists()), None):
             return found
         where = f" in {', '.join(map(str, candidates))}" if candidates else ""
-        hint = f"name the place under `{key}:` in the agent's configuration, or set $FOGLEARN_DATA before you start the agent, demo or simulation"
+        hint = (
+            f"name the place under `{key}:` in the agent's configuration, "
+            "or set $FOGLEARN_DATA before you start the agent, demo or simulation"
+        )
         raise ConfigError(public(f"{kind} {name} not found{where}; {hint}"))
 
 
@@ -292,7 +296,9 @@ def full_model(learner: Learner, weights: Arrays) -> Any:
         None,
     ):
         raise ConfigError(
-            f"the result does not fit this version of {type(learner).__name__}: {mismatched_name} is {result_shapes.get(mismatched_name, 'missing')} in the result, "
-            f"and {expected_shapes.get(mismatched_name, 'missing')} in initial_weights; use the code with which the job ran"
+            f"the result does not fit this version of {type(learner).__name__}: "
+            f"{mismatched_name} is {result_shapes.get(mismatched_name, 'missing')} in the result, "
+            f"and {expected_shapes.get(mismatched_name, 'missing')} in initial_weights; "
+            "use the code with which the job ran"
         )
     return learner.module({name: weights[name] for name in expected_shapes})

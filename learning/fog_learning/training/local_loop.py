@@ -176,7 +176,8 @@ class SupervisedLearner(Learner):
         backend = self._backend
         if not self.context.central and backend.job.evaluation.where != "federated":
             raise ConfigError(
-                "learner.arguments: this node holds no rows out; add `evaluation: {where: federated}` to the arguments, too"
+                "learner.arguments: this node holds no rows out; add `evaluation: {where: "
+                "federated}` to the arguments, too"
             )
         rows = backend.rows.test() if self.context.central else backend.rows.held_out(self.context.slot)
         if not len(rows):
@@ -231,7 +232,8 @@ def _job_from_arguments(sections: Mapping[str, Any], seed: int, allow_models: Se
         key == "module" or not allow_models
     ):
         raise ConfigError(
-            f"learner.arguments: model.{key}: arguments cannot name code; set model.import, and list it in `allow_models` of a subclass"
+            f"learner.arguments: model.{key}: arguments cannot name code; "
+            "set model.import, and list it in `allow_models` of a subclass"
         )
     if key := next((key for key in sections["evaluation"] if key not in ("where", "holdout", "batch_size")), ""):
         raise ConfigError(
@@ -239,7 +241,8 @@ def _job_from_arguments(sections: Mapping[str, Any], seed: int, allow_models: Se
         )
     if job.finds_anomalies:
         raise ConfigError(
-            "learner.arguments: loss: a Learner's result holds no threshold; `loss: reconstruction` needs a job with `model:`"
+            "learner.arguments: loss: a Learner's result holds no threshold; `loss: "
+            "reconstruction` needs a job with `model:`"
         )
     catalogue_entry = find_known_dataset(job.data.name)
     if job.data.local and (
@@ -396,7 +399,8 @@ def check_finite(backend: TensorBackend, weights: Mapping[str, arrays.Array], st
     ):
         raise OpError(
             public(
-                f"training diverged: {non_finite_name} is not finite after {steps} steps; lower train.lr ({backend.job.train.lr:g})"
+                f"training diverged: {non_finite_name} is not finite after {steps} steps; "
+                f"lower train.lr ({backend.job.train.lr:g})"
             )
         )
 

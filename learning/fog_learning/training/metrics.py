@@ -101,11 +101,13 @@ def _as_classes(values: np.ndarray[Any, Any], argument_name: str) -> np.ndarray[
         )
     if (min_class := int(values.min())) < 0:
         raise ValueError(
-            f"class_counts: {argument_name} hold {min_class}; number the classes from 0, and leave out the examples that you ignore"
+            f"class_counts: {argument_name} hold {min_class}; "
+            "number the classes from 0, and leave out the examples that you ignore"
         )
     if (max_class := int(values.max())) >= MAX_CLASSES:
         raise ValueError(
-            f"class_counts: {argument_name} hold class {max_class}, and the limit is {MAX_CLASSES} classes; return accuracy as a plain metric"
+            f"class_counts: {argument_name} hold class {max_class}, and the limit is {MAX_CLASSES} classes; "
+            "return accuracy as a plain metric"
         )
     return values.astype(np.int64)
 
@@ -145,7 +147,8 @@ def to_op_metrics(metrics: object, training: bool) -> dict[str, float]:
             )
     if not are_counts_consistent(class_metrics):
         raise ValueError(
-            "class counts that no labels and predictions could produce; return those of class_counts as they are, or their sums"
+            "class counts that no labels and predictions could produce; "
+            "return those of class_counts as they are, or their sums"
         )
     return op_metrics | with_count_prefix(canonical_class_counts(class_metrics))
 
@@ -186,6 +189,7 @@ def _as_number(name: str, value: Any) -> float:
     if not abs(number) <= MAX_METRIC_VALUE:
         value_text = repr(value[:40]) if isinstance(value, str) else str(value)[:40]
         raise ValueError(
-            f"{value_text} as the metric {name!r}; a metric is one finite number{f' up to {MAX_METRIC_VALUE:g}' if math.isfinite(number) else ''}"
+            f"{value_text} as the metric {name!r}; "
+            f"a metric is one finite number{f' up to {MAX_METRIC_VALUE:g}' if math.isfinite(number) else ''}"
         )
     return number

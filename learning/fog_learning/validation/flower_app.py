@@ -77,7 +77,8 @@ def with_flower_strategy(job: JobFile, strategy: FlowerStrategy) -> JobFile | No
     if rule and (job.method["name"] != "fedavg" or job.rounds is not None):
         remedy = "set `method: {name: fedavg}`" if job.rounds is None else "remove the section `rounds`"
         raise ConfigError(
-            f"it compares the updates of all nodes in one round; {remedy}, or set `aggregation: {rule}`, which comes closest"
+            f"it compares the updates of all nodes in one round; {remedy}, or set `aggregation: "
+            f"{rule}`, which comes closest"
         )
     if rule and isinstance(spec["aggregation"], dict):
         keys["aggregation"] = spec["aggregation"] | {"rule": "each"}
@@ -109,7 +110,8 @@ def read_server_app_info(job: JobFile, raw_info: object, nodes: int) -> ServerAp
         min_nodes = 4 * int(strategy.arguments["num_malicious_nodes"]) + 3
         if (count := nodes if job.participation is None else job.participation.sample_size(nodes)) < min_nodes:
             raise ConfigError(
-                f"the ServerApp's Bulyan needs {min_nodes} nodes in a round, and the job has {count}; use more, or `aggregation: median`"
+                f"the ServerApp's Bulyan needs {min_nodes} nodes in a round, and the job has {count}; "
+                "use more, or `aggregation: median`"
             )
     return server
 
@@ -119,14 +121,20 @@ def _job_replaces_component(job: JobFile, component: PrivacyComponent) -> bool:
 
 
 def _lost_privacy_message(lost_components: list[PrivacyComponent], required_keys: set[str]) -> str:
-    prefix = f"privacy: the Flower app uses {' and '.join(component.name for component in lost_components[:3])}, whose protection would be lost without Flower's server"
+    prefix = (
+        f"privacy: the Flower app uses {' and '.join(component.name for component in lost_components[:3])}, "
+        "whose protection would be lost without Flower's server"
+    )
     if len(required_keys) > 1:
-        return f"{prefix}. A job cannot have both central differential privacy and secure aggregation; remove one from the app, and give the job the other"
+        return (
+            f"{prefix}. A job cannot have both central differential privacy and secure aggregation; "
+            "remove one from the app, and give the job the other"
+        )
     if lost_components[0].key == "secure_aggregation":
         return f"{prefix}; give the job `privacy: {{secure_aggregation: true}}`, which needs 3 nodes or more"
     return (
-        f"{prefix}; give the job `privacy: {{dp: {{unit: node, epsilon: 8, clip: {lost_components[0].clip:g}}}}}` with the epsilon that you want, "
-        "and `evaluation.where` central or none"
+        f"{prefix}; give the job `privacy: {{dp: {{unit: node, epsilon: 8, clip: "
+        f"{lost_components[0].clip:g}}}}}` with the epsilon that you want, and `evaluation.where` central or none"
     )
 
 
@@ -137,13 +145,19 @@ def server_warnings(job: JobFile, server: ServerAppInfo, has_started: bool) -> I
     if dp_component := next(
         (component for component in server.privacy_components if component.used and component.key == "dp"), None
     ):
-        yield f"privacy.dp takes the place of the Flower app's {dp_component.name}, whose clipping norm and noise multiplier are ignored"
+        yield (
+            f"privacy.dp takes the place of the Flower app's {dp_component.name}, "
+            "whose clipping norm and noise multiplier are ignored"
+        )
     if unused_names := [
         component.name
         for component in server.privacy_components
         if not component.used and not _job_replaces_component(job, component)
     ]:
-        yield f"the ServerApp's code names {' and '.join(unused_names[:3])}, which does not run here; for that protection, give the job the section `privacy`"
+        yield (
+            f"the ServerApp's code names {' and '.join(unused_names[:3])}, which does not run here; "
+            "for that protection, give the job the section `privacy`"
+        )
     ignored = list(server.ignored_settings)
     if server.sample_fraction < 1 and job.participation is None and job.rounds is None:
         remedy = (
@@ -188,8 +202,8 @@ def _strategy_warning(job: JobFile, server: ServerAppInfo, has_started: bool) ->
         return f"the ServerApp's {title} is ignored, and the updates are averaged: {problem}"
     if has_started:
         return (
-            f"the ServerApp's {title} is ignored, and the updates are averaged, because an older foglearn has begun this job; "
-            f"submit it again after the upgrade, or with {format_job_keys(strategy)}"
+            f"the ServerApp's {title} is ignored, and the updates are averaged, because an older foglearn has begun "
+            f"this job; submit it again after the upgrade, or with {format_job_keys(strategy)}"
         )
     return None
 

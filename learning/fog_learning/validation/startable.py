@@ -49,7 +49,8 @@ def check_startable(job: JobFile) -> None:
         return
     if spec is None and method.segments is not None and method.segments.is_cut_automatic(job):
         raise ConfigError(
-            f"method.{method.segments.key}: auto needs the shape of {job.data.name}; set model.input_shape and model.classes"
+            f"method.{method.segments.key}: auto needs the shape of {job.data.name}; "
+            "set model.input_shape and model.classes"
         )
     effective_spec = spec or placeholder_spec(job.model)
     weighted_blocks = tuple(dict.fromkeys(name.partition(".")[0] for name in effective_spec.parameter_shapes()))
@@ -77,14 +78,16 @@ def check_placement(job: JobFile, method: Method) -> None:
         and job.topology != "auto"
     ):
         raise ConfigError(
-            f"placement.objective: the costs of method {method.name} are not known; only tier, site, names and labels choose its nodes"
+            f"placement.objective: the costs of method {method.name} are not known; "
+            "only tier, site, names and labels choose its nodes"
         )
 
 
 def _check_sources(job: JobFile, method: Method) -> None:
     if not (job.data.views or job.data.local) and job.stated_slots > 1:
         raise ConfigError(
-            f"data: the sources of method {method.name} need the same examples, and a partition gives each others; set data.views"
+            f"data: the sources of method {method.name} need the same examples, "
+            "and a partition gives each others; set data.views"
         )
 
 
@@ -93,12 +96,14 @@ def _check_data(job: JobFile) -> None:
     rows = 0 if data.local or data.name not in DATASETS else DATASETS[data.name].train_examples
     if data.public is not UNSET and data.public.name is None and 0 < rows <= data.public.rows:
         raise ConfigError(
-            f"data.public.rows: {data.name} has {rows} training examples, so {data.public.rows} leave none for the nodes; lower it"
+            f"data.public.rows: {data.name} has {rows} training examples, "
+            f"so {data.public.rows} leave none for the nodes; lower it"
         )
     available_examples = min(filter(None, (rows, data.train_limit)), default=0)
     if partition.kind == "shards" and 0 < available_examples < (shards := job.stated_slots * partition.shards_per_node):
         raise ConfigError(
-            f"data.partition.shards_per_node: {available_examples} training examples cannot be cut into {shards} shards; lower it"
+            "data.partition.shards_per_node: "
+            f"{available_examples} training examples cannot be cut into {shards} shards; lower it"
         )
     if job.regression and partition.kind in ("dirichlet", "labels"):
         raise ConfigError(
@@ -112,15 +117,18 @@ def _check_data(job: JobFile) -> None:
     configured_shape, configured_classes = job.model.get("input_shape"), job.model.get("classes")
     if configured_shape is not None and tuple(configured_shape) != shape:
         raise ConfigError(
-            f"model.input_shape: {list(configured_shape)}, but examples of {data.name} have shape {list(shape)}; remove the key"
+            f"model.input_shape: {list(configured_shape)}, but examples of {data.name} have shape {list(shape)}; "
+            "remove the key"
         )
     if configured_classes is not None and configured_classes < classes:
         raise ConfigError(
-            f"model.classes: {configured_classes} outputs, but {data.name} has {classes} classes; set it to {classes} or more, or remove the key"
+            f"model.classes: {configured_classes} outputs, but {data.name} has {classes} classes; "
+            f"set it to {classes} or more, or remove the key"
         )
     if partition.labels_per_node is not UNSET and partition.labels_per_node > classes:
         raise ConfigError(
-            f"data.partition.labels_per_node: {partition.labels_per_node}, but {data.name} has {classes} classes; lower it"
+            f"data.partition.labels_per_node: {partition.labels_per_node}, "
+            f"but {data.name} has {classes} classes; lower it"
         )
     if (
         partition.labels_per_node is not UNSET
@@ -129,7 +137,8 @@ def _check_data(job: JobFile) -> None:
         and 0 < job.stated_slots * partition.labels_per_node < classes
     ):
         raise ConfigError(
-            f"data.partition.labels_per_node: {job.stated_slots} nodes would not have all {classes} classes of {data.name}; raise it"
+            "data.partition.labels_per_node: "
+            f"{job.stated_slots} nodes would not have all {classes} classes of {data.name}; raise it"
         )
     if (
         isinstance(data.scale, FixedScale)
@@ -137,7 +146,8 @@ def _check_data(job: JobFile) -> None:
         and {len(data.scale.shift), len(data.scale.divide)} - {1, shape[0]}
     ):
         raise ConfigError(
-            f"data.scale: shift and divide need one number, or one for each of the {shape[0]} channels or columns of {data.name}"
+            "data.scale: shift and divide need one number, "
+            f"or one for each of the {shape[0]} channels or columns of {data.name}"
         )
 
 

@@ -20,8 +20,9 @@ def with_link_grants(spec: dict[str, Any], model: CellModel) -> dict[str, Any]:
         raise ConfigError(f"{reason}, or remove cell.air from the links")
     if not method.asks_link:
         raise ConfigError(
-            f"links: this cell grants its uplink round by round, which needs a star whose rounds wait for their nodes; this job of method "
-            f"{method.name} is not one. Choose another job, or a cell that all nodes share, such as lte-cell"
+            "links: this cell grants its uplink round by round, which needs a star whose rounds wait for their nodes; "
+            f"this job of method {method.name} is not one. "
+            "Choose another job, or a cell that all nodes share, such as lte-cell"
         )
     return {**spec, "participation": {**(spec.get("participation") or {"fraction": 1.0}), "grants": True}}
 
@@ -32,15 +33,18 @@ def _over_the_air_problem(job: JobFile, method: Method) -> str | None:
         return "rounds: over the air all nodes of a round send at the same time; remove the section"
     if not method.summed:
         return (
-            f"method.name: the root of {method.name} needs more than the sum of its nodes' updates, the only thing that the air gives; "
-            "choose another method"
+            f"method.name: the root of {method.name} needs more than the sum of its nodes' updates, "
+            "the only thing that the air gives; choose another method"
         )
     if job.compression is not None:
         return "compression: raw values add up over the air, but compressed ones do not; remove the section"
     if job.contributions:
         return "contributions: it values each update, and the air gives only their sum; remove the key"
     if not job.averaging.is_streaming:
-        return f"aggregation: {job.averaging.rule} looks at each update, and the air gives only their sum; set aggregation: mean"
+        return (
+            f"aggregation: {job.averaging.rule} looks at each update, and the air gives only their sum; "
+            "set aggregation: mean"
+        )
     if job.stragglers.late == "accept":
         return "stragglers.late: a late update has missed the transmission of its round; set late: drop"
     return None

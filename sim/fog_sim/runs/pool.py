@@ -65,7 +65,8 @@ class ExecutorPool:
                         waiting.append(key)
         except BrokenExecutor:
             raise JobFailed(
-                "the executor has lost a worker and takes no more runs; the finished ones are kept, so call again with a new one"
+                "the executor has lost a worker and takes no more runs; "
+                "the finished ones are kept, so call again with a new one"
             ) from None
         finally:
             for future in running:

@@ -145,8 +145,8 @@ def test_the_daemon_trusts_nothing_by_default_and_refuses_malformed_modules(tmp_
 
 def test_the_daemon_checks_trust_without_importing_cryptography(tmp_path: Path):
     script = (
-        "import sys, msgspec, fog_agent.app, fog_agent.daemon.service; from fog_agent.shared.policy import Policy, DesiredJob\n"
-        "policy, job = msgspec.json.decode(sys.argv[1], type=tuple[Policy, DesiredJob])\n"
+        "import sys, msgspec, fog_agent.app, fog_agent.daemon.service; from fog_agent.shared.policy import Policy, "
+        "DesiredJob\npolicy, job = msgspec.json.decode(sys.argv[1], type=tuple[Policy, DesiredJob])\n"
         "sys.exit(policy.refusal('pi-1', job) or 'cryptography' in sys.modules)"
     )
     argument = msgspec.json.encode(

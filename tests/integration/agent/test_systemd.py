@@ -110,7 +110,10 @@ def planned(folder: Path, text: str, **files: str) -> dict[Path, str]:
 
 
 def test_install_plans_unit_configuration_and_what_the_configuration_needs(environment):
-    text = "node: pi-1\ndatasets: {faces: /home/ada/faces, open: /srv/open}\nweights: {front: /home/ada/front.safetensors}\ndrain_s: 300\nbroker: {username: pi-1, password_file: secret}\n"
+    text = (
+        "node: pi-1\ndatasets: {faces: /home/ada/faces, open: /srv/open}\n"
+        "weights: {front: /home/ada/front.safetensors}\ndrain_s: 300\nbroker: {username: pi-1, password_file: secret}\n"
+    )
     files = {str(path): content for path, content in planned(environment, text, secret="hush\n").items()}
     assert files["etc/foglearn/agent.yaml"] == text and files["etc/foglearn/secret"] == "hush\n"
     folder = "etc/systemd/system/fog-agent.service"

@@ -190,7 +190,10 @@ def test_a_simulation_without_torch_says_what_to_install(monkeypatch: pytest.Mon
 
 def test_the_client_needs_neither_numpy_nor_the_command_line() -> None:
     heavy = "assert not {'numpy', 'torch', 'typer', 'fogctl', 'fog_sim'} & set(sys.modules)"
-    code = f"import sys, foglearn; assert 'msgspec' not in sys.modules; foglearn.connect, foglearn.Result, foglearn.Job; {heavy}"
+    code = (
+        "import sys, foglearn; assert 'msgspec' not in sys.modules; "
+        f"foglearn.connect, foglearn.Result, foglearn.Job; {heavy}"
+    )
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 

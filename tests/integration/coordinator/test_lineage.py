@@ -89,9 +89,9 @@ def test_a_retrained_version_shows_the_lineage_epsilon_that_the_ledgers_spent():
     assert details.version.card.privacy == fleet.coordinator.ask(FetchResult(fleet.job)).model.privacy == privacy
     (line,) = (line for line in version_lines(details) if line.startswith("  privacy"))
     assert (
-        f"ε at most {privacy.lineage.epsilon} per row (δ 1e-05) over the 2 private jobs of its lineage; this job: ε 4 of 4 spent"
-        in line
-    )
+        f"ε at most {privacy.lineage.epsilon} per row (δ 1e-05) over the 2 private jobs of its lineage; "
+        "this job: ε 4 of 4 spent"
+    ) in line
 
 
 def test_the_lineage_account_survives_removals_restarts_and_a_job_without_dp():

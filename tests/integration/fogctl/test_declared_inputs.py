@@ -451,6 +451,9 @@ def test_a_selection_is_refused_where_no_node_would_limit_its_memory():
 
 def test_a_model_that_fails_when_every_element_is_selected_is_refused():
     nothing = SELECT.replace("Greater", "Less")
-    ending = "none = Constant<value = float[2] {0, 0}>() at = Squeeze(found, axes) some = Gather(none, at) kept = Unsqueeze(some, axes)"
+    ending = (
+        "none = Constant<value = float[2] {0, 0}>() at = Squeeze(found, axes) some = Gather(none, "
+        "at) kept = Unsqueeze(some, axes)"
+    )
     with pytest.raises(ConfigError, match="must also run if that selects everything"):
         pushed(graph("(float[1,3] x) => (float[1,K] kept)", f"{nothing} {ending}"))

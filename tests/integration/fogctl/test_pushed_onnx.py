@@ -214,7 +214,10 @@ def test_a_classifier_of_scikit_learn_gives_names_probabilities_and_accuracy(
 
 
 def test_the_class_is_the_models_label_even_if_another_has_the_best_score(table):
-    nodes = "probabilities = Softmax(x) n = Neg(x) i = ArgMax<axis=1>(n) w = ai.onnx.ml.ArrayFeatureExtractor(names, i) label = Reshape(w, flat)"
+    nodes = (
+        "probabilities = Softmax(x) n = Neg(x) i = ArgMax<axis=1>(n) w = ai.onnx.ml.ArrayFeatureExtractor(names, "
+        "i) label = Reshape(w, flat)"
+    )
     proto = model(nodes, "(float[N,3] x) => (string[N] label, float[N,3] probabilities) <int64[1] flat = {-1}>")
     proto.graph.initializer.append(helper.make_tensor("names", TensorProto.STRING, [3], NAMES))
     served, lowest_scored = Served(proto), ["running", "idle", "running"]

@@ -114,7 +114,8 @@ def ended(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Jobs that finish or are stopped, and what can be read of them."""
     terminal.run_commands("submit digits.yaml --wait", request_delay_s=1.0)
     terminal.run_commands(
-        "submit digits.yaml --name sampled --set participation.count=2 --set train.rounds=100 --set evaluation.where=federated"
+        "submit digits.yaml --name sampled --set participation.count=2 --set train.rounds=100 --set "
+        "evaluation.where=federated"
     )
     terminal.client.wait(15.0)
     terminal.run_commands("job stop sampled", request_delay_s=1.0)
@@ -155,7 +156,10 @@ def asynchronous(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def automatic(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """A tree that is chosen from the links, and what each node is worth."""
-    keys = "--set topology=auto --set contributions=shapley --set placement.objective=bytes --set placement.roles.server.tier=[cloud]"
+    keys = (
+        "--set topology=auto --set contributions=shapley --set placement.objective=bytes --set "
+        "placement.roles.server.tier=[cloud]"
+    )
     terminal.run_commands(f"plan fog.yaml {keys}", f"submit fog.yaml {keys}", "topology fog", "job contributions fog")
     terminal.client.world.run("fog", 600.0)
     terminal.run_commands("job contributions fog", "submit digits.yaml")

@@ -34,7 +34,8 @@ def test_a_custom_module_runs_only_if_it_is_allowed(
     code, output, _ = run(capsys, "sim", str(job), "--nodes", "2", "--json")
     assert code == 4
     assert error_of(output)["message"] == (
-        "model.import: models_for_sim:small is code that would run here; if you trust it, allow it: --allow-model models_for_sim"
+        "model.import: models_for_sim:small is code that would run here; if you trust it, allow it: "
+        "--allow-model models_for_sim"
     )
     code, output, _ = run(capsys, "sim", str(job), "--nodes", "2", "--json", "--allow-model", "models_for_sim")
     assert code == 0, output
@@ -56,7 +57,8 @@ def test_progress_is_reported_each_round_and_does_not_change_the_run(
 ):
     job = tmp_path / "job.yaml"
     job.write_text(
-        "{name: short, method: {name: fedavg, local_steps: 1}, model: {name: mlp}, data: {name: digits}, train: {rounds: 4}}"
+        "{name: short, method: {name: fedavg, local_steps: 1}, model: {name: mlp}, data: {name: "
+        "digits}, train: {rounds: 4}}"
     )
     _, output, notes = run(capsys, "sim", str(job), "--nodes", "2", "--json")
     assert notes.startswith("short: the nodes start") and notes.splitlines()[-1].startswith(

@@ -89,9 +89,9 @@ def test_a_node_whose_updates_always_come_too_late_is_named(method: dict[str, An
     _, status = run_job(
         {}, {"node-2": 20.0}, stragglers={"quorum": 0.5, "grace_s": 2.0}, **method
     )  # enough for all others
-    assert (
-        status["line"]
-        == "finished after 4 of 4 rounds: node-2 contributed nothing in 4 of 4 rounds: its update came too late or was refused"
+    assert status["line"] == (
+        "finished after 4 of 4 rounds: node-2 contributed nothing in 4 of 4 rounds: "
+        "its update came too late or was refused"
     )
 
 

@@ -85,7 +85,8 @@ def test_a_worker_that_aborts_in_every_training_is_given_up_and_the_job_goes_on(
     assert (status["state"], ends) == ("finished", {"node-1": MAX_CRASHES_WITHOUT_PROGRESS})
     (problem,) = status["problems"]
     assert problem.startswith(
-        "node-1 contributed nothing in 200 of 200 rounds: its worker ended 8 times without progress, the last time: killed by SIGABRT"
+        "node-1 contributed nothing in 200 of 200 rounds: its worker ended 8 times without progress, "
+        "the last time: killed by SIGABRT"
     )
     assert problem in status["line"]
 

@@ -112,9 +112,9 @@ def test_personalised_blocks_over_the_shared_ones_have_the_accuracy_their_node_r
     worst, middle, best = accuracies
     assert accuracies[worst] < accuracies[middle] < accuracies[best]
     rows = dict(summary_rows(world.coordinator.ask(ReadJob("alone"))))
-    assert (
-        rows["accuracy by node"]
-        == f"worst {accuracies[worst]:.4f} ({worst}), median {accuracies[middle]:.4f}, best {accuracies[best]:.4f} ({best})"
+    assert rows["accuracy by node"] == (
+        f"worst {accuracies[worst]:.4f} ({worst}), median {accuracies[middle]:.4f}, "
+        f"best {accuracies[best]:.4f} ({best})"
     )
     with pytest.raises(ConfigError, match=r"lacks blocks of model mlp: head; each node has its own; take JOB\.nodes"):
         fog_learning.load(written["weights"])

@@ -50,7 +50,10 @@ def test_the_same_seed_gives_the_same_log():
 
 
 def test_the_log_does_not_depend_on_the_hash_seed():
-    script = "from fog_lab.campaigns.chaos import play; from fog_sim.faults import Fault, Schedule; print(play(5, Schedule([Fault(2.0, 'power_loss', 'node-2', 4.0)])))"
+    script = (
+        "from fog_lab.campaigns.chaos import play; from fog_sim.faults import Fault, Schedule; "
+        "print(play(5, Schedule([Fault(2.0, 'power_loss', 'node-2', 4.0)])))"
+    )
     outputs = {
         subprocess.run(
             [sys.executable, "-c", script],

@@ -47,7 +47,10 @@ def error_for(text: str) -> str:
 
 
 def test_a_good_file_becomes_its_type() -> None:
-    text = "name: a-1\ninner:\n  rounds: 3\n  rate: 1e-3\nnames: [b, 'c']\ntable: {x: 'on'}\nfree: {deep: [1, 2.5, no, null]}\non: true\n"
+    text = (
+        "name: a-1\ninner:\n  rounds: 3\n  rate: 1e-3\nnames: [b, 'c']\ntable: {x: 'on'}\n"
+        "free: {deep: [1, 2.5, no, null]}\non: true\n"
+    )
     got = config.parse(text, Outer)
     assert got == Outer("a-1", Inner(3, 0.001), ["b", "c"], {"x": "on"}, {"deep": [1, 2.5, "no", None]}, True)
 
@@ -135,7 +138,10 @@ def test_plain_scalars_follow_yaml_1_2(text: str, value: object) -> None:
         ),
         (
             "name: a\nnames: b\n",
-            "f.yaml:2: names: expected a list of (1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit), got 'b'",
+            (
+                "f.yaml:2: names: expected a list of (1 to 32 of a-z, 0-9 and '-', "
+                "beginning with a letter or digit), got 'b'"
+            ),
         ),
         (
             "name: a\ntable: {A.b: x}\n",

@@ -9,7 +9,10 @@ from fog_common import config
 from fog_common.errors import ConfigError
 from fog_learning.validation.job_reader import load_job
 
-JOB = "# Kühlung\nname: 2026\nmethod: {name: fedavg}\nmodel: {name: mlp}\ndata: {label: no, ignore: [0, 1.10, °C]}\nevaluation: {keep_best: ON}\n"
+JOB = (
+    "# Kühlung\nname: 2026\nmethod: {name: fedavg}\nmodel: {name: mlp}\ndata: {label: no, ignore: [0, 1.10, °C]}\n"
+    "evaluation: {keep_best: ON}\n"
+)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "cp1252"])

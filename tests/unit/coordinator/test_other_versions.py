@@ -28,12 +28,18 @@ def send_request(core: Core, command: str, **arguments: object) -> str:
         (
             "0.0.9\x1b[31m",
             "",
-            f"has foglearn 0.0.9 and the coordinator has {VERSION}, which needs agents of {MIN_PEER_VERSION} or later: upgrade the node",
+            (
+                f"has foglearn 0.0.9 and the coordinator has {VERSION}, "
+                f"which needs agents of {MIN_PEER_VERSION} or later: upgrade the node"
+            ),
         ),
         (
             "10.1.0",
             "10.0.0",
-            f"has foglearn 10.1.0 and the coordinator has {VERSION}, but the agent needs 10.0.0 or later: upgrade the coordinator",
+            (
+                f"has foglearn 10.1.0 and the coordinator has {VERSION}, but the agent needs 10.0.0 or later: "
+                "upgrade the coordinator"
+            ),
         ),
     ],
 )

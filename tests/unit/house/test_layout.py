@@ -26,5 +26,6 @@ def test_the_folders_of_the_tests_mirror_the_packages(suite: str) -> None:
             inside: Path = package / folder.relative_to(area)
             there = inside.is_dir() or inside.with_suffix(".py").is_file()
             assert there, (
-                f"{folder.relative_to(ROOT)} tests nothing: there is no {inside.relative_to(ROOT)}; name the folder as the module or package"
+                f"{folder.relative_to(ROOT)} tests nothing: there is no {inside.relative_to(ROOT)}; "
+                "name the folder as the module or package"
             )

@@ -179,7 +179,10 @@ def test_pure_code_and_the_shipped_methods_load_without_heavy_libraries() -> Non
 
 
 def test_the_purity_checker_finds_unseeded_randomness_and_io() -> None:
-    source = "import random\nfrom random import choice\nrandom.shuffle([])\nrandom.Random()\nopen('a')\nrandom.Random(1).shuffle([])\n"
+    source = (
+        "import random\nfrom random import choice\nrandom.shuffle([])\nrandom.Random()\nopen('a')\n"
+        "random.Random(1).shuffle([])\n"
+    )
     assert [line for line, _ in sorted(impure(ast.parse(source)))] == [2, 3, 4, 5]
 
 

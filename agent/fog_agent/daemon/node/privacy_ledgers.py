@@ -41,7 +41,8 @@ def check_budgets(config: AgentConfig) -> None:
     dataset_paths = datasets(config)
     if unknown := [name for name in config.policy.privacy_budgets if name not in dataset_paths]:
         raise ConfigError(
-            f"policy.privacy_budgets: this node has no data set {unknown[0]} (it has {', '.join(dataset_paths) or 'none'}); name it under `datasets`"
+            f"policy.privacy_budgets: this node has no data set {unknown[0]} (it has "
+            f"{', '.join(dataset_paths) or 'none'}); name it under `datasets`"
         )
 
 
@@ -52,7 +53,8 @@ def create(config: AgentConfig, names: Sequence[str]) -> None:
     for name in names:
         if name not in config.policy.privacy_budgets:
             raise ConfigError(
-                f"--create: {name} has no budget; add `policy: {{privacy_budgets: {{{name}: {{epsilon: 8}}}}}}` to the configuration first"
+                f"--create: {name} has no budget; add `policy: {{privacy_budgets: {{{name}: {{epsilon: "
+                "8}}}` to the configuration first"
             )
         try:
             state_folder.mkdir(parents=True, exist_ok=True, mode=0o750)

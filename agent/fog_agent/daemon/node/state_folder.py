@@ -100,7 +100,8 @@ class StateDir:
             owner = lock.read().decode(errors="replace").strip() or "?"
             lock.close()
             raise Refused(
-                f"{self.folder} is in use by the agent with pid {owner}; give each agent its own state_dir, or stop the other"
+                f"{self.folder} is in use by the agent with pid {owner}; "
+                "give each agent its own state_dir, or stop the other"
             ) from None
         self._lock = lock
         with contextlib.suppress(OSError):  # the pid is only for the error message above
@@ -113,7 +114,10 @@ class StateDir:
             self._acquire_lock()
         if self._lock is not None and not is_full(self.folder):
             return None
-        return f"the disk of its state folder {self.folder} is full, so it cannot start jobs or save checkpoints; free some space there"
+        return (
+            f"the disk of its state folder {self.folder} is full, so it cannot start jobs or save checkpoints; "
+            "free some space there"
+        )
 
     def open_file_store(self) -> FileStore:
         """Open the store of downloaded files. It is imported late, because most agents never need it."""

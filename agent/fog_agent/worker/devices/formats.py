@@ -98,7 +98,8 @@ class BinaryFormat(Struct, frozen=True, gc=False):
         if coding != CODING_MODEL_DTYPE and (coding, spec.datatype) != (CODING_UINT8, "FP32"):
             raise HttpError(
                 "bad_input",
-                f"the second byte must be {CODING_MODEL_DTYPE} ({spec.datatype}), or {CODING_UINT8} (one byte per value) if that is FP32",
+                f"the second byte must be {CODING_MODEL_DTYPE} ({spec.datatype}), "
+                f"or {CODING_UINT8} (one byte per value) if that is FP32",
             )
         data, row_values = payload[REQUEST_HEADER.size :], prod(spec.shape[1:])
         row_bytes = row_values * (1 if coding == CODING_UINT8 else ITEM_BYTES[spec.datatype])

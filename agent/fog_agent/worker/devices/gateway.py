@@ -176,7 +176,10 @@ class DeviceGateway:
         count_request(self.counters, "unauthorized")
         self._unauthorised_count += 1
         if self._unauthorised_count.bit_count() == 1:
-            text = f"requests without the right infer are dropped last={printable(user, 40)} so_far={self._unauthorised_count}; see `fogctl device add`"
+            text = (
+                f"requests without the right infer are dropped last={printable(user, 40)} "
+                f"so_far={self._unauthorised_count}; see `fogctl device add`"
+            )
             self._emit(LogMessage(text, warning=True))
 
     def _to_http_error(self, error: Exception) -> HttpError:

@@ -45,7 +45,8 @@ def bearer_token(config: HttpConfig, key: str = "token_file") -> bytes:
     token = read_credential(file, f"http.{key}").strip()
     if not re.fullmatch(rf"[!-~]{{{MIN_TOKEN_LENGTH},1000}}", token):
         raise ConfigError(
-            f"http.{key}: {file} must hold one word of {MIN_TOKEN_LENGTH} to 1000 ASCII characters; `openssl rand -hex 32` makes one"
+            f"http.{key}: {file} must hold one word of {MIN_TOKEN_LENGTH} to 1000 ASCII characters; "
+            "`openssl rand -hex 32` makes one"
         )
     if key != "token_file" and token.encode() == bearer_token(config):
         raise ConfigError(
@@ -66,7 +67,8 @@ def server_tls_context(config: HttpConfig) -> ssl.SSLContext | None:
         context.load_cert_chain(credential_path(config.tls_cert), credential_path(config.tls_key), password="")
     except OSError as error:
         raise ConfigError(
-            f"http.tls_cert: cannot use {config.tls_cert} with {config.tls_key} ({error.strerror}); expected PEM files, the key without a password"
+            f"http.tls_cert: cannot use {config.tls_cert} with {config.tls_key} ({error.strerror}); "
+            "expected PEM files, the key without a password"
         ) from None
     return context
 

@@ -139,7 +139,8 @@ class RequestBody:
         if size_bytes > self._limit_bytes:
             raise HttpError(
                 "too_large",
-                f"the body is longer than {self._config.max_body_mb:g} MB (http.max_body_mb); send fewer samples at a time, or a smaller image",
+                f"the body is longer than {self._config.max_body_mb:g} MB (http.max_body_mb); "
+                "send fewer samples at a time, or a smaller image",
             )
 
 

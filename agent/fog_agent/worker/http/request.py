@@ -67,7 +67,8 @@ def join_columns(
     for column in columns:
         if _checked_column_shape(spec, column.name, request_columns[column.name].shape) != shape:
             raise ValueError(
-                f"column {column.name!r} has shape {list(request_columns[column.name].shape)}, but {first_name!r} has {list(request_columns[first_name].shape)}"
+                f"column {column.name!r} has shape {list(request_columns[column.name].shape)}, "
+                f"but {first_name!r} has {list(request_columns[first_name].shape)}"
             )
     values_per_cell = prod(cell_shape)
     values = [convert_cells(request_columns[column.name].values, column) for column in columns]
@@ -95,7 +96,8 @@ def _checked_column_shape(spec: TensorSpec, name: str, request_shape: tuple[int,
     shape = request_shape[:1] + request_shape[2:] if has_column_axis else request_shape
     if not shape_matches(shape, expected_shape):
         raise ValueError(
-            f"column {name!r} has shape {list(request_shape)}, the model takes {list(expected_shape)}, where -1 is any length"
+            f"column {name!r} has shape {list(request_shape)}, the model takes {list(expected_shape)}, "
+            "where -1 is any length"
         )
     return shape
 
@@ -353,7 +355,8 @@ def _json_data(request_input: _Input, datatype: Datatype, shape: tuple[int, ...]
 def _decode_request(text: bytes) -> _Request:
     if len(text) > 2 * MAX_STRINGS and text.count(b'"') > 2 * MAX_STRINGS:
         raise _bad_input_error(
-            f"the request has more than {MAX_STRINGS} keys and strings; send fewer samples at a time, or strings as binary data"
+            f"the request has more than {MAX_STRINGS} keys and strings; "
+            "send fewer samples at a time, or strings as binary data"
         )
     try:
         return _REQUEST_DECODER.decode(text.removeprefix(BOM_UTF8))
@@ -417,7 +420,8 @@ def _requested_outputs(request: _Request, binary: bool) -> dict[str, bool]:
             raise _bad_input_error(f"output {output.name!r} is requested twice")
         if parameters.classification or parameters.shared_memory_region:
             raise _bad_input_error(
-                f"output {output.name!r}: classification and shared memory are not supported; names of classes are in the output 'class'"
+                f"output {output.name!r}: classification and shared memory are not supported; "
+                "names of classes are in the output 'class'"
             )
         outputs[output.name] = binary if parameters.binary_data is None else parameters.binary_data
     return outputs

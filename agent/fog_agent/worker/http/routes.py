@@ -160,7 +160,8 @@ class InferenceApp:
         if not endpoint:
             raise HttpError(
                 "not_found",
-                "no such path; there are /v2, /v2/health/live|ready and /v2/models/NAME[/versions/N][/ready|/infer|/feedback]",
+                "no such path; "
+                "there are /v2, /v2/health/live|ready and /v2/models/NAME[/versions/N][/ready|/infer|/feedback]",
             )
         allowed = ("POST",) if endpoint in POST_ENDPOINTS else ("GET", "HEAD")
         if method not in allowed:
@@ -313,7 +314,8 @@ def _resolve_version(served_versions: ServedVersions, path_params: Mapping[str, 
     if path_params["version"] not in loaded:
         raise HttpError(
             "not_found",
-            f"version {path_params['version'][:80]!r} of {served_versions.model} is not loaded here, only {', '.join(loaded)}",
+            f"version {path_params['version'][:80]!r} of {served_versions.model} is not loaded here, "
+            f"only {', '.join(loaded)}",
         )
     return loaded[path_params["version"]]
 

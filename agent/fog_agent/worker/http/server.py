@@ -58,7 +58,8 @@ class HttpServer:
             from fog_agent.worker.http.connection import HttpConnection
         except ImportError as error:
             log.warning(
-                "%s, so slow HTTP clients are not dropped; install the version of uvicorn in foglearn's constraints.txt",
+                "%s, so slow HTTP clients are not dropped; "
+                "install the version of uvicorn in foglearn's constraints.txt",
                 error,
             )
             uvicorn_config = make_config(

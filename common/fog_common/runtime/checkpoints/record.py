@@ -224,7 +224,8 @@ class MethodCodec:
         """
         if record.format > CHECKPOINT_FORMAT:
             raise WireError(
-                f"checkpoint of {record.task}: it has format version {record.format}, and this foglearn reads versions 1 to {CHECKPOINT_FORMAT}"
+                f"checkpoint of {record.task}: it has format version {record.format}, "
+                f"and this foglearn reads versions 1 to {CHECKPOINT_FORMAT}"
             )
         if record.label < 0:
             return
@@ -301,8 +302,8 @@ def read(content: bytes, where: str) -> CheckpointRecord:
 def unknown_version_error(where: str, error: WireError) -> FormatError:
     """Make the error for a checkpoint whose fields are those of no version that this release reads."""
     return FormatError(
-        f"{where} comes from another version of foglearn: its format version is unknown, and this foglearn reads versions 1 to {CHECKPOINT_FORMAT} "
-        f"({error}). It is left as it is; continue with the release that wrote it"
+        f"{where} comes from another version of foglearn: its format version is unknown, and this foglearn reads "
+        f"versions 1 to {CHECKPOINT_FORMAT} ({error}). It is left as it is; continue with the release that wrote it"
     )
 
 

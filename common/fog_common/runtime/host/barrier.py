@@ -172,7 +172,8 @@ class CheckpointBarrier:
                 break  # performing it after a restore would only lead back to this checkpoint
             if isinstance(command, RunOpOnMessage):
                 raise OpError(
-                    f"the RunOn of {command.op} follows checkpoint {label}, which cannot keep it; return it from a later step"
+                    f"the RunOn of {command.op} follows checkpoint {label}, which cannot keep it; "
+                    "return it from a later step"
                 )
             if not isinstance(command, RunOp):
                 refuse_transient(refs_in(command), name)

@@ -411,7 +411,8 @@ class HostState:
                 violations.append(f"{name}: runs here, the table has it elsewhere")
             if len(task.pending_writes) != pending_count:
                 violations.append(
-                    f"{name}: {len(task.pending_writes)} labels on their way to the disk, {pending_count} Saves not done"
+                    f"{name}: {len(task.pending_writes)} labels on their way to the disk, "
+                    f"{pending_count} Saves not done"
                 )
             awaited_writes = [write_number for write_number, _ in task.held_commands]
             if awaited_writes and min(awaited_writes) <= task.writes_done and not self.awaits_replica(name):

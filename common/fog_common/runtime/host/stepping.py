@@ -100,7 +100,8 @@ class MachineStepper:
         if node != host_state.me.node:
             host_state.faults_by_node[node] = host_state.faults_by_node.get(node, 0) + 1
             host_state.problems[node] = (
-                f"{task} dropped {host_state.faults_by_node[node]} messages of {sender} on {node}, the last one because of {reason}"
+                f"{task} dropped {host_state.faults_by_node[node]} messages of {sender} on {node}, "
+                f"the last one because of {reason}"
             )
             host_state.mark_report_changed(urgent=True)
 

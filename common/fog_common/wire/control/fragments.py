@@ -67,8 +67,8 @@ def min_known_limit(*limits: int) -> int:
 def payload_limit_warning(payload_bytes: int) -> str:
     """Return the warning for a node whose broker silently drops messages longer than `payload_bytes`."""
     return (
-        f"the broker silently drops messages longer than about {payload_bytes // 1024} KiB, so that tensors travel in small pieces; "
-        "raise its limit (message_size_limit in mosquitto.conf) to 262144 B or more"
+        f"the broker silently drops messages longer than about {payload_bytes // 1024} KiB, so that tensors travel in "
+        "small pieces; raise its limit (message_size_limit in mosquitto.conf) to 262144 B or more"
     )
 
 

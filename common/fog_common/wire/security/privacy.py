@@ -32,9 +32,9 @@ class PrivacyLedgerState(Struct, frozen=True):
     @property
     def text(self) -> str:
         limit = "" if self.budget is None else f" of {self.budget:g}"
-        return (
-            self.problem
-            or f"{self.data}: ε {self.epsilon_spent:.3g}{limit} spent per {self.unit} (δ {self.delta:g}), by {self.jobs} job(s)"
+        return self.problem or (
+            f"{self.data}: ε {self.epsilon_spent:.3g}{limit} spent per {self.unit} (δ {self.delta:g}), "
+            f"by {self.jobs} job(s)"
         )
 
 
@@ -94,7 +94,10 @@ class Lineage(Struct, frozen=True, kw_only=True):
         if self.epsilon is None:
             caveats.append(f"no ε for the {self.jobs} jobs of its lineage, since some protect rows and others nodes")
         elif self.jobs > 1:
-            bound_text = f"ε at most {self.epsilon:g} per {unit} (δ {self.delta or 0:g}) over the {self.jobs} private jobs of its lineage"
+            bound_text = (
+                f"ε at most {self.epsilon:g} per {unit} (δ {self.delta or 0:g}) over the {self.jobs} "
+                "private jobs of its lineage"
+            )
             caveats.append(f"otherwise {bound_text}" if self.unprotected else bound_text)
         return caveats
 
@@ -130,7 +133,8 @@ class JobPrivacy(Struct, frozen=True):
             parts.append("secure aggregation")
         if self.unit:
             parts.append(
-                f"ε {self.epsilon_spent or 0:.3g} of {self.epsilon or 0:g} spent per {self.unit} (δ {self.delta or 0:g})"
+                f"ε {self.epsilon_spent or 0:.3g} of {self.epsilon or 0:g} spent per {self.unit} (δ "
+                f"{self.delta or 0:g})"
             )
         if self.simulated:
             parts.append("simulated from the seed, which protects nothing")

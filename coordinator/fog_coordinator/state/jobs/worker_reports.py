@@ -125,7 +125,10 @@ def drop_non_finite_metrics(job: Job, records: Iterable[RoundRecord]) -> tuple[t
         metrics = {name: value for name, value in record.numbers.items() if isfinite(value)}
         # The breakdowns by data source follow from the other metrics, so they get no line.
         for name in sorted(without_breakdowns(record.numbers).keys() - metrics.keys()):
-            problem = f"{name} is not a number: the model gives NaN or infinity, or its values are too large; lower train.lr, or check the model"
+            problem = (
+                f"{name} is not a number: the model gives NaN or infinity, or its values are too large; "
+                "lower train.lr, or check the model"
+            )
             if len(job.problems) < MAX_PROBLEMS and problem not in job.problems:
                 job.problems.append(problem)
                 lines.append(f"round {record.round}: {problem}")

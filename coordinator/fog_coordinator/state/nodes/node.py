@@ -230,7 +230,8 @@ class Node(Struct):
             )
         if self.duplicate_id_at is not None and now - self.duplicate_id_at < DUPLICATE_ID_WARNING_S:
             problems.append(
-                "two machines have this id and take the connection from each other; give each its own (node: in agent.yaml)"
+                "two machines have this id and take the connection from each other; "
+                "give each its own (node: in agent.yaml)"
             )
         if profile.payload_bytes:
             problems.append(payload_limit_warning(profile.payload_bytes))

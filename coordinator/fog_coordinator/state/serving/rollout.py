@@ -291,7 +291,8 @@ class Rollout(Struct):
             self.roll_back(f"{failed}: {self.transitions[failed].reason}")
         elif self.phase == "canary" and (lost_replacement := self._find_lost_replacement(reports)):
             self.roll_back(
-                f"the canary {self.transitions[lost_replacement].replaces} went offline, and so did the next one, {lost_replacement}; it may take its nodes down"
+                f"the canary {self.transitions[lost_replacement].replaces} went offline, and so did the next one, "
+                f"{lost_replacement}; it may take its nodes down"
             )
         elif self.phase == "canary" and reports and all(map(self._is_stuck_with_new, reports)):
             self._enter_phase("loading")  # no node has another version to compare it with
@@ -415,7 +416,10 @@ class Rollout(Struct):
                 cause = "its files have not arrived, or its segments are not ready"
             else:
                 cause = "the file has not arrived"
-            transition.reason = f"version {target_version} is not ready after {self.policy.load_timeout_s:g} s (--load-timeout): {cause}"
+            transition.reason = (
+                f"version {target_version} is not ready after {self.policy.load_timeout_s:g} s (--load-timeout): "
+                f"{cause}"
+            )
             return hangs
         return False
 

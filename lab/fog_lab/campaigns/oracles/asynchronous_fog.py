@@ -82,7 +82,10 @@ class AsyncFogOracle(BufferedOracle):
                 (int(slot), int(base)) for slot, base in np.argwhere(np.abs(result["marks"]) > TOLERANCE)
             }
         ) != set(history_trainings):
-            yield f"the model and the history differ in the trainings (slot, version) {sorted(model_trainings ^ set(history_trainings))}"
+            yield (
+                "the model and the history differ in the trainings (slot, "
+                f"version) {sorted(model_trainings ^ set(history_trainings))}"
+            )
         if self._period == 1:  # otherwise the history does not say which of its cluster's rounds a slot was in
             expected = self._replay(orders, self.job.rounds.server_lr)
             if (error := max(np.abs(result[name] - expected[name]).max() for name in expected)) > TOLERANCE:

@@ -120,7 +120,8 @@ class StarOracle(StandinBackend):
             ):
                 counted_slots = sorted(each.slot for each in on_time_updates)
                 violations.append(
-                    f"round {record['round']}: the history says {record['updates']} updates of {record['examples']} examples; slots {counted_slots} are in it"
+                    f"round {record['round']}: the history says {record['updates']} updates of {record['examples']} "
+                    f"examples; slots {counted_slots} are in it"
                 )
             for each in mean.members:
                 if (each.slot, each.round) in counted:
@@ -174,7 +175,8 @@ class TreeOracle(SharesOracle):
             for share, expected in zip(weights[1:], shares_ops.expected_shares(included_slots), strict=True)
         ):
             self.violations.append(
-                f"{description}: shares {[round(share, 4) for share in weights[1:]]} are no mean of slots {included_slots}"
+                f"{description}: "
+                f"shares {[round(share, 4) for share in weights[1:]]} are no mean of slots {included_slots}"
             )
         return included_slots
 
@@ -319,7 +321,10 @@ def compare_with_one_process(
     ]
     violations = (
         [
-            f"rounds {wrong_rounds[0]} to {wrong_rounds[-1]} have a loss or accuracy that one process with the sources of the history has not"
+            (
+                f"rounds {wrong_rounds[0]} to {wrong_rounds[-1]} have a loss or accuracy that one process with the "
+                "sources of the history has not"
+            )
         ]
         if wrong_rounds
         else []

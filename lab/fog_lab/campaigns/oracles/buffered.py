@@ -196,9 +196,15 @@ def counting_violations(settings: Asynchrony, orders: Sequence[Sequence[Sequence
         for slot, local_round, base in order:
             previous_local_round, counted_in = last_counted.get(slot, (0, 0))
             if local_round <= previous_local_round or base < counted_in:
-                yield f"round {round_number}: turn {local_round} of slot {slot} from version {base} counts after turn {previous_local_round} in round {counted_in}"
+                yield (
+                    f"round {round_number}: turn {local_round} of slot {slot} from version {base} counts after turn "
+                    f"{previous_local_round} in round {counted_in}"
+                )
             elif base - counted_in < (local_round - previous_local_round - 1) * (max_staleness + 1):
-                yield f"round {round_number}: slot {slot} has lost an update between its turns {previous_local_round} and {local_round}"
+                yield (
+                    f"round {round_number}: "
+                    f"slot {slot} has lost an update between its turns {previous_local_round} and {local_round}"
+                )
             if not 0 <= round_number - 1 - base <= max_staleness:
                 yield f"round {round_number}: the update of slot {slot} is of version {base}"
             last_counted[slot] = (local_round, round_number)

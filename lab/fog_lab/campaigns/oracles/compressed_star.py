@@ -137,7 +137,8 @@ class CodedStarOracle(VectorOracle):
             on_time_slots = sorted(self._slots[update.task] for update in updates if update.round == record["round"])
             if (len(on_time_slots), sum(map(examples, on_time_slots))) != (record["updates"], record["examples"]):
                 violations.append(
-                    f"round {record['round']}: the history says {record['updates']} updates; slots {on_time_slots} are in it"
+                    f"round {record['round']}: the history says {record['updates']} updates; "
+                    f"slots {on_time_slots} are in it"
                 )
             stalenesses = [record["round"] - update.round for update in updates]
             shares = [

@@ -97,7 +97,8 @@ class DistillationOracle(VectorOracle):
             )
         if any(earlier_round >= round_number for earlier_round, _ in trainings[:-1]):
             self.violations.append(
-                f"slot {slot} trains in round {round_number} from a model that has the rounds {[earlier_round for earlier_round, _ in trainings[:-1]]}"
+                f"slot {slot} trains in round {round_number} from a model that has the rounds "
+                f"{[earlier_round for earlier_round, _ in trainings[:-1]]}"
             )
         outputs = (
             np.random.default_rng([slot, *np.ravel(trainings)]).dirichlet(np.ones(CLASSES), CLASSES).astype(self.dtype)
@@ -119,7 +120,8 @@ class DistillationOracle(VectorOracle):
             consensus["outputs"], sum(update.outputs for update in updates), rtol=TOLERANCE, atol=0.0
         ):
             self.violations.append(
-                f"a consensus that names the slots {reported_slots} is not the sum of one update of each; {slots} were added"
+                f"a consensus that names the slots {reported_slots} is not the sum of one update of each; "
+                f"{slots} were added"
             )
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
@@ -144,12 +146,14 @@ class DistillationOracle(VectorOracle):
                 record["examples"],
             ):
                 violations.append(
-                    f"round {round_number}: the history says {record['updates']} updates; {sorted(each.slot for each in updates)} are in it"
+                    f"round {round_number}: the history says {record['updates']} updates; "
+                    f"{sorted(each.slot for each in updates)} are in it"
                 )
             for slot, trainings, _ in updates:
                 if trainings[-1] != (round_number, checksum):
                     violations.append(
-                        f"round {round_number}: the update of slot {slot} was made for another round, or of another consensus"
+                        f"round {round_number}: the update of slot {slot} was made for another round, "
+                        "or of another consensus"
                     )
                 if later_trainings.get(slot, trainings)[: len(trainings)] != trainings:
                     violations.append(f"slot {slot} has lost the model whose update counted in round {round_number}")

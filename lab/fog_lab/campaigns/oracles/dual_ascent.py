@@ -160,7 +160,8 @@ class DualAscentOracle(VectorOracle):
             not np.array_equal(old_sums[slot], new_sums[slot]) for slot in range(len(old_sums)) if slot not in slots
         ):
             self.violations.append(
-                f"the sums of slots {sorted(slots)} were not made in one round from the calls of the state that took them"
+                f"the sums of slots {sorted(slots)} were not made in one round from the calls of the "
+                "state that took them"
             )
         for round_number in round_numbers:
             self._closings[round_number].append(RoundClosing(before, self._state_key(outputs), slots))

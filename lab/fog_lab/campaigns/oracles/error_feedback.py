@@ -205,7 +205,10 @@ class ErrorFeedbackOracle:
                 digest for digest, round_number, _ in unconfirmed if round_number < chain[-1].round - self._late_rounds
             ]
             violations += [
-                f"{self._describe_update(digest)} is {'counted and' if digest in counted else 'neither counted nor'} returned"
+                (
+                    f"{self._describe_update(digest)} is "
+                    f"{'counted and' if digest in counted else 'neither counted nor'} returned"
+                )
                 for digest in wrong_digests
             ]
         return violations
@@ -228,7 +231,10 @@ def _unreported_loss_violations(
     losses = receipts.lost_residual_count - len(root_lost_norms)
     if not overtaken <= losses <= len(lost_norms):
         return [
-            f"{receipts.lost_residual_count} lost residuals are named; the root has lost {len(root_lost_norms)}, the senders {len(lost_norms)}, of which it must know {overtaken}"
+            (
+                f"{receipts.lost_residual_count} lost residuals are named; the root has lost {len(root_lost_norms)}, "
+                f"the senders {len(lost_norms)}, of which it must know {overtaken}"
+            )
         ]
     choices = (
         choice for choice in product(*([0.0, *norms] for norms in lost_norms)) if np.count_nonzero(choice) == losses

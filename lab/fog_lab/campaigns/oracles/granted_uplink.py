@@ -59,7 +59,8 @@ def budget_violations(log: Sequence[GrantUse], rules: SchedulerModel) -> list[st
             or joules > (rules.energy_j or math.inf) * ROUNDING_MARGIN
         ):
             violations.append(
-                f"slot {use.grant.slot} took {seconds:.4g} s and {joules:.4g} J in round {use.round}, which is over a budget"
+                f"slot {use.grant.slot} took {seconds:.4g} s and {joules:.4g} J in round {use.round}, "
+                "which is over a budget"
             )
     blocks = Counter((use.granted_at, use.grant.block) for use in log)
     return [

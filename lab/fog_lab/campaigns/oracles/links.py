@@ -96,7 +96,8 @@ class RepeatOracle:
             )
             if counter.repeated_bytes > allowed:
                 violations.append(
-                    f"bytes twice: {self._node} {direction} {counter.total_bytes} B, of which {counter.repeated_bytes} B had crossed its link before; "
+                    f"bytes twice: {self._node} {direction} {counter.total_bytes} B, "
+                    f"of which {counter.repeated_bytes} B had crossed its link before; "
                     f"{allowed} B are allowed after {breaks} broken connections"
                 )
         return violations

@@ -85,7 +85,8 @@ class PersonalisedOracle(StarOracle):
             slot = slot_status["slot"]
             if slot < self.job.held_out and (slot_status["rounds"]["missed"] or slot_status["rating"] is not None):
                 violations.append(
-                    f"slot {slot} is held out, and is shown with {slot_status['rounds']} and the evaluation {slot_status['rating']}"
+                    f"slot {slot} is held out, "
+                    f"and is shown with {slot_status['rounds']} and the evaluation {slot_status['rating']}"
                 )
             for each in slot_status["adapted"]:
                 evaluation = self._evaluations[round(1 / each["rating"]) - 1]
@@ -161,6 +162,7 @@ class PersonalisedBufferedOracle(BufferedOracle):
                 slot, steps, local_rounds = self._evaluations[round(1 / each["rating"]) - 1]
                 if (slot, steps) != (slot_status["slot"], each["steps"]) or expected - set(local_rounds):
                     violations.append(
-                        f"slot {slot_status['slot']} shows the evaluation of slot {slot} after {steps} steps, with the turns {local_rounds}"
+                        f"slot {slot_status['slot']} shows the evaluation of slot {slot} after {steps} steps, "
+                        f"with the turns {local_rounds}"
                     )
         return verdict._replace(violations=violations)

@@ -92,7 +92,8 @@ class SplitTrainingOracle(StandinBackend):
                 and round(1000 * record["accuracy"]) != record["round"] * self._round_steps
             ):
                 violations.append(
-                    f"round {record['round']} has the evaluation of the model after {round(1000 * record['accuracy'])} steps"
+                    f"round {record['round']} has the evaluation of the model after "
+                    f"{round(1000 * record['accuracy'])} steps"
                 )
         if all(record["accuracy"] is None for record in history):
             violations.append("no round was evaluated")

@@ -163,5 +163,6 @@ class MarlTeamOracle:
             )
             if not consistent:
                 self.violations.append(
-                    f"{task} draws other transitions of round {round_number} than {'the others' if matching else 'were played'}"
+                    f"{task} draws other transitions of round {round_number} than "
+                    f"{'the others' if matching else 'were played'}"
                 )

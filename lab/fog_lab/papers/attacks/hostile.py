@@ -140,7 +140,10 @@ def run(
             "a fifth of the updates may be hostile.",
         ],
         simulated=[
-            "Training, checks and aggregation are real: the ops of federated averaging, one after the other; no message is sent."
+            (
+                "Training, checks and aggregation are real: "
+                "the ops of federated averaging, one after the other; no message is sent."
+            )
         ],
     )
     accuracy_lost: dict[tuple[str, str, str], float] = {}

@@ -211,9 +211,18 @@ def run(settings: ExperimentSettings, observer: CuriousObserver | None = None) -
     outcome = ExperimentOutcome(
         setting=asdict(observer) | {"seeds": list(seeds)},
         assumptions=[
-            "An update is one step of an untrained MLP, and the observer knows the labels. That is the easiest case; more steps and rows leak less.",
-            "At a cut, the observer knows the node's blocks of a trained LeNet-5, and has the test images to train a decoder on.",
-            "An image is identified if a reconstruction correlates more with it than with any other of about 10 000 images.",
+            (
+                "An update is one step of an untrained MLP, and the observer knows the labels. "
+                "That is the easiest case; more steps and rows leak less."
+            ),
+            (
+                "At a cut, the observer knows the node's blocks of a trained LeNet-5, "
+                "and has the test images to train a decoder on."
+            ),
+            (
+                "An image is identified if a reconstruction correlates more with it than with any other of "
+                "about 10 000 images."
+            ),
             "A failed attack proves nothing, because a better one may exist. Only ε is a bound.",
         ],
         simulated=["Training, masks, noise and codecs are the product's own. Their secrets follow from the seed."],

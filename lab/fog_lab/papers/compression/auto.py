@@ -96,10 +96,16 @@ def run(
             "seeds": list(seeds),
         },
         assumptions=[
-            "The job is that of the experiment `compression`, with IID rows. A run that misses the target counts with its last round."
+            (
+                "The job is that of the experiment `compression`, with IID rows. "
+                "A run that misses the target counts with its last round."
+            )
         ],
         simulated=[
-            "Training, codecs and messages are real; links and speeds are modelled. No node holds a replica of the root's checkpoints."
+            (
+                "Training, codecs and messages are real; links and speeds are modelled. "
+                "No node holds a replica of the root's checkpoints."
+            )
         ],
     )
     for (name, uplink_codec), runs in results.items():

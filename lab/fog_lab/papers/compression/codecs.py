@@ -32,9 +32,13 @@ SURVEY_SAVING: Final = 2000
 """The saving that the survey of distributed learning over wireless networks reports."""
 ACCURACY_TOLERANCE: Final = 0.01
 SIMULATION_NOTES: Final = [
-    "Training, codecs, state machines, transfer and messages are those of a fleet; the network is simulated, and loses nothing.",
-    "Bytes on the wire include all frames with their topics and MQTT headers, and the replicas of the root's checkpoints on one trainer's node (the "
-    "column `copies of Saves`). They exclude TCP, TLS, sealing, heartbeats and the result.",
+    (
+        "Training, codecs, state machines, transfer and messages are those of a fleet; "
+        "the network is simulated, and loses nothing."
+    ),
+    "Bytes on the wire include all frames with their topics and MQTT headers, "
+    "and the replicas of the root's checkpoints on one trainer's node (the column `copies of Saves`). "
+    "They exclude TCP, TLS, sealing, heartbeats and the result.",
 ]
 
 
@@ -286,7 +290,10 @@ def _report_full_runs(
         (codecs for codecs in histories if accuracy_lost[codecs] <= ACCURACY_TOLERANCE),
         key=lambda codecs: saving[codecs]["payload"],
     )
-    evidence = f"{saving[best]['payload']:,.0f} times less payload, {saving[best]['wire']:,.0f} times on the wire, {-100 * accuracy_lost[best]:+z.2f} points"
+    evidence = (
+        f"{saving[best]['payload']:,.0f} times less payload, {saving[best]['wire']:,.0f} times on the wire, "
+        f"{-100 * accuracy_lost[best]:+z.2f} points"
+    )
     outcome.findings.append(
         f"{title}: the codec with the fewest bytes within one point of the uncompressed accuracy is {best} ({evidence})"
     )
@@ -343,12 +350,19 @@ def _setting(fleet: CompressionSetup) -> dict[str, object]:
 
 def _assumptions(cifar_setup: CompressionSetup | None) -> list[str]:
     return [
-        "`dense` is the uncompressed run. The column `paper` has the figures of a prototype in plain scripts. Learning rate, momentum and batch size "
-        "were chosen on seeds 100 to 102, so that dense needs about as many rounds as the prototype. All codecs use the same settings, "
-        "and error feedback.",
-        "Inputs are standardised. In `shards-unshifted` they are only divided, which sparse codecs need on shards; its savings are against dense "
-        "with standardised inputs, which is the steadier one. This variant and ternary 1/200 were chosen on seeds 100 and 101.",
-        "Bytes are counted until the root has the model that reaches the target. Dense includes the broadcast of the initial model.",
-        "A saving per local step compares with a dense update after every step, as Ozfatura et al. do; dense rounds have that factor too.",
+        "`dense` is the uncompressed run. The column `paper` has the figures of a prototype in plain scripts. "
+        "Learning rate, momentum and batch size were chosen on seeds 100 to 102, so that dense needs about as many "
+        "rounds as the prototype. All codecs use the same settings, and error feedback.",
+        "Inputs are standardised. In `shards-unshifted` they are only divided, which sparse codecs need on shards; "
+        "its savings are against dense with standardised inputs, which is the steadier one. "
+        "This variant and ternary 1/200 were chosen on seeds 100 and 101.",
+        (
+            "Bytes are counted until the root has the model that reaches the target. "
+            "Dense includes the broadcast of the initial model."
+        ),
+        (
+            "A saving per local step compares with a dense update after every step, as Ozfatura et al. do; "
+            "dense rounds have that factor too."
+        ),
         f"CIFAR-10: {_setting(cifar_setup)}." if cifar_setup else "CIFAR-10 was not run.",
     ]

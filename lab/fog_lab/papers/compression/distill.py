@@ -94,12 +94,24 @@ def run(settings: ExperimentSettings, setup: DistillationSetup | None = None) ->
         ],
         assumptions=[
             "The slides show curves without numbers, so the column of the paper is empty.",
-            "Accuracy is the mean over the nodes, each evaluating its own model on the same test examples. An epoch is a round: "
-            "one pass over a node's data.",
-            "All labels are held by equally many nodes. All methods train on the same rows with the same learning rate.",
-            "FedMD averages probabilities, where the paper averages class scores. Local training is FD with gamma 0, whose bytes are not counted.",
-            "The public rows are on the nodes before the job begins. The table says what it would cost to bring them there.",
-            "The learning rate, the steps and the temperature were chosen on seed 100, by the accuracy on training rows that no node had.",
+            "Accuracy is the mean over the nodes, each evaluating its own model on the same test examples. "
+            "An epoch is a round: one pass over a node's data.",
+            (
+                "All labels are held by equally many nodes. "
+                "All methods train on the same rows with the same learning rate."
+            ),
+            (
+                "FedMD averages probabilities, where the paper averages class scores. "
+                "Local training is FD with gamma 0, whose bytes are not counted."
+            ),
+            (
+                "The public rows are on the nodes before the job begins. "
+                "The table says what it would cost to bring them there."
+            ),
+            (
+                "The learning rate, the steps and the temperature were chosen on seed 100, "
+                "by the accuracy on training rows that no node had."
+            ),
         ],
         simulated=[
             "Training and bytes are real (torch, CPU), by the same state machines, transfer and messages as on a fleet."
@@ -210,7 +222,10 @@ def _verdict_accuracy_and_bytes(name: str, results: RunsByCase, setup: Distillat
         results[LABELS_MISSING, FEDAVG]
     )
     worst = min(result.accuracy for result in each)
-    claim = f"{LABELS_MISSING}: {name} reaches {MIN_ACCURACY:g} with at most {100 * MAX_BYTES_SHARE:g} % of the bytes of FedAvg"
+    claim = (
+        f"{LABELS_MISSING}: "
+        f"{name} reaches {MIN_ACCURACY:g} with at most {100 * MAX_BYTES_SHARE:g} % of the bytes of FedAvg"
+    )
     evidence = (
         f"{fmean(result.accuracy for result in each):.3f}, worst seed {worst:.3f}, with {100 * bytes_share:.2f} %"
     )

@@ -39,7 +39,10 @@ def run(
         setting=base.setting(seeds),
         assumptions=[
             *COMMON_ASSUMPTIONS[:1],
-            "The paper's figure is VGG-16 on CIFAR-10 on a GPU; here the model is LeNet-5, which a CPU can do. B is the batch of one node.",
+            (
+                "The paper's figure is VGG-16 on CIFAR-10 on a GPU; here the model is LeNet-5, which a CPU can do. "
+                "B is the batch of one node."
+            ),
             "All batch sizes take the same number of steps: a larger batch sees more images.",
         ],
         simulated=list(SIMULATION_NOTES),
@@ -70,8 +73,8 @@ def run(
     ]
     best, smallest = max(points, key=lambda point: point[1]), points[0]
     outcome.findings.append(
-        f"Best at B={best[0]:g} ({best[1]:.3f}), smallest batch {smallest[1]:.3f}: with the same number of steps a larger batch is "
-        f"{'better, until it no longer matters' if best[0] > smallest[0] else 'no better here'}."
+        f"Best at B={best[0]:g} ({best[1]:.3f}), smallest batch {smallest[1]:.3f}: with the same number of steps a "
+        f"larger batch is {'better, until it no longer matters' if best[0] > smallest[0] else 'no better here'}."
     )
     outcome.findings.append(byte_table.finding())
     return outcome

@@ -65,10 +65,13 @@ def run(
             "The batch is that of all nodes together (each node takes batch / p images): "
             "1,000 from each of 20 nodes would be the whole training set in three steps.",
             "The paper's figure is VGG-16 on CIFAR-10 on a GPU; here the model is LeNet-5, which a CPU can do.",
-            f"The slow nodes change: the nodes' speeds are drawn again every {1000 * base.redraw_s:g} ms of virtual time, from 1 ± {base.spread:g}.",
+            (
+                f"The slow nodes change: the nodes' speeds are drawn again every {1000 * base.redraw_s:g} ms of "
+                f"virtual time, from 1 ± {base.spread:g}."
+            ),
             "All points take the same number of steps.",
-            "Formula of the bytes: all p nodes get the weights and send activations, of which those of the last floor(a p) are discarded; "
-            "only the first get an answer and send gradients.",
+            "Formula of the bytes: all p nodes get the weights and send activations, "
+            "of which those of the last floor(a p) are discarded; only the first get an answer and send gradients.",
         ],
         simulated=[*SIMULATION_NOTES, "Simulated speeds and links decide which nodes answer first in a step."],
     )

@@ -48,7 +48,8 @@ def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOut
         "seeds": list(seeds),
     }
     outcome.assumptions.append(
-        "FL: a node's optimiser is reset each round, so momentum is the server's, on the mean of the nodes' steps (`server_optimizer: momentum`)."
+        "FL: a node's optimiser is reset each round, so momentum is the server's, "
+        "on the mean of the nodes' steps (`server_optimizer: momentum`)."
     )
     if row_count < 50_000:
         outcome.assumptions.append(

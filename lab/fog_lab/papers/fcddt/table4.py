@@ -91,30 +91,42 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             "B": learning.batch,
             "h": learning.hidden,
             "dtype": "float32",
-            "samples per seed": f"{hyperperiod_count(settings, 18)} (18 FNs) to {hyperperiod_count(settings, 4)} (4 FNs)",
-            "sync_every": f"{learning.sync_every} (and {', '.join(map(str, LONGER_SYNC_INTERVALS))} in separate columns)",
+            "samples per seed": (
+                f"{hyperperiod_count(settings, 18)} (18 FNs) to {hyperperiod_count(settings, 4)} (4 FNs)"
+            ),
+            "sync_every": (
+                f"{learning.sync_every} (and {', '.join(map(str, LONGER_SYNC_INTERVALS))} in separate columns)"
+            ),
             "access": "1 Gbit/s",
             "trunk": "10 Gbit/s",
             "at the paper's base load": _format_link_rates(BASE_LOAD_NETWORK),
             "seeds": list(seeds),
         },
         assumptions=[
-            "Link rates, batch size, widths and topology are not given in the paper. Ours: each FN has a 1 Gbit/s full-duplex link to one switch, the "
-            "switch a 10 Gbit/s link to the cloud; store and forward, 10 us in the switch, frames of 1500 B (learning: 9000 B) + 38 B, queues first in first out, "
-            "no priorities.",
-            "Two-layer MLP on MNIST, cut after the hidden layer: B = 200, h = 64, float32, sync_every = 2 (`cut_gradient`). FCDDT sends B·h values "
-            "up and down in each step, and |w_local| up and down in each second one (sync_every 5 and 10: each fifth and tenth, "
-            "counted over all hyperperiods); FL |w| up and down; CC B·d up.",
-            "A learning step each 1000 ms: the cloud asks all FNs at once (1200 B), each answers, then the cloud sends to all at once.",
-            "Critical: each FN asks the cloud (1400 B, answer 5000 B) each 400 ms and both its neighbours in a ring (1400 B, answer 4000 B) each 200, 300 or "
-            "400 ms, drawn by the seed; phases are drawn by the seed, the same for all methods. Answers are sent at once.",
-            f"Means over {hyperperiod_count(settings, 18)} to {hyperperiod_count(settings, 4)} hyperperiods of {HYPERPERIOD_S:g} s with other phases (the paper: one hyperperiod), then over the seeds; std is over the "
-            "seeds.",
-            "Bandwidth: the paper does not say what its percentages refer to, and no single link rate gives both its delays and its percentages "
-            "(5000 B in about 50 us need about 1 Gbit/s, where this traffic is below 1 %). Ours is bytes carried over what all links could carry.",
-            f"At the paper's base load: the same network with {_format_link_rates(BASE_LOAD_NETWORK)}, fitted to {PAPER_WITHOUT_LEARNING[1]:g} % without learning traffic as a mean over "
-            f"the sizes. Scaled tensors have {BASE_LOAD_TRAFFIC['scaled tensors'].scale:g} times the size, fitted to the paper's mean bandwidth of CC. Means over "
-            f"{hyperperiods} hyperperiods, each from empty queues.",
+            "Link rates, batch size, widths and topology are not given in the paper. Ours: each FN has a 1 Gbit/s "
+            "full-duplex link to one switch, the switch a 10 Gbit/s link to the cloud; store and forward, 10 us in "
+            "the switch, frames of 1500 B (learning: 9000 B) + 38 B, queues first in first out, no priorities.",
+            "Two-layer MLP on MNIST, cut after the hidden layer: B = 200, h = 64, float32, "
+            "sync_every = 2 (`cut_gradient`). FCDDT sends B·h values up and down in each step, "
+            "and |w_local| up and down in each second one (sync_every 5 and 10: "
+            "each fifth and tenth, counted over all hyperperiods); FL |w| up and down; CC B·d up.",
+            (
+                "A learning step each 1000 ms: the cloud asks all FNs at once (1200 B), each answers, "
+                "then the cloud sends to all at once."
+            ),
+            "Critical: each FN asks the cloud (1400 B, answer 5000 B) each 400 ms and both its "
+            "neighbours in a ring (1400 B, answer 4000 B) each 200, 300 or 400 ms, drawn by the seed; "
+            "phases are drawn by the seed, the same for all methods. Answers are sent at once.",
+            f"Means over {hyperperiod_count(settings, 18)} to {hyperperiod_count(settings, 4)} hyperperiods "
+            f"of {HYPERPERIOD_S:g} s with other phases (the paper: one hyperperiod), then over the seeds; "
+            "std is over the seeds.",
+            "Bandwidth: the paper does not say what its percentages refer to, and no single link rate gives both its "
+            "delays and its percentages (5000 B in about 50 us need about 1 Gbit/s, where this traffic is below 1 %). "
+            "Ours is bytes carried over what all links could carry.",
+            f"At the paper's base load: the same network with {_format_link_rates(BASE_LOAD_NETWORK)}, "
+            f"fitted to {PAPER_WITHOUT_LEARNING[1]:g} % without learning traffic as a mean over the sizes. "
+            f"Scaled tensors have {BASE_LOAD_TRAFFIC['scaled tensors'].scale:g} times the size, fitted to the paper's "
+            f"mean bandwidth of CC. Means over {hyperperiods} hyperperiods, each from empty queues.",
         ],
         simulated=["Everything here is modelled, in virtual time; nothing is trained and no byte is sent."],
     )
@@ -264,7 +276,8 @@ def _report_added_delay(outcome: ExperimentOutcome, means: dict[tuple[int, str],
     }
     baseline_delay_us = fmean(means[n, "none"].delay_us for n in PAPER)
     outcome.findings.append(
-        f"Without learning traffic: {baseline_delay_us:.1f} us (paper {PAPER_WITHOUT_LEARNING[0]:g} us, {PAPER_WITHOUT_LEARNING[1]:g} %)."
+        f"Without learning traffic: {baseline_delay_us:.1f} us (paper {PAPER_WITHOUT_LEARNING[0]:g} us, "
+        f"{PAPER_WITHOUT_LEARNING[1]:g} %)."
     )
     added_text = ", ".join(
         f"{method} +{added[method]:.1f} us (paper +{paper_added[method]:.1f})" for method in COMPARED_METHODS
@@ -415,7 +428,10 @@ def report_base_load(outcome: ExperimentOutcome, settings: ExperimentSettings, s
     }
     results = settings.run_per_seed(runs, seeds, "base load")
     base = fmean(100 * result.load for (_, _, method), each in results.items() if method == "none" for result in each)
-    claim = f"{_format_link_rates(BASE_LOAD_NETWORK)} give the paper's base load of {PAPER_WITHOUT_LEARNING[1]:g} %, within one point"
+    claim = (
+        f"{_format_link_rates(BASE_LOAD_NETWORK)} give the paper's base load of {PAPER_WITHOUT_LEARNING[1]:g} %, "
+        "within one point"
+    )
     outcome.findings.append(format_verdict(claim, abs(base - PAPER_WITHOUT_LEARNING[1]) <= 1, f"{base:.1f} %"))
     for name in BASE_LOAD_TRAFFIC:
         _report_base_load_table(

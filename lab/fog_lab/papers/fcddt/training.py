@@ -235,17 +235,32 @@ class ByteTable:
         deviation = {" ".join(name): step_bytes.tensors / step_bytes.formula - 1 for name, step_bytes in self.lines}
         worst = max(deviation, key=lambda name: abs(deviation[name]))
         headers = [step_bytes.measured / step_bytes.tensors - 1 for _, step_bytes in self.lines]
-        evidence = f"worst: {worst} {deviation[worst]:+.1%}; headers, acknowledgements and repairs add {min(headers):.1%} to {max(headers):.1%}"
+        evidence = (
+            f"worst: {worst} {deviation[worst]:+.1%}; "
+            f"headers, acknowledgements and repairs add {min(headers):.1%} to {max(headers):.1%}"
+        )
         return format_verdict(
             "the tensors that were sent are within 5 % of the formula", abs(deviation[worst]) <= 0.05, evidence
         )
 
 
 COMMON_ASSUMPTIONS: Final = [
-    "The paper gives neither the number of fog nodes, nor batch size, learning rate or number of steps of its accuracy tables; ours are above.",
-    "All columns start from the same weights, and at step t take the same rows: batch t of each node's part of the training set (IID).",
-    "FCDDT is `backward: cut_gradient`: the paper's Algorithm 3 cannot be computed as written (see `fogctl docs decomposed-training`).",
-    "CC sends every sample once, as stored (one byte a pixel); the paper's p·B·d counts a new batch from each node in each step.",
+    (
+        "The paper gives neither the number of fog nodes, nor batch size, "
+        "learning rate or number of steps of its accuracy tables; ours are above."
+    ),
+    (
+        "All columns start from the same weights, and at step t take the same rows: "
+        "batch t of each node's part of the training set (IID)."
+    ),
+    (
+        "FCDDT is `backward: cut_gradient`: "
+        "the paper's Algorithm 3 cannot be computed as written (see `fogctl docs decomposed-training`)."
+    ),
+    (
+        "CC sends every sample once, as stored (one byte a pixel); "
+        "the paper's p·B·d counts a new batch from each node in each step."
+    ),
     "The paper counts values; the last column of the table of bytes takes four bytes a value.",
 ]
 SIMULATION_NOTES: Final = [

@@ -68,13 +68,16 @@ def run(settings: ExperimentSettings, case: CacheCase | None = None) -> Experime
             "seeds": list(seeds),
         },
         assumptions=[
-            f"The model is evaluated in every {EVALUATE_EVERY}th round; an accuracy is the mean of the last three evaluations.",
-            "The paper gives no figure for caching (sections III-B 3 and IV 7). Our criterion is that sharing 5 % closes half of the gap to IID "
-            "data.",
+            (
+                f"The model is evaluated in every {EVALUATE_EVERY}th round; "
+                "an accuracy is the mean of the last three evaluations."
+            ),
+            "The paper gives no figure for caching (sections III-B 3 and IV 7). "
+            "Our criterion is that sharing 5 % closes half of the gap to IID data.",
         ],
         simulated=[
-            "Training is real (torch), with the state machines and messages that run on a fleet; the network is simulated, "
-            "bytes are those of real frames.",
+            "Training is real (torch), with the state machines and messages that run on a fleet; "
+            "the network is simulated, bytes are those of real frames.",
         ],
     )
     accuracies: dict[str, list[float]] = {}
@@ -108,7 +111,10 @@ def run(settings: ExperimentSettings, case: CacheCase | None = None) -> Experime
         gap = iid[index] - no_sharing[index]
         for arm, megabytes in shared_mb.items():
             gained = accuracies[arm][index] - no_sharing[index]
-            evidence = f"{gained / gap:.0%} of {100 * gap:.2f} points, {100 * gained / megabytes:.3g} points per MB, {megabytes:.3g} MB"
+            evidence = (
+                f"{gained / gap:.0%} of {100 * gap:.2f} points, "
+                f"{100 * gained / megabytes:.3g} points per MB, {megabytes:.3g} MB"
+            )
             outcome.findings.append(
                 format_verdict(
                     f"round {round_number}: {arm} closes half of the gap to equal data", gained >= gap / 2, evidence

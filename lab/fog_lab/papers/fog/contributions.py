@@ -216,7 +216,10 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
         tables=[free_rider_table(settings, rounds, seeds)],
         setting={"nodes": NODES, "rounds": rounds, "seeds": list(seeds)},
         assumptions=[
-            "Under label noise, the nodes have equal random parts of digits. A gain is a fall of the loss on the test part, whose labels are true."
+            (
+                "Under label noise, the nodes have equal random parts of digits. "
+                "A gain is a fall of the loss on the test part, whose labels are true."
+            )
         ],
         simulated=["Training and valuation are real, in one process without links."],
         findings=findings,

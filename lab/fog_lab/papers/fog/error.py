@@ -143,10 +143,16 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
         ],
         setting=asdict(fleet) | {"turns": list(grid), "seeds": list(seeds)},
         assumptions=[
-            f"Accuracy is the mean of the last five rounds. Means that differ by less than {ACCURACY_TOLERANCE:g} count as equal."
+            (
+                "Accuracy is the mean of the last five rounds. "
+                f"Means that differ by less than {ACCURACY_TOLERANCE:g} count as equal."
+            )
         ],
         simulated=[
-            "Training and consensus are real, and errors are exact. Time is modelled, with WiFi inside a ring and LTE to its head."
+            (
+                "Training and consensus are real, and errors are exact. "
+                "Time is modelled, with WiFi inside a ring and LTE to its head."
+            )
         ],
         findings=findings,
     )
@@ -165,7 +171,10 @@ def _verdicts(partition: str, auto: list[ConsensusRun], fixed: Mapping[int, list
             [ours.accuracy - other.accuracy for ours, other in pairs],
             [ours.d2d_mb / other.d2d_mb for ours, other in pairs],
         )
-        evidence = f"{iterations} turns; difference in accuracy {format_mean_interval(gaps, 2)}, ratio of bytes {format_mean_interval(byte_ratios, 2)}"
+        evidence = (
+            f"{iterations} turns; difference in accuracy {format_mean_interval(gaps, 2)}, "
+            f"ratio of bytes {format_mean_interval(byte_ratios, 2)}"
+        )
         yield format_verdict(
             f"{partition}: auto matches {description} with fewer D2D bytes",
             fmean(gaps) > -ACCURACY_TOLERANCE and fmean(byte_ratios) < 1,

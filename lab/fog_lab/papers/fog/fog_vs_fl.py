@@ -132,9 +132,12 @@ def compare_with_stars(
         plots=[_plot(results, points)],
         assumptions=_assumptions(),
         simulated=[
-            "Training is real (torch): the jobs' training ops in one process, averaged with the weights and the sampled members of the consensus.",
-            "Bytes, seconds and joules are those of one simulated round per point (seed 0; real state machines, transfer and frames), repeated for the "
-            "rounds that each seed needs.",
+            (
+                "Training is real (torch): the jobs' training ops in one process, "
+                "averaged with the weights and the sampled members of the consensus."
+            ),
+            "Bytes, seconds and joules are those of one simulated round per point (seed 0; "
+            "real state machines, transfer and frames), repeated for the rounds that each seed needs.",
             "Time and energy are modelled. Nothing was measured on a device.",
         ],
     )
@@ -219,7 +222,10 @@ def _tables(results: GridResults, wiring: Wiring, points: Sequence[GridPoint]) -
 
 def _verdict(results: GridResults, wiring: Wiring, points: Sequence[GridPoint]) -> str:
     points_meeting_goal = [str(point.schedule) for point in points if meets_goal(results.mean_savings(point))]
-    goal = f"{PAPER_SAVINGS['above_device_saved']:.0%} of the traffic above the devices and {PAPER_SAVINGS['energy_saved']:.0%} of their energy with radio states"
+    goal = (
+        f"{PAPER_SAVINGS['above_device_saved']:.0%} of the traffic above the devices and "
+        f"{PAPER_SAVINGS['energy_saved']:.0%} of their energy with radio states"
+    )
     return format_verdict(
         f"{wiring}: a point saves {goal}",
         bool(points_meeting_goal),
@@ -241,10 +247,12 @@ def _describe_limits(results: GridResults, points: Sequence[GridPoint]) -> str:
         return sum(each[key] < 0 for each in savings if each)
 
     return (
-        f"Where the advantage ends: points of {len(points)} that meet the goal, by energy model: {by_model}. Fog takes more device energy than the "
-        f"baseline at {count_worse(saved, 'energy_saved')} points, and sends more in all at {count_worse(saved, 'all_traffic_saved')}. Against the matched star, which has "
-        f"the same period and the same link from a device upwards, it meets the goal at {sum(map(meets_goal, savings_vs_matched))} points and takes more device "
-        f"energy at {count_worse(savings_vs_matched, 'energy_saved')}; its rounds are {min(time_ratios):.1f} to {max(time_ratios):.1f} times as long."
+        f"Where the advantage ends: points of {len(points)} that meet the goal, by energy model: {by_model}. Fog "
+        f"takes more device energy than the baseline at {count_worse(saved, 'energy_saved')} points, and sends more "
+        f"in all at {count_worse(saved, 'all_traffic_saved')}. Against the matched star, which has the same period "
+        f"and the same link from a device upwards, it meets the goal at {sum(map(meets_goal, savings_vs_matched))} "
+        f"points and takes more device energy at {count_worse(savings_vs_matched, 'energy_saved')}; "
+        f"its rounds are {min(time_ratios):.1f} to {max(time_ratios):.1f} times as long."
     )
 
 
@@ -271,27 +279,32 @@ def _plot(results: GridResults, points: Sequence[GridPoint]) -> Plot:
 def _assumptions() -> list[str]:
     board = BOARDS["pi5"]
     radios = "; ".join(
-        f"{title}: {8e-6 * radio.send_bytes_s:g} Mbit/s up, {8e-6 * radio.receive_bytes_s:g} down, {1e3 * LATENCY_S[name]:g} ms, "
-        f"{1e6 * radio.send_joules(1):.2f} uJ per byte sent, {1e6 * radio.receive_joules(1):.2f} received, tail {radio.tail_s:g} s at {radio.tail_w:g} W"
+        f"{title}: {8e-6 * radio.send_bytes_s:g} Mbit/s up, {8e-6 * radio.receive_bytes_s:g} down, "
+        f"{1e3 * LATENCY_S[name]:g} ms, {1e6 * radio.send_joules(1):.2f} uJ per byte sent, "
+        f"{1e6 * radio.receive_joules(1):.2f} received, tail {radio.tail_s:g} s at {radio.tail_w:g} W"
         for name, title in LINK_TITLES.items()
         for radio in (RADIOS[name],)
     )
     return [
-        "Savings count against the baseline, fedavg over LTE with period 1 on as many devices, until the first round whose test accuracy reaches the "
-        "target; -100 % is twice the cost. They are means over the seeds; `goal, seeds` also counts the seeds that meet the goal on their own.",
-        "Traffic is whole frames, up and down; a broadcast counts at each receiver. cloud: to and from the cloud. above device: "
-        "also device - edge node and edge node - edge node. all: also device - device.",
-        f"Energy is that of the devices. per byte: ops at {board.core_w:g} W, and the radios while bytes move. radio states: also promotions and tails, with "
-        "each round right after the last; the goal is judged by this model. apart: radio states if each round of the cloud finds the radios asleep and "
-        f"pays a whole tail. with idle: radio states, and the board's {board.idle_w:g} W at rest while the job runs.",
-        "Heartbeats are not simulated. At their default interval they keep an LTE radio awake, as consecutive rounds do anyway; `apart` needs devices that "
-        "are silent between rounds.",
+        "Savings count against the baseline, fedavg over LTE with period 1 on as many devices, "
+        "until the first round whose test accuracy reaches the target; -100 % is twice the cost. "
+        "They are means over the seeds; `goal, seeds` also counts the seeds that meet the goal on their own.",
+        "Traffic is whole frames, up and down; a broadcast counts at each receiver. cloud: to and from the cloud. "
+        "above device: also device - edge node and edge node - edge node. all: also device - device.",
+        f"Energy is that of the devices. per byte: ops at {board.core_w:g} W, and the radios while bytes move. radio "
+        "states: also promotions and tails, with each round right after the last; the goal is judged by this model. "
+        "apart: radio states if each round of the cloud finds the radios asleep and pays a whole tail. with idle: "
+        f"radio states, and the board's {board.idle_w:g} W at rest while the job runs.",
+        "Heartbeats are not simulated. At their default interval they keep an LTE radio awake, "
+        "as consecutive rounds do anyway; `apart` needs devices that are silent between rounds.",
         f"Links (see `fogctl docs energy` for the sources): {radios}. Each device has its link for itself: "
         "neither a cell nor a WiFi channel is shared.",
-        "edge behind LTE: the named link joins the devices of a cluster, LTE leads to their edge node, and the edge nodes average by consensus. edge on "
-        "site: the named link also leads to the edge node, so that devices use no LTE, and each edge node sends to the cloud.",
-        "Consensus: a small-world graph with four neighbours on average, which is the full graph of five; one member, drawn at random, sends the result up; "
-        "the weights come down to one member, which passes them on. period: rounds of a cluster per round of the cloud; in a star, local steps.",
+        "edge behind LTE: the named link joins the devices of a cluster, LTE leads to their edge node, "
+        "and the edge nodes average by consensus. edge on site: the named link also leads to the edge node, "
+        "so that devices use no LTE, and each edge node sends to the cloud.",
+        "Consensus: a small-world graph with four neighbours on average, which is the full graph of five; "
+        "one member, drawn at random, sends the result up; the weights come down to one member, which passes them on. "
+        "period: rounds of a cluster per round of the cloud; in a star, local steps.",
         "Non-IID: two shards per device (McMahan et al. 2017). All devices take part in each round, "
         "with the same batches and initial weights at all points.",
     ]

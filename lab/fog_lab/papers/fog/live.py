@@ -74,8 +74,9 @@ def report_live_runs(
         )
     )
     outcome.simulated.append(
-        f"{name}: not simulated: agents, workers and brokers of this machine, real torch; after {ROUNDS} rounds. between layers: payloads of the "
-        "planes up, down and cast, as published (fedavg's broadcast counts once, so its figure is a lower bound); d2d: inside the sites."
+        f"{name}: not simulated: agents, workers and brokers of this machine, real torch; after {ROUNDS} rounds. "
+        "between layers: payloads of the planes up, down and cast, as published (fedavg's broadcast counts once, "
+        "so its figure is a lower bound); d2d: inside the sites."
     )
 
 

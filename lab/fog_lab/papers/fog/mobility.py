@@ -140,7 +140,10 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
         [text for texts, _ in campaigns for text in texts],
         sum(each["missing"] for seed_runs in runs.values() for each in seed_runs),
     )
-    schedules = f"{len(violations)} of {count * len(seeds)} schedules with violations, {sum(trees for _, trees in campaigns)} new trees"
+    schedules = (
+        f"{len(violations)} of {count * len(seeds)} schedules with violations, "
+        f"{sum(trees for _, trees in campaigns)} new trees"
+    )
 
     def metric_by_seed(speed: float, topology: str, metric: str) -> list[float]:
         return [each[metric] for each in runs[speed, topology]]
@@ -166,11 +169,20 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
         ],
         setting=asdict(fleet) | {"speeds_m_s": list(speeds), "seeds": list(seeds)},
         assumptions=[
-            "Nodes move by random waypoints through one cell, and have WiFi to those within 100 m. A member out of range reaches its head over the cell.",
-            "Both trees begin as the one with the fewest uplink bytes. Joules are those of computing and transfers, without idle power.",
+            (
+                "Nodes move by random waypoints through one cell, and have WiFi to those within 100 m. "
+                "A member out of range reaches its head over the cell."
+            ),
+            (
+                "Both trees begin as the one with the fewest uplink bytes. "
+                "Joules are those of computing and transfers, without idle power."
+            ),
         ],
         simulated=[
-            "Training, agents and coordinator are real. Time, links and energy are modelled; direct links do not disturb each other."
+            (
+                "Training, agents and coordinator are real. Time, links and energy are modelled; "
+                "direct links do not disturb each other."
+            )
         ],
         findings=[
             format_verdict("without faults every round has every update", not missing, f"{missing:g} missing"),

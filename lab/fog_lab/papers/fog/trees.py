@@ -173,8 +173,14 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             "seeds": list(seeds),
         },
         assumptions=[
-            "Rates, latencies, speeds, sites, direct links, model sizes and the rights to head or be the root are drawn at random.",
-            "Planted groups have links of 20 MB/s inside and a few of 0.2 MB/s between them. All nodes have LTE, and the objective is energy.",
+            (
+                "Rates, latencies, speeds, sites, direct links, "
+                "model sizes and the rights to head or be the root are drawn at random."
+            ),
+            (
+                "Planted groups have links of 20 MB/s inside and a few of 0.2 MB/s between them. "
+                "All nodes have LTE, and the objective is energy."
+            ),
         ],
         simulated=[
             "Nothing trains. All prices are the planner's own, so this tests the search and not the cost model."

@@ -44,9 +44,10 @@ ACCURACY_DEFINITIONS: Final[dict[str, Callable[[LearningCurve], float]]] = {
 """Two ways to define the accuracy of a method in which each source makes its own prediction."""
 PER_SOURCE_ARMS: Final = ("transfer images", *AVERAGED_ARMS)
 NETWORK_NOTE: Final = (
-    "Bytes, seconds and joules are those of epochs in the simulator: five sources in an LTE cell with a radius of 500 m "
-    "(see `fogctl docs wireless`), the junction and all that follows it at the eNB; sources of 4 GFLOP/s, the eNB's server 50 GFLOP/s. "
-    "Places differ by seed. There, ops repeat their first results, because only sizes matter, and evaluations are left out."
+    "Bytes, seconds and joules are those of epochs in the simulator: five sources in an LTE cell with "
+    "a radius of 500 m (see `fogctl docs wireless`), the junction and all that follows it at the eNB; "
+    "sources of 4 GFLOP/s, the eNB's server 50 GFLOP/s. Places differ by seed. "
+    "There, ops repeat their first results, because only sizes matter, and evaluations are left out."
 )
 
 
@@ -136,7 +137,8 @@ def _report_accuracy(outcome: ExperimentOutcome, results: FiveSourceRuns) -> Non
         f"{arm}: {' and '.join(definitions) or 'neither'}" for arm, definitions in matching_definitions.items()
     )
     outcome.findings.append(
-        f"Interpretation of the accuracy whose mean agrees with the paper (transfer images above FPL J→F2, gFL below SL): {summary}."
+        "Interpretation of the accuracy whose mean agrees with the paper (transfer images above FPL J→F2, "
+        f"gFL below SL): {summary}."
     )
 
 
@@ -239,7 +241,8 @@ def _report_break_even(outcome: ExperimentOutcome, setup: FiveSourceSetup) -> No
             f"{joint_arm} below {min(limits[arm, joint_arm] for arm in AVERAGED_ARMS):,.0f}" for joint_arm in JOINT_ARMS
         )
         outcome.findings.append(
-            f"FPL sends less per epoch than gFL, as in the paper, only with few examples per source and epoch: {summary}; {_format_width(each)}."
+            "FPL sends less per epoch than gFL, as in the paper, only with few examples per source and epoch: "
+            f"{summary}; {_format_width(each)}."
         )
     columns = ("width", "against", *JOINT_ARMS)
     outcome.tables.append(

@@ -52,9 +52,12 @@ def run(
             "seeds": list(seeds),
         },
         assumptions=[
-            "Share of a source: the norm of its columns in the junction layer, over the sum of these norms for all sources, "
-            "as in the numbers of every job (see `fogctl docs fpl`).",
-            "Noise: each pixel any value from 0 to 255, drawn again for each epoch, in the training and in the test part. Seed k: source k modulo 5.",
+            "Share of a source: the norm of its columns in the junction layer, "
+            "over the sum of these norms for all sources, as in the numbers of every job (see `fogctl docs fpl`).",
+            (
+                "Noise: each pixel any value from 0 to 255, drawn again for each epoch, "
+                "in the training and in the test part. Seed k: source k modulo 5."
+            ),
             "The other run continues from the same state without noise.",
         ],
         simulated=["Training is real: the ops of the job, one after another in one process; no message is sent."],

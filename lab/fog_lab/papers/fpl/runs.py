@@ -65,12 +65,16 @@ def new_outcome(results: FiveSourceRuns) -> ExperimentOutcome:
             "seeds": list(results.seeds),
         },
         assumptions=[
-            "All methods see the same examples, each source all of them in its own view. An epoch is one pass of each source over them.",
-            f"Training stops once {setup.patience} epochs in a row have not lowered the validation loss, at the latest after {setup.epochs}. All figures are those of the "
-            "epoch with the lowest one. The validation set is the test part, for all methods alike.",
-            f"gFL: each source has its own model; the named blocks are averaged after each epoch, with FedProx (mu = {PROX_MU:g}), and Adam is "
-            "reset. Transfer images: one model; a step takes a batch of each source. Both have one answer per source: "
-            "their validation loss is the mean of the five.",
+            (
+                "All methods see the same examples, each source all of them in its own view. "
+                "An epoch is one pass of each source over them."
+            ),
+            f"Training stops once {setup.patience} epochs in a row have not lowered the validation loss, "
+            f"at the latest after {setup.epochs}. All figures are those of the epoch with the lowest one. "
+            "The validation set is the test part, for all methods alike.",
+            "gFL: each source has its own model; the named blocks are averaged after each epoch, with FedProx (mu "
+            f"= {PROX_MU:g}), and Adam is reset. Transfer images: one model; a step takes a batch of each source. "
+            "Both have one answer per source: their validation loss is the mean of the five.",
         ],
         simulated=[
             "Training is real: the ops of the jobs, one after another in one process. "

@@ -29,9 +29,13 @@ def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> E
     outcome = new_outcome(results)
     outcome.simulated.append(NETWORK_NOTE)
     outcome.assumptions += [
-        "Energy is that of training (see `fogctl docs energy`): the ops of every node, and the bytes and connected power of the sources' LTE. "
-        "Idle power and the radios' tails, which grow with the seconds of fpl-fig6, are left out. The paper's is that of a server.",
-        f"Grams are joules / 3.6e6 x {GRAMS_PER_KWH:g} g/kWh, the factor that the paper names. Its own grams are 340 to 352 per kWh of its table.",
+        "Energy is that of training (see `fogctl docs energy`): the ops of every node, "
+        "and the bytes and connected power of the sources' LTE. Idle power and the radios' tails, "
+        "which grow with the seconds of fpl-fig6, are left out. The paper's is that of a server.",
+        (
+            f"Grams are joules / 3.6e6 x {GRAMS_PER_KWH:g} g/kWh, the factor that the paper names. "
+            "Its own grams are 340 to 352 per kWh of its table."
+        ),
         "The paper trains on other amounts of data: compare the column `to SL`.",
     ]
     costs = {

@@ -54,20 +54,35 @@ def run(settings: ExperimentSettings, setups: Sequence[ExitSetup] = ()) -> Exper
         setting={name: getattr(first_setup, name) for name in first_setup.__struct_fields__}
         | {"data": list(runs), "seeds": list(seeds)},
         assumptions=[
-            f"The device has block {first_setup.exits[0]}, the edge {first_setup.exits[1]}, the cloud the others. A request is one image.",
-            "Thresholds come from held-out training rows, before any test row is read. The keys of the side heads have their defaults.",
+            (
+                f"The device has block {first_setup.exits[0]}, the edge {first_setup.exits[1]}, the cloud the others. "
+                "A request is one image."
+            ),
+            (
+                "Thresholds come from held-out training rows, before any test row is read. "
+                "The keys of the side heads have their defaults."
+            ),
             "Accuracy points lost are measured against the main head of the same model. "
             "The model without side heads has also trained on the held-out rows.",
-            "A tier that receives the image computes the earlier blocks again. int8: a byte a value, and 8 B for a row's lowest value and step.",
+            (
+                "A tier that receives the image computes the earlier blocks again. int8: "
+                "a byte a value, and 8 B for a row's lowest value and step."
+            ),
         ],
         simulated=[
             "Training (federated averaging), export and choice of thresholds are the product's, on a simulated fleet.",
-            "The test rows pass through the exported files in one process, rounded at each cut; bytes follow from shapes and shares.",
+            (
+                "The test rows pass through the exported files in one process, rounded at each cut; "
+                "bytes follow from shapes and shares."
+            ),
         ],
     )
     for data, seed_runs in runs.items():
         outcome.rows += _rows(data, seed_runs, accuracy_without_heads[data])
-        title = f"{data}: {seed_runs[0].test_rows} test rows, thresholds from {seed_runs[0].held_out_rows} held-out training rows"
+        title = (
+            f"{data}: {seed_runs[0].test_rows} test rows, "
+            f"thresholds from {seed_runs[0].held_out_rows} held-out training rows"
+        )
         outcome.tables.append(
             ResultTable(
                 title,
@@ -144,12 +159,14 @@ def _verdicts(setup: ExitSetup, runs: Sequence[ExitRun]) -> list[str]:
     payload, with_envelope_bytes = max(each.sent_bytes[0] for each in metrics), max(map(_bytes_with_envelope, metrics))
     return [
         format_verdict(
-            f"{setup.data}: at least {100 * MIN_EARLY_SHARE:g} % of the test rows end on the device, with at most {100 * setup.most_lost:g} points lost",
+            f"{setup.data}: at least {100 * MIN_EARLY_SHARE:g} % of the test rows end on the device, "
+            f"with at most {100 * setup.most_lost:g} points lost",
             share >= MIN_EARLY_SHARE and accuracy_lost <= setup.most_lost,
             f"worst of {len(runs)} seeds: {100 * share:.1f} %, {100 * accuracy_lost:.2f} points",
         ),
         format_verdict(
-            f"{setup.data}: exit, then int8 activations, sends less than the image's {image_bytes:g} B, even with its envelopes",
+            f"{setup.data}: exit, then int8 activations, sends less than the image's {image_bytes:g} B, "
+            "even with its envelopes",
             with_envelope_bytes < image_bytes,
             f"worst of {len(runs)} seeds: {payload:.0f} B, with envelopes {with_envelope_bytes:.0f} B",
         ),

@@ -99,8 +99,8 @@ def run(settings: ExperimentSettings, grid: SplitGrid | None = None) -> Experime
         setting={name: getattr(grid, name) for name in grid.__struct_fields__}, assumptions=_assumptions()
     )
     outcome.simulated = [
-        "Jobs, choice of the cut, messages and outputs are the product's. In the simulator, times follow from FLOPs and bytes, "
-        f"and each way has its own fleet, with a request every {REQUEST_PERIOD_S:g} s.",
+        "Jobs, choice of the cut, messages and outputs are the product's. In the simulator, times follow from FLOPs "
+        f"and bytes, and each way has its own fleet, with a request every {REQUEST_PERIOD_S:g} s.",
         "Joules are modelled: ops and transfers, with probes and heartbeats, and without the power at rest. "
         "The tail energy of the device's radio is listed separately.",
     ]
@@ -174,8 +174,9 @@ def _report_live(outcome: ExperimentOutcome, settings: ExperimentSettings, grid:
         groups.append((title, model, settings.run_all({title: call}, "live")[title]))
     _report(outcome, "live", groups, _run_link_changes(settings, grid, open_live_testbed))
     outcome.simulated.append(
-        "Live: agents, workers, coordinator and broker of this machine, asked over HTTP in turns. `duty` slows each node to its FLOP/s, the fault "
-        "proxy shapes the links, and named cuts go to the edge. There are no joules: the model of an agent does not count the pauses of `duty`."
+        "Live: agents, workers, coordinator and broker of this machine, asked over HTTP in turns. "
+        "`duty` slows each node to its FLOP/s, the fault proxy shapes the links, and named cuts go to the edge. "
+        "There are no joules: the model of an agent does not count the pauses of `duty`."
     )
 
 
@@ -325,7 +326,10 @@ def verdict_near_best(subject: str, excesses: Sequence[tuple[AutoComparison, flo
         max(excesses, key=lambda pair: pair[1]),
         sum(excess > MAX_EXCESS for _, excess in excesses),
     )
-    evidence = f"in {len(excesses) - missed} of {len(excesses)} settings; at worst {100 * max_excess:+z.1f} %: {worst.auto.link}, {worst.auto.way.title}"
+    evidence = (
+        f"in {len(excesses) - missed} of {len(excesses)} settings; at worst {100 * max_excess:+z.1f} %: "
+        f"{worst.auto.link}, {worst.auto.way.title}"
+    )
     return format_verdict(f"{subject} is within {100 * MAX_EXCESS:g} % of the best fixed cut", not missed, evidence)
 
 
@@ -339,9 +343,13 @@ def verdict_adapts_in_time(environment: str, adaptation: AdaptationMetrics, best
         f"{move.link}: {move.taken} {'still' if move.after_s is None else f'after {move.after_s:.1f} s'}"
         for move in adaptation.moves
     ]
-    evidence = f"{LINK_SEQUENCE[0]}: {adaptation.first}; {'; '.join(moves)}; {adaptation.wrong} of {adaptation.requests} requests lost or wrong"
+    evidence = (
+        f"{LINK_SEQUENCE[0]}: {adaptation.first}; {'; '.join(moves)}; "
+        f"{adaptation.wrong} of {adaptation.requests} requests lost or wrong"
+    )
     return format_verdict(
-        f"{environment}: the best cut is taken within {MAX_ADAPTATION_S:g} s of a change of the link, and no request is lost",
+        f"{environment}: the best cut is taken within {MAX_ADAPTATION_S:g} s of a change of the link, "
+        "and no request is lost",
         in_time and not adaptation.wrong,
         evidence,
     )
@@ -355,9 +363,18 @@ def _assumptions() -> list[str]:
     )
     return [
         f"Nodes: {speeds}; the simulator's usual node, fog node and cloud.",
-        f"The broker runs on the edge node. Links to it, one way: {links}. Those of the device are the simulator's presets.",
+        (
+            f"The broker runs on the edge node. Links to it, one way: {links}. "
+            "Those of the device are the simulator's presets."
+        ),
         f"The models are untrained: {', '.join(f'{model} {shape}' for model, shape in INPUT_SHAPES.items())}. "
         "A request is one image with one byte per value, and only one request is in flight at a time.",
-        "A private device may send its activations, but not its inputs. Fixed ways have at most one cut; auto may make two.",
-        f"An answer is right within {TOLERANCE['float32']:g} of the largest score, with int8 activations within {TOLERANCE['int8']:g}.",
+        (
+            "A private device may send its activations, but not its inputs. "
+            "Fixed ways have at most one cut; auto may make two."
+        ),
+        (
+            f"An answer is right within {TOLERANCE['float32']:g} of the largest score, "
+            f"with int8 activations within {TOLERANCE['int8']:g}."
+        ),
     ]

@@ -90,7 +90,10 @@ def run(settings: ExperimentSettings, team: UavTeam | None = None) -> Experiment
         assumptions=[
             EVALUATION_NOTE,
             "An agent has learned if it serves more than random flight in the same episodes.",
-            "Every number of UAVs has the same updates, hidden layers and settings, which were tuned for three (marl-uav).",
+            (
+                "Every number of UAVs has the same updates, hidden layers and settings, "
+                "which were tuned for three (marl-uav)."
+            ),
         ],
         simulated=[LOCAL_MODE_NOTE],
     )

@@ -54,7 +54,10 @@ EVALUATION_NOTE: Final = (
     "Served fraction and return are those of the last networks, without exploration, "
     "in episodes that were neither learned from nor evaluated before. Intervals are 95 % by Student's t over the seeds."
 )
-LOCAL_MODE_NOTE: Final = "Learning is real (torch, CPU), by the state machines and ops of the method in the local mode. The UAVs and their users are a model."
+LOCAL_MODE_NOTE: Final = (
+    "Learning is real (torch, CPU), by the state machines and ops of the method in the local mode. "
+    "The UAVs and their users are a model."
+)
 
 
 class TeamResult(Struct, frozen=True):

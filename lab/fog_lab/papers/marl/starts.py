@@ -148,16 +148,22 @@ def run(settings: ExperimentSettings, study: InitialisationStudy | None = None) 
             for other in (RANDOM_INIT, JOINTLY_TRAINED)
         ],
         assumptions=[
-            "The paper has MAML and another field; ours is deep Q-learning with VDN and Reptile, which is of first order. "
-            "Its figure, up to 53.8 % faster convergence, does not compare.",
+            "The paper has MAML and another field; ours is deep Q-learning with VDN and Reptile, "
+            "which is of first order. Its figure, up to 53.8 % faster convergence, does not compare.",
             f"Both trained starts have had {study.layouts * updates[-1]} updates on the same {study.layouts} layouts. "
             "Simply trained: the next layout in each round, one replay for all, and one optimiser.",
-            "A seed has its own initial weights, layouts and episodes, the same for all starts; ± is the standard deviation over seeds.",
-            "Learning rates, target network updates, discount and step were chosen from a few values on the seeds 100 and 101, "
-            "with a plain loop of the same algorithm.",
+            (
+                "A seed has its own initial weights, layouts and episodes, the same for all starts; "
+                "± is the standard deviation over seeds."
+            ),
+            "Learning rates, target network updates, discount and step were chosen from a few values on the seeds 100 "
+            "and 101, with a plain loop of the same algorithm.",
         ],
         simulated=[
-            "Training is real (torch, CPU), by the same state machines as on a fleet, in one process without links. The field is a model."
+            (
+                "Training is real (torch, CPU), by the same state machines as on a fleet, "
+                "in one process without links. The field is a model."
+            )
         ],
     )
 

@@ -76,12 +76,17 @@ def run(settings: ExperimentSettings, team: UavTeam | None = None) -> Experiment
             )
         ],
         assumptions=[
-            "The survey gives neither its field nor the reward of its independent agents. Ours is `uav` with its defaults, and three rewards.",
+            (
+                "The survey gives neither its field nor the reward of its independent agents. "
+                "Ours is `uav` with its defaults, and three rewards."
+            ),
             EVALUATION_NOTE,
-            f"Updates to a share of the end: until the served fraction of the evaluation episodes, as the mean of the last {SMOOTHING_ROUNDS} rounds, "
-            "first reaches that share of its own last value. A mix that ends low gets there early.",
-            "Tuned on other seeds: the scale of the observations, discount, replay and exploration, with vdn and team side by side. "
-            "Of the learning rates 0.001, 0.002 and 0.004, the second was within 0.02 of the best for each mix; own requests were not tuned.",
+            "Updates to a share of the end: until the served fraction of the evaluation episodes, "
+            f"as the mean of the last {SMOOTHING_ROUNDS} rounds, first reaches that share of its own last value. "
+            "A mix that ends low gets there early.",
+            "Tuned on other seeds: the scale of the observations, discount, replay and exploration, "
+            "with vdn and team side by side. Of the learning rates 0.001, 0.002 and 0.004, "
+            "the second was within 0.02 of the best for each mix; own requests were not tuned.",
             "CPU is that of the whole job with its episodes, in one process; it varies with the machine and its load.",
         ],
         simulated=[

@@ -30,8 +30,9 @@ def run(
     outcome = new_outcome(fleet, settings, seeds)
     outcome.setting["aggregation every"] = list(periods)
     outcome.assumptions.append(
-        "As stated, the paper's costs do not depend on the period. Here each point is processed before the aggregation of its period, so that none is sent in its "
-        "last interval. Without this rule, which the other experiments lack, the cost is the same for all periods."
+        "As stated, the paper's costs do not depend on the period. Here each point is processed "
+        "before the aggregation of its period, so that none is sent in its last interval. "
+        "Without this rule, which the other experiments lack, the cost is the same for all periods."
     )
     fleets = {str(period): replace(fleet, period=period) for period in periods}
     costs = sweep_costs(

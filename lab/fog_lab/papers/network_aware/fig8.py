@@ -50,13 +50,14 @@ def run(settings: ExperimentSettings, fleet: OffloadingFleet | None = None) -> E
         "seeds": len(cost_seeds(settings)),
     }
     outcome.assumptions = [
-        "The paper's traces are not public. Links: an example's bytes up from the sender and down to the receiver, at the rates of the simulator's "
-        "presets, and each node's rates vary as they do there (see `fogctl docs simulate`). Latency is left out, "
-        "because a node sends many points at once.",
-        f"Processing: the CNN's FLOPs on the simulator's node, a board of the Raspberry Pi's kind. A node's mean is U(0, 2) times that, and varies by half "
-        f"of itself from interval to interval. A discarded point costs {DISCARD_COST_FACTOR} times the mean, as in table III.",
-        f"{fleet.nodes} nodes. Social: Watts and Strogatz, n/5 neighbours, {REWIRE_PROBABILITY:.0%} of the links rewired. Hierarchical: the cheapest third, "
-        "each with two others.",
+        "The paper's traces are not public. Links: an example's bytes up from the sender and down to the receiver, "
+        "at the rates of the simulator's presets, and each node's rates vary as they do there (see `fogctl docs "
+        "simulate`). Latency is left out, because a node sends many points at once.",
+        "Processing: the CNN's FLOPs on the simulator's node, a board of the Raspberry Pi's kind. "
+        "A node's mean is U(0, 2) times that, and varies by half of itself from interval to interval. "
+        f"A discarded point costs {DISCARD_COST_FACTOR} times the mean, as in table III.",
+        f"{fleet.nodes} nodes. Social: Watts and Strogatz, n/5 neighbours, "
+        f"{REWIRE_PROBABILITY:.0%} of the links rewired. Hierarchical: the cheapest third, each with two others.",
     ]
     costs = {
         medium: sweep_costs(

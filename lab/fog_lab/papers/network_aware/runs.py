@@ -31,10 +31,13 @@ PlanFactory = partial[tuple[MovementProblem, MovementPlan]]
 COST_COMPONENTS: Final = ("process", "transfer", "discard", "unit", "offloaded", "discarded")
 """The attributes of PointCosts that are reported."""
 TRAINING_NOTE: Final = (
-    "Training is real: the ops of `network_aware`, one after another in one process, with the rows and the whole numbers of the plan. "
-    "No message is sent."
+    "Training is real: the ops of `network_aware`, one after another in one process, "
+    "with the rows and the whole numbers of the plan. No message is sent."
 )
-SYNTHETIC_COSTS_NOTE: Final = "Costs are synthetic, as in the paper; plans are those of the product's optimiser (see `fogctl docs network-aware`)."
+SYNTHETIC_COSTS_NOTE: Final = (
+    "Costs are synthetic, as in the paper; "
+    "plans are those of the product's optimiser (see `fogctl docs network-aware`)."
+)
 
 
 def cost_seeds(settings: ExperimentSettings) -> range:
@@ -59,8 +62,8 @@ def new_outcome(fleet: OffloadingFleet, settings: ExperimentSettings, seeds: Seq
             "seeds of trainings": list(seeds),
         },
         assumptions=[
-            "The paper gives neither f nor the batch; its costs of table III do not follow from the stated ones. Ours are above. "
-            "A discarded point costs f.",
+            "The paper gives neither f nor the batch; its costs of table III do not follow from the stated ones. "
+            "Ours are above. A discarded point costs f.",
             "|D_i(t)| ~ U(0, |D|/(nT)) without replacement, so that half of the training examples arrive.",
             "What is sent in the last interval is processed before the last aggregation.",
         ],

@@ -35,12 +35,15 @@ def run(
             "limit": f"{limit_s} CPU seconds for a plan",
         },
         assumptions=[
-            "The costs and capacities are drawn as in the paper, with more points than its 6 per node and interval, which would leave most links of a large fleet "
-            "without capacity.",
+            "The costs and capacities are drawn as in the paper, with more points than its 6 per node and interval, "
+            "which would leave most links of a large fleet without capacity.",
             "After a plan that takes longer than the limit, or fails, the solver is not given larger problems.",
         ],
         simulated=[
-            "Costs are synthetic. Each plan is made in a process of its own with one thread; times are CPU seconds without drawing the problem."
+            (
+                "Costs are synthetic. Each plan is made in a process of its own with one thread; "
+                "times are CPU seconds without drawing the problem."
+            )
         ],
     )
     axes = {

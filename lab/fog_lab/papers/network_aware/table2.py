@@ -32,8 +32,14 @@ def run(
     models = models or (("MLP",) if settings.quick else tuple(PAPER))
     outcome = new_outcome(fleet, settings, seeds)
     outcome.assumptions += [
-        "Centralised: one node processes all points. Federated: nothing moves, and the models are averaged after each interval, as in the paper.",
-        f"The paper trains these two until they converge. Here all three see the same points, once and {passes} times; the paper's figures stand beside the latter.",
+        (
+            "Centralised: one node processes all points. Federated: "
+            "nothing moves, and the models are averaged after each interval, as in the paper."
+        ),
+        (
+            "The paper trains these two until they converge. "
+            f"Here all three see the same points, once and {passes} times; the paper's figures stand beside the latter."
+        ),
     ]
     for model in models:
         curves_by_arm = settings.run_per_seed(

@@ -57,8 +57,9 @@ def run(
         f"Estimates are averages of the {fleet.period} intervals before; in the first {fleet.period} nothing moves.",
         "Averages predict nothing if costs are drawn again in each interval, as the paper's c_i(t) ~ U(0, 1) says. "
         "So there is a second interpretation, in which each node and each link keeps its cost.",
-        "Capacities are the paper's, C_i ~ U(0, 4 max D) and C_ij ~ U(0, 4 max D / n), rounded down to whole points. With 10 nodes none has to be scaled. What a "
-        "link or a receiver cannot take stays with its sender; what a node cannot process is discarded.",
+        "Capacities are the paper's, C_i ~ U(0, 4 max D) and C_ij ~ U(0, 4 max D / n), rounded down to whole points. "
+        "With 10 nodes none has to be scaled. What a link or a receiver cannot take stays with its sender; "
+        "what a node cannot process is discarded.",
     ]
     for interpretation, static_costs in INTERPRETATIONS.items():
         _report_costs(outcome, settings, interpretation, replace(fleet, static_costs=static_costs))

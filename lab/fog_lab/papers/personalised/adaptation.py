@@ -88,17 +88,30 @@ def run(settings: ExperimentSettings, fleet: NonIidFleet | None = None) -> Exper
         },
         findings=list(_findings(runs)),
         assumptions=[
-            "A figure is the mean over nodes of the accuracy on each node's own held-out rows; ± is the standard deviation over seeds.",
+            (
+                "A figure is the mean over nodes of the accuracy on each node's own held-out rows; "
+                "± is the standard deviation over seeds."
+            ),
             f"fixed: adaptation has the step size {FIXED_STEP_SIZE}, for which per_fedavg is trained.",
-            f"tuned: the size among {', '.join(map(str, STEP_SIZES))} that is best on the other seeds, for each method, kind of nodes and number of steps."
+            (
+                f"tuned: the size among {', '.join(map(str, STEP_SIZES))} that is best on the other seeds, "
+                "for each method, kind of nodes and number of steps."
+            )
             + (" With one seed it is chosen on that seed." if len(seeds) < 2 else ""),
-            f"The learning rates, the pull of ditto, delta and the step size {FIXED_STEP_SIZE} were each chosen from a few values on the seeds 100 and 101; "
+            "The learning rates, the pull of ditto, "
+            f"delta and the step size {FIXED_STEP_SIZE} were each chosen from a few values on the seeds 100 and 101; "
             f"with {TWO_SHARDS} the Hessian-free form has the learning rate of the first-order one.",
-            f"Parity: the paired 95 % interval lies above -{PARITY_MARGIN_POINTS:g} point. The prototype had another setting, so only its gap compares.",
+            (
+                f"Parity: the paired 95 % interval lies above -{PARITY_MARGIN_POINTS:g} point. "
+                "The prototype had another setting, so only its gap compares."
+            ),
             "local is ditto with pull 0; it has no model for held-out nodes.",
         ],
         simulated=[
-            "Training and adaptation are real (torch, CPU), by the same state machines, transfer and messages as on a fleet."
+            (
+                "Training and adaptation are real (torch, CPU), by the same state machines, "
+                "transfer and messages as on a fleet."
+            )
         ],
     )
 

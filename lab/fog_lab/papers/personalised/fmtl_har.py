@@ -68,15 +68,22 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
         },
         assumptions=[
             FEATURES_NOTE,
-            "A split is named by its test part, which is cut from the windows of each person and activity in the order of time; one window between "
-            "two parts is dropped. 10 windows: only the first 10 of each activity train.",
-            "Each model's weight is the best of three on a validation slice: the nearest sixth of the windows on the longer side of the test part. "
-            "Quick: the middle one.",
+            "A split is named by its test part, "
+            "which is cut from the windows of each person and activity in the order of time; "
+            "one window between two parts is dropped. 10 windows: only the first 10 of each activity train.",
+            "Each model's weight is the best of three on a validation slice: "
+            "the nearest sixth of the windows on the longer side of the test part. Quick: the middle one.",
             "Each quarter in turn: each person's mean over the four splits.",
-            "Errors are means over persons, ± the standard error over persons; MOCHA's are means over the seeds of its batches.",
+            (
+                "Errors are means over persons, ± the standard error over persons; "
+                "MOCHA's are means over the seeds of its batches."
+            ),
         ],
         simulated=[
-            "MOCHA runs the real state machines and ops on modelled links. The other models, and all for the validation, are found by L-BFGS."
+            (
+                "MOCHA runs the real state machines and ops on modelled links. "
+                "The other models, and all for the validation, are found by L-BFGS."
+            )
         ],
     )
     errors: dict[str, dict[str, Array]] = {name: {} for name in runs}
@@ -153,7 +160,10 @@ def _row(name: str, model: str, weight: float | None, errors: Array) -> TableRow
 def _verdict(name: str, error_reduction: Array) -> str:
     """Judge MOCHA by `error_reduction`, which is each person's error with the global model minus that with MOCHA."""
     mean, standard_error = _mean_and_standard_error(error_reduction)
-    evidence = f"{mean:+.2f} ± {standard_error:.2f} points; better for {(error_reduction > 1e-9).sum()} persons, worse for {(error_reduction < -1e-9).sum()}, by up to {-error_reduction.min():.1f}"
+    evidence = (
+        f"{mean:+.2f} ± {standard_error:.2f} points; better for {(error_reduction > 1e-9).sum()} persons, "
+        f"worse for {(error_reduction < -1e-9).sum()}, by up to {-error_reduction.min():.1f}"
+    )
     if name not in JUDGED_SPLITS:
         return f"{name}, for information only: MOCHA against the global model {evidence}"
     return format_verdict(

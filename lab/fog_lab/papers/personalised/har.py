@@ -25,8 +25,9 @@ GAP_WINDOWS: Final = 1
 """Windows left out between two parts: a window shares half of its samples with each neighbour, and none with any other.
 """
 FEATURES_NOTE: Final = (
-    "129 features of a window: for each of the 9 channels and the magnitudes of the 3 sensors its mean, standard deviation, minimum, maximum, "
-    "skewness and the logarithm of its power in 5 bands (from 0.4, 1.6, 3.1, 6.3, 12.5 Hz); for each sensor the 3 correlations of its axes. "
+    "129 features of a window: for each of the 9 channels and the magnitudes of the 3 sensors its mean, "
+    "standard deviation, minimum, maximum, skewness and the logarithm of its power in 5 bands (from 0.4, "
+    "1.6, 3.1, 6.3, 12.5 Hz); for each sensor the 3 correlations of its axes. "
     "All are scaled to mean 0 and standard deviation 1 by the training windows of all persons."
 )
 

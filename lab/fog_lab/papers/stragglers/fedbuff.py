@@ -89,7 +89,10 @@ def run(
         ],
         assumptions=[
             "A synchronous round closes as soon as 80 % of the nodes have answered, and drops the other updates.",
-            "The nodes use the same learning rate in all jobs, and the jobs are evaluated after about the same numbers of updates.",
+            (
+                "The nodes use the same learning rate in all jobs, "
+                "and the jobs are evaluated after about the same numbers of updates."
+            ),
             "Buffer and server step were chosen on the seeds 100 and 101.",
             f"A run ends after {MAX_EVALUATIONS} evaluations, one without a target after {untargeted_evaluations}.",
         ],
@@ -100,9 +103,15 @@ def run(
 def time_row(row: str, column: str, results: Sequence[TimeToAccuracy]) -> TableRow:
     times = [run_result.seconds for run_result in results if run_result.seconds is not None]
     mean, std = mean_std(times) if len(times) == len(results) else (None, None)
-    note = f"{fmean(run_result.updates for run_result in results):.0f} updates, staleness {fmean(run_result.staleness for run_result in results):.1f}"
+    note = (
+        f"{fmean(run_result.updates for run_result in results):.0f} updates, "
+        f"staleness {fmean(run_result.staleness for run_result in results):.1f}"
+    )
     if len(times) < len(results):
-        note += f"; {len(results) - len(times)} of {len(results)} seeds miss the target, last accuracy {fmean(run_result.curve[-1][1] for run_result in results):.3f}"
+        note += (
+            f"; {len(results) - len(times)} of {len(results)} seeds miss the target, "
+            f"last accuracy {fmean(run_result.curve[-1][1] for run_result in results):.3f}"
+        )
     return TableRow(
         row=row,
         column=column,
@@ -142,7 +151,10 @@ def _verdict(
     """Judge the ratio of times. A synchronous run that misses the target counts with its last evaluation, which favours
     it.
     """
-    claim = f"{partition}: asynchronous rounds reach {target:g} in at most {MAX_TIME_RATIOS[partition]:g} of the synchronous time"
+    claim = (
+        f"{partition}: "
+        f"asynchronous rounds reach {target:g} in at most {MAX_TIME_RATIOS[partition]:g} of the synchronous time"
+    )
     ratios = [
         ours.seconds / other.curve[-1][0]
         for ours, other in zip(buffered, synchronous, strict=True)

@@ -109,7 +109,10 @@ def run(
         ],
         setting={name: getattr(fleet, name) for name in fleet.__struct_fields__} | {"seeds": list(seeds)},
         assumptions=[
-            "With a quorum of 0.8, the root closes a round 0.05 s after the fast sites have answered, and drops the slow site's update.",
+            (
+                "With a quorum of 0.8, the root closes a round 0.05 s after the fast sites have answered, "
+                "and drops the slow site's update."
+            ),
             "All jobs use the same learning rate, and are evaluated after about the same numbers of updates.",
         ],
         simulated=list(SIMULATION_NOTES),

@@ -53,7 +53,10 @@ class AirCase(Struct, frozen=True):
 
     def __str__(self) -> str:
         digital = f"digital, ternary {COMPRESSED_FRACTION:g}" if self.compressed else "digital"
-        return f"{self.nodes} nodes, {self.snr_db:g} dB, {digital if self.cutoff is None else f'air, cutoff {self.cutoff:g}'}"
+        return (
+            f"{self.nodes} nodes, {self.snr_db:g} dB, "
+            f"{digital if self.cutoff is None else f'air, cutoff {self.cutoff:g}'}"
+        )
 
     def cell(self) -> CellModel:
         default_cell = CellModel(air=None if self.cutoff is None else AirModel(cutoff=self.cutoff))
@@ -260,17 +263,23 @@ def run(settings: ExperimentSettings, study: AirStudy | None = None) -> Experime
         ],
         findings=_findings(study, runs, by_snr),
         assumptions=[
-            "The SNR is that of a node at the cell's edge at full power, in the mean over fading; it is set by `up_dbm`.",
-            "The digital sum is exact at any SNR, which changes only its time. Its nodes send float32 at the Shannon rate, without errors; "
-            "`ternary` compresses only the updates.",
-            "A channel use is a complex symbol: 1 / bandwidth seconds of the whole band. Bytes take their seconds at their node's rate, "
-            "times the bandwidth.",
+            (
+                "The SNR is that of a node at the cell's edge at full power, in the mean over fading; "
+                "it is set by `up_dbm`."
+            ),
+            "The digital sum is exact at any SNR, which changes only its time. "
+            "Its nodes send float32 at the Shannon rate, without errors; `ternary` compresses only the updates.",
+            "A channel use is a complex symbol: 1 / bandwidth seconds of the whole band. "
+            "Bytes take their seconds at their node's rate, times the bandwidth.",
             "`channel uses`, `uplink ms` and `radiated mJ` include everything that the nodes send, "
             "which over the air includes reports and acknowledgements.",
-            "The error is the squared distance to the exact sum of the nodes that send, divided by the squared norm of that sum. "
-            "The figure for a run is the mean of its rounds in dB.",
+            "The error is the squared distance to the exact sum of the nodes that send, "
+            "divided by the squared norm of that sum. The figure for a run is the mean of its rounds in dB.",
         ],
         simulated=[
-            "Training and messages are real; fading, noise, rates and power are modelled. Nodes know their channel exactly, and send in step."
+            (
+                "Training and messages are real; fading, noise, rates and power are modelled. "
+                "Nodes know their channel exactly, and send in step."
+            )
         ],
     )

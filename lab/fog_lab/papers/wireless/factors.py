@@ -220,7 +220,10 @@ def _report_study(outcome: ExperimentOutcome, title: str, runs: Mapping[str, Seq
         ("each ticked figure moves", expected_to_move, "moves"),
         ("no other figure moves", others, "flat"),
     ):
-        evidence = f"of {len(cells)}: {cells.count('moves')} move, {cells.count('flat')} are flat, {cells.count('open')} are open"
+        evidence = (
+            f"of {len(cells)}: {cells.count('moves')} move, {cells.count('flat')} are flat, "
+            f"{cells.count('open')} are open"
+        )
         outcome.findings.append(format_verdict(f"{title}: {claim}", set(cells) == {expected}, evidence))
 
 
@@ -236,13 +239,15 @@ def run(settings: ExperimentSettings, studies: Sequence[FactorStudy] = ()) -> Ex
             "seeds": list(seeds),
         },
         assumptions=[
-            "RECONSTRUCTED: our copy of the slide has only the number of ticks in each row. Their columns follow from what each factor acts on, "
-            "and were fixed before the first run.",
-            f"A figure moves if its whole paired 95 % interval is beyond {MIN_EFFECT:.0%} of the base (reliability: {100 * MIN_RELIABILITY_EFFECT:g} point), "
-            "is flat if the interval is within that, and is open otherwise. The intervals are not widened for their number.",
-            "The quantities that are divided are the width of a block; FLOP/s; the power; the path's gain, by a larger cell; the nodes, "
-            "each with as many rows; the hidden units; the bits of a value that is sent.",
-            "loss: on held-out rows, after all rounds. T_T, T_C: seconds of a round's slowest node to send and to train; E_T, E_C: joules of all its nodes, "
+            "RECONSTRUCTED: our copy of the slide has only the number of ticks in each row. "
+            "Their columns follow from what each factor acts on, and were fixed before the first run.",
+            f"A figure moves if its whole paired 95 % interval is beyond {MIN_EFFECT:.0%} of the base (reliability: "
+            f"{100 * MIN_RELIABILITY_EFFECT:g} point), is flat if the interval is within that, and is open otherwise. "
+            "The intervals are not widened for their number.",
+            "The quantities that are divided are the width of a block; FLOP/s; the power; the path's gain, "
+            "by a larger cell; the nodes, each with as many rows; the hidden units; the bits of a value that is sent.",
+            "loss: on held-out rows, after all rounds. T_T, T_C: "
+            "seconds of a round's slowest node to send and to train; E_T, E_C: joules of all its nodes, "
             "radiated and to train. N_T, time, energy: until the target. reliability: counted of granted updates.",
             "Nodes and blocks are drawn at random. A node that would miss the budget gets no grant. "
             "The chance of an error does not depend on an update's size.",

@@ -133,17 +133,35 @@ def run(settings: ExperimentSettings, study: CellStudy | None = None) -> Experim
         ],
         plots=[_plot(motion, scheduler_runs) for motion in SPEEDS],
         assumptions=[
-            "The cell and the model are those of the first study's code: 500 m, blocks of 1 MHz with 10 to 110 nW of interference, 10 mW, 50 units.",
-            "Values have 32 bits and not 16, so its budgets of 0.5 s and 3 mJ are doubled; about 1 mJ more is for training.",
-            "Nodes are uniform in the area. Rows are divided by Dirichlet(1), so that the nodes differ in their number and labels.",
+            (
+                "The cell and the model are those of the first study's code: "
+                "500 m, blocks of 1 MHz with 10 to 110 nW of interference, 10 mW, 50 units."
+            ),
+            (
+                "Values have 32 bits and not 16, so its budgets of 0.5 s and 3 mJ are doubled; "
+                "about 1 mJ more is for training."
+            ),
+            (
+                "Nodes are uniform in the area. Rows are divided by Dirichlet(1), "
+                "so that the nodes differ in their number and labels."
+            ),
             "The second study also predicts the models of silent nodes by a neural network; that is not built.",
-            f"Loss and accuracy are those of held-out rows, in the mean of the last {FINAL_ROUNDS} rounds. A run that misses the target counts with its end.",
-            "The target accuracy was chosen on the seed 100; nothing else was tuned. The IID setting was added after the others had run.",
+            (
+                f"Loss and accuracy are those of held-out rows, in the mean of the last {FINAL_ROUNDS} rounds. "
+                "A run that misses the target counts with its end."
+            ),
+            (
+                "The target accuracy was chosen on the seed 100; nothing else was tuned. "
+                "The IID setting was added after the others had run."
+            ),
             "The published figures are the largest over the papers' settings; ours are means in one setting.",
         ],
         simulated=[
             "Training is real (torch, CPU), by the same state machines, transfer and messages as on a fleet.",
-            "The cell, its errors, time and energy are modelled. Energy is that of training and the radiated one, as in the papers.",
+            (
+                "The cell, its errors, time and energy are modelled. "
+                "Energy is that of training and the radiated one, as in the papers."
+            ),
         ],
     )
     for motion in fleets:

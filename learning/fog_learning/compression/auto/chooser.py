@@ -464,7 +464,10 @@ class SchemeChooser(Struct, omit_defaults=True):
         return (
             [
                 *lines,
-                f"modelled: {self.round_s:.2g} s a round, {self.round_multiple:.2f} times the rounds without compression{evidence}",
+                (
+                    f"modelled: {self.round_s:.2g} s a round, "
+                    f"{self.round_multiple:.2f} times the rounds without compression{evidence}"
+                ),
             ]
             if lines
             else []

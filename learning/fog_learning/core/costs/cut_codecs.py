@@ -30,7 +30,8 @@ def check_cut_codec(codec: CutCodec, key: str) -> None:
         return
     if codec.scheme.codec not in PER_ROW_CODECS:
         raise ConfigError(
-            f"{key}: {codec.scheme.codec} compresses model updates, not activations; use float16, int8, {', '.join(PER_ROW_CODECS)}"
+            f"{key}: {codec.scheme.codec} compresses model updates, not activations; "
+            f"use float16, int8, {', '.join(PER_ROW_CODECS)}"
         )
     if codec.scheme.stochastic:
         raise ConfigError(f"{key}.rounding: activations at a cut are rounded to the nearest value; remove the key")

@@ -69,7 +69,8 @@ class DiskRowReader:
                 )  # /tmp may be memory
                 if reason := disk_space_error(FolderFileStore(Path(folder)), member.file_size):
                     raise DataError(
-                        f"{self._location} cannot be unpacked into {folder} ({reason}); write it with numpy.savez, or set $TMPDIR",
+                        f"{self._location} cannot be unpacked into {folder} ({reason}); "
+                        "write it with numpy.savez, or set $TMPDIR",
                         "an array cannot be unpacked; write it with numpy.savez, or set $TMPDIR",
                     )
                 with tempfile.TemporaryFile(dir=folder) as unpacked_file:
@@ -94,7 +95,8 @@ class DiskRowReader:
                 bytes_read += count
         if bytes_read != x.nbytes or os.fstat(self._fd).st_mtime_ns != self._mtime_ns:
             raise DataError(
-                f"{self._location} was overwritten while the job was reading it; write new data to another file, and rename that",
+                f"{self._location} was overwritten while the job was reading it; "
+                "write new data to another file, and rename that",
                 "a file was overwritten while the job was reading it; write new data to another file, and rename that",
             )
         return self._convert(x)

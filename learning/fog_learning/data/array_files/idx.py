@@ -39,7 +39,8 @@ def read_idx(path: Path, axes: int) -> Array:
             if len(header) < header_bytes or header[:4] != bytes((0, 0, 8, axes)):
                 raise DataError(
                     Problem(
-                        f"{path} is not an idx file of bytes with {axes} axes; it begins with {header[:4].hex(' ') or 'nothing'}",
+                        f"{path} is not an idx file of bytes with {axes} axes; "
+                        f"it begins with {header[:4].hex(' ') or 'nothing'}",
                         "a file is not in the idx format",
                     ),
                 )
@@ -57,7 +58,8 @@ def read_idx(path: Path, axes: int) -> Array:
         ) from None
     if bytes_read != size or extra_byte:
         raise DataError(
-            f"{path} declares shape {shape} = {size} B but holds {'more' if extra_byte else f'{bytes_read} B'}; download it again",
+            f"{path} declares shape {shape} = {size} B but holds {'more' if extra_byte else f'{bytes_read} B'}; "
+            "download it again",
             "an idx file has another size than it declares; download it again",
         )
     return content.reshape(shape)

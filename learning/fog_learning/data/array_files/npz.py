@@ -143,7 +143,8 @@ def _read_ids(file: Path, name: str | None, rows: int, options: LoadOptions) -> 
     try:
         if name is None:
             raise DataError(
-                f"{file} has no array {options.id or DEFAULT_ID_COLUMN} beside x; name it with data.id (found: {', '.join(_array_names(file)[:8])})",
+                f"{file} has no array {options.id or DEFAULT_ID_COLUMN} beside x; name it with data.id (found: "
+                f"{', '.join(_array_names(file)[:8])})",
                 "the npz file has no array of ids; name it with data.id",
             )
         ids = parse_ids(f"{file}, array {name}", _read_array(file, name))

@@ -187,9 +187,10 @@ def _images_by_class(root: Path) -> dict[str, list[Path]]:
         and (common_subfolders := sorted(set.intersection(*subfolder_names)))
     ):
         raise DataError(
-            f"{root}: the classes may be {', '.join([*classes][:3])} or the folders inside them, {', '.join(common_subfolders[:3])}; put the images into "
-            "CLASS/, or into train/CLASS/ and test/CLASS/",
-            "it is unclear which folders are the classes; put the images into CLASS/, or into train/CLASS/ and test/CLASS/",
+            f"{root}: the classes may be {', '.join([*classes][:3])} or the folders inside them, "
+            f"{', '.join(common_subfolders[:3])}; put the images into CLASS/, or into train/CLASS/ and test/CLASS/",
+            "it is unclear which folders are the classes; "
+            "put the images into CLASS/, or into train/CLASS/ and test/CLASS/",
         )
     return classes
 

@@ -69,7 +69,8 @@ def request_reduced_decode(image: Image, image_input: ImageInput, max_pixels: in
     )  # a progressive JPEG keeps all its coefficients in memory
     if decoded_pixels > max_pixels or max(width, height) > MAX_SIDE_PIXELS:
         raise BadImage(
-            f"has {width} x {height} pixels, and the limit is {max_pixels // 10**6} million, and {MAX_SIDE_PIXELS} a side; scale it down"
+            f"has {width} x {height} pixels, and the limit is {max_pixels // 10**6} million, "
+            f"and {MAX_SIDE_PIXELS} a side; scale it down"
         )
     return image
 

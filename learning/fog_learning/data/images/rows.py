@@ -80,14 +80,18 @@ class ImageRowReader:
         for row, reason in sorted(self.broken_rows.items()):
             rows_by_problem.setdefault("".join(filter(str.isalpha, reason)), []).append(row)
         broken = [
-            f"{self._folder}: left out {format_file_count([self._files[row].relative_to(self._folder) for row in rows])}, "
+            f"{self._folder}: "
+            f"left out {format_file_count([self._files[row].relative_to(self._folder) for row in rows])}, "
             f"{'which' if len(rows) == 1 else 'of which the first'} {self.broken_rows[rows[0]]}"
             for rows in rows_by_problem.values()
         ]
         transparent_files = sorted(self._transparent_files)
         transparent = (
             [
-                f"transparent parts are read as white, or as black if the rest is all white: {format_file_count(transparent_files)}"
+                (
+                    "transparent parts are read as white, or as black if the rest is all white: "
+                    f"{format_file_count(transparent_files)}"
+                )
             ]
             if transparent_files
             else []
@@ -143,11 +147,15 @@ class ImageRowReader:
         if size is None and len(sizes) > 1:
             size = DEFAULT_SIZE
             self._notes.append(
-                f"{self._folder}: the images have {len(sizes)} sizes, and become 224 x 224 unless the job or its model has another"
+                f"{self._folder}: the images have {len(sizes)} sizes, "
+                "and become 224 x 224 unless the job or its model has another"
             )
         elif size is None and prod(min(sizes)) > LARGE_IMAGE_PIXELS:
             size = min(sizes)
-            advice = f"{self._folder}: the images have {size[1]} x {size[0]} pixels; set data.image.size to what the model needs, such as 224"
+            advice = (
+                f"{self._folder}: the images have {size[1]} x {size[0]} pixels; "
+                "set data.image.size to what the model needs, such as 224"
+            )
             if self._options.read_mode != "headers" and (
                 prod(size) > MAX_PIXELS or len(self._files) * channels * prod(size) > memory_bytes()
             ):
@@ -236,7 +244,8 @@ class ImageRowReader:
                 log.warning("%s stands in for %s, which %s", self._files[other].name, file, self.broken_rows[row])
                 return pixels
         raise DataError(
-            f"{file} {self.broken_rows[row]}, and no other image of its folder is left; keep the files in place while a job runs",
+            f"{file} {self.broken_rows[row]}, and no other image of its folder is left; "
+            "keep the files in place while a job runs",
             "all images of a folder have gone or are damaged; keep the files in place while a job runs",
         )
 

@@ -37,7 +37,8 @@ def encode_dataframe(inputs: Sequence[InputColumn], frame: Any) -> Array:
         > 1
     ):
         raise ValueError(
-            f"the columns need the same number of rows ({', '.join(f'{name}: {rows}' for rows, name in lengths.items())})"
+            "the columns need the same number of rows "
+            f"({', '.join(f'{name}: {rows}' for rows, name in lengths.items())})"
         )
     return encode_columns(inputs, columns)
 

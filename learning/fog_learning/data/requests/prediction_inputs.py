@@ -111,7 +111,8 @@ def reshape_to_rows(file: Path, values: Any, shape: tuple[int, ...]) -> Array:
         raise _no_rows_error(file, error) from None
     if x.dtype == object and None in x.flat:
         raise DataError(
-            f"{file}, row {np.argwhere(np.equal(np.atleast_2d(x), np.array(None)))[0][0] + 1}: a value is missing; correct or remove the row"
+            f"{file}, row {np.argwhere(np.equal(np.atleast_2d(x), np.array(None)))[0][0] + 1}: a value is missing; "
+            "correct or remove the row"
         )
     check_numeric_dtype(file, x.dtype)
     if not x.size:
@@ -156,7 +157,8 @@ def load_prediction_inputs(
             )  # without a vocabulary, words give no numbers
         elif inputs:
             raise DataError(
-                f"{path}: the model takes the columns {format_column_names(options.features)}, not an array; give a table or JSON"
+                f"{path}: the model takes the columns {format_column_names(options.features)}, not an array; "
+                "give a table or JSON"
             )
         else:
             loaded = _read_array_inputs(path, is_image_input, options, shape)
@@ -218,7 +220,8 @@ def _read_array_inputs(
         )
     else:
         raise DataError(
-            f"{path} is neither a table ({', '.join(TABLE_SUFFIXES)}), a JSON, npy or npz file nor an image or a folder of images"
+            f"{path} is neither a table ({', '.join(TABLE_SUFFIXES)}), a JSON, "
+            "npy or npz file nor an image or a folder of images"
         )
     labels = tuple(part.y.names[index] for index in part.y.index.tolist()) if isinstance(part.y, Labels) else ()
     return PredictionInputs(
@@ -263,7 +266,8 @@ def align_sources(files: Mapping[str, PredictionInputs]) -> tuple[PredictionInpu
             names[index] = names[index] or name or str(row)
             if label and labels[index] and label != labels[index]:
                 raise DataError(
-                    f"{file}: the label of row {name or row} is {label}, another file says {labels[index]}; the files are about the same examples"
+                    f"{file}: the label of row {name or row} is {label}, another file says {labels[index]}; "
+                    "the files are about the same examples"
                 )
             labels[index] = labels[index] or label
         if file_inputs.targets is not None:
@@ -287,10 +291,12 @@ def _check_rows_align(files: Mapping[str, PredictionInputs]) -> None:
     for file, file_inputs in others:
         if len(file_inputs.x) != len(first_inputs.x):
             raise DataError(
-                f"{file} has {len(file_inputs.x)} rows, {first} {len(first_inputs.x)}; unless every file has ids, rows are matched by their position"
+                f"{file} has {len(file_inputs.x)} rows, {first} {len(first_inputs.x)}; "
+                "unless every file has ids, rows are matched by their position"
             )
         for row, (name, other) in enumerate(zip(file_inputs.names, first_inputs.names, strict=False), 1):
             if name != other:
                 raise DataError(
-                    f"row {row} is {name} in {file}, and {other} in {first}; unless every file has ids, rows are matched by their position"
+                    f"row {row} is {name} in {file}, and {other} in {first}; "
+                    "unless every file has ids, rows are matched by their position"
                 )

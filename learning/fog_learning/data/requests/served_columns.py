@@ -118,7 +118,8 @@ def convert_cells(values: Sequence[object], column: ServedColumn) -> list[float]
             converted.append(convert(value))  # type: ignore[arg-type]
     except (ValueError, TypeError, OverflowError):
         raise ValueError(
-            f"column {printable(column.name, 128)!r}, value {len(converted) + 1}: expected {EXPECTED_BY_KIND[column.kind]}"
+            f"column {printable(column.name, 128)!r}, value {len(converted) + 1}: "
+            f"expected {EXPECTED_BY_KIND[column.kind]}"
         ) from None
     return converted
 

@@ -66,8 +66,8 @@ def split_slot_by_time(dataset: Dataset, slot_windows: Array, fraction: float) -
     )
     if not len(train):
         raise DataError(
-            f"data set {dataset.name}: all {len(slot_windows)} windows of a node are held out or overlap one that is; use fewer nodes, another "
-            "data.partition, or a lower evaluation.holdout",
+            f"data set {dataset.name}: all {len(slot_windows)} windows of a node are held out or overlap one that is; "
+            "use fewer nodes, another data.partition, or a lower evaluation.holdout",
             "all windows of a node are held out or overlap one that is; use fewer nodes, or a lower evaluation.holdout",
         )
     return train, held_out

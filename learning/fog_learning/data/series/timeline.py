@@ -83,7 +83,8 @@ def build_series(
         rows = rows[np.lexsort((time.values[rows], groups[rows]))]
         if (out_of_order := (np.diff(rows) < 0) & (np.diff(groups[rows]) == 0)).any():
             notes.append(
-                f"{table.locate_row(int(rows[out_of_order.argmax()]))} is out of order; the rows are sorted by {windowing.time}"
+                f"{table.locate_row(int(rows[out_of_order.argmax()]))} is out of order; "
+                f"the rows are sorted by {windowing.time}"
             )
         unique_rows = _drop_duplicate_rows(table, rows, groups[rows], time, original_time, windowing)
         if len(unique_rows) < len(rows):
@@ -97,8 +98,9 @@ def build_series(
         measured_period = 0.0 if windowing.gap else _measure_period(steps[contiguous])
         if not is_same_rate(measured_period, windowing.period) and len(rows) >= windowing.length:
             raise DataError(
-                f"{location} has a row every {_format_duration(measured_period, time)}, but the model was trained on one every {_format_duration(windowing.period, time)}; give it rows at that "
-                f"rate, with {windowing.time} in the same unit"
+                f"{location} has a row every {_format_duration(measured_period, time)}, "
+                f"but the model was trained on one every {_format_duration(windowing.period, time)}; "
+                f"give it rows at that rate, with {windowing.time} in the same unit"
             )
         period = windowing.period or measured_period
         contiguous &= steps <= (windowing.gap * (1 + 1e-4) or GAP_PERIODS * period)  # a timestamp in float64 is rounded
@@ -195,9 +197,11 @@ def _drop_duplicate_rows(
         )
         raise DataError(
             Problem(
-                f"{table.locate_row(second)}: {windowing.time} is {format_time(original_time, second)} as in {table.locate_row(first)}, but the values differ; {hint}"
-                f"if the clock is coarser than the rows, leave data.windows.time out and ignore the column; {DOCS_HINT}",
-                f"two different rows have the same time in column {windowing.time}; if the table holds several series, set data.windows.group",
+                f"{table.locate_row(second)}: {windowing.time} is {format_time(original_time, second)} as in "
+                f"{table.locate_row(first)}, but the values differ; {hint}if the clock is coarser than the rows, "
+                f"leave data.windows.time out and ignore the column; {DOCS_HINT}",
+                f"two different rows have the same time in column {windowing.time}; "
+                "if the table holds several series, set data.windows.group",
             ),
         )
     return np.delete(rows, repeated + 1)
@@ -217,9 +221,12 @@ def _check_rate(table: Table, rows: Array, runs: Array, time: Column, period: fl
     run_periods = (time.values[last] - time.values[first]) / (runs[:, 1] - 1 - runs[:, 0])
     if (is_off_rate := (run_periods * MAX_PERIOD_RATIO < period) | (run_periods > period * MAX_PERIOD_RATIO)).any():
         raise DataError(
-            f"{table.locate_row(int(first[is_off_rate.argmax()]))}: from here on there is a row every {_format_duration(run_periods[is_off_rate.argmax()], time)}, but usually one every "
-            f"{_format_duration(period, time)}; resample the rows to one rate, or train with data.windows.gap if they come irregularly",
-            "the rate of the rows changes; resample them to one rate, or train with data.windows.gap if they come irregularly",
+            f"{table.locate_row(int(first[is_off_rate.argmax()]))}: "
+            f"from here on there is a row every {_format_duration(run_periods[is_off_rate.argmax()], time)}, "
+            f"but usually one every {_format_duration(period, time)}; "
+            "resample the rows to one rate, or train with data.windows.gap if they come irregularly",
+            "the rate of the rows changes; resample them to one rate, "
+            "or train with data.windows.gap if they come irregularly",
         )
 
 

@@ -105,7 +105,8 @@ def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
         train, test = split_by_time(spans, y[0], HOLDOUT_FRACTION)
         if not len(test):
             raise DataError(
-                f"{series_columns.location} gives {len(train)} windows, which all overlap, so none can be held out; lower data.windows.length",
+                f"{series_columns.location} gives {len(train)} windows, which all overlap, so none can be held out; "
+                "lower data.windows.length",
                 "all windows overlap, so none can be held out; lower data.windows.length",
             )
         parts, starts, y, spans = (
@@ -224,13 +225,15 @@ def _select_columns(
         if label in options.features:
             raise DataError(
                 public(
-                    f"data.features names {label}, which is the label; to predict its next values set data.windows.forecast"
+                    f"data.features names {label}, which is the label; "
+                    "to predict its next values set data.windows.forecast"
                 )
             )
         usable = [name for name in usable if name != label]
     if not options.features and (ids := find_id_column(file, positions, label, options)) in usable:
         notes.append(
-            f"{file}: column {ids} is not used as a feature; list it in data.features if it is one, or name it in data.windows.group"
+            f"{file}: column {ids} is not used as a feature; "
+            "list it in data.features if it is one, or name it in data.windows.group"
         )
         usable = [name for name in usable if name != ids]
     if not (features := options.features or tuple(sorted(usable, key=natural_sort_key))):
@@ -277,7 +280,8 @@ def _read_series_columns(
         if missing := [name for name in names if name and name not in positions]:
             reason = f"on which the model was trained ({key})" if for_prediction else f"which the job needs ({key})"
             raise DataError(
-                f"{location} has no column {format_column_names(missing)}, {reason}; found: {format_column_names(positions)}",
+                f"{location} has no column {format_column_names(missing)}, {reason}; found: "
+                f"{format_column_names(positions)}",
                 f"the table has no column {format_column_names(missing)}, {reason}",
             )
     kinds: dict[str, ColumnKind | None] = {
@@ -334,8 +338,10 @@ def _check_kinds(
             key = "group" if kind == "word" else "time"
             hint = "" if getattr(windowing, key) else f"name the column in data.windows.{key}, or "
             raise Unclear(
-                f"{table.locate_row(0)}, column {name}: windows hold numbers and booleans, not {kind}s; {hint}leave it out with data.ignore",
-                f"column {name} holds {kind}s, but windows hold numbers and booleans; {hint}leave it out with data.ignore",
+                f"{table.locate_row(0)}, column {name}: windows hold numbers and booleans, not {kind}s; "
+                f"{hint}leave it out with data.ignore",
+                f"column {name} holds {kind}s, but windows hold numbers and booleans; "
+                f"{hint}leave it out with data.ignore",
             )
     if (
         windowing.time
@@ -343,8 +349,8 @@ def _check_kinds(
         and not time.missing.all()
     ):
         raise DataError(
-            f"{table.locate_row(0)}, column {windowing.time}: it holds {time.kind}s, but data.windows.time needs timestamps or numbers; "
-            "data.format.time_format gives an unusual spelling",
+            f"{table.locate_row(0)}, column {windowing.time}: it holds {time.kind}s, "
+            "but data.windows.time needs timestamps or numbers; data.format.time_format gives an unusual spelling",
             f"column {windowing.time} holds neither timestamps nor numbers, which data.windows.time needs",
         )
 
@@ -359,9 +365,11 @@ def _summarise_windows(series_columns: _SeriesColumns, windows: int, width: int)
     gaps = f"{len(lengths) - groups} gaps" + (f", at a period of {series.period:.4g}" if series.period else "")
     if not windows:
         raise DataError(
-            f"{series_columns.location} gives no window: one needs {width} rows, and the longest stretch has {lengths.max(initial=0)} ({groups} series, {gaps}); "
+            f"{series_columns.location} gives no window: "
+            f"one needs {width} rows, and the longest stretch has {lengths.max(initial=0)} ({groups} series, {gaps}); "
             f"give more rows, or train with a lower data.windows.length or a higher data.windows.gap; {DOCS_HINT}",
-            "no stretch of rows is long enough for a window; give more rows, or lower data.windows.length, or raise data.windows.gap",
+            "no stretch of rows is long enough for a window; "
+            "give more rows, or lower data.windows.length, or raise data.windows.gap",
         )
     skipped_rows = series_columns.table.rows - int(lengths[lengths >= width].sum())
     skipped_text = (
@@ -371,15 +379,18 @@ def _summarise_windows(series_columns: _SeriesColumns, windows: int, width: int)
         used = set(group.values[series.rows[series.runs[lengths >= width, 0]]].tolist())
         if unused_groups := [name for code, name in enumerate(group.words) if code not in used]:
             skipped_text += f"; no window comes from {format_column_names(unused_groups)}"
-    return f"{series_columns.location}: {windows} windows from {series_columns.table.rows} rows in {groups} series with {gaps}{skipped_text}"
+    return (
+        f"{series_columns.location}: "
+        f"{windows} windows from {series_columns.table.rows} rows in {groups} series with {gaps}{skipped_text}"
+    )
 
 
 def _cut_windows(series_columns: _SeriesColumns, starts: Array, length: int, dtype: str) -> Array:
     """Copy the windows into an array of shape (windows, columns, length)."""
     if len(starts) * len(series_columns.features) * length > MAX_WINDOW_VALUES:
         raise DataError(
-            f"{series_columns.location} gives {len(starts)} windows of {len(series_columns.features)} x {length} values, but the limit is {MAX_WINDOW_VALUES} values; "
-            "raise data.windows.step, or use fewer rows",
+            f"{series_columns.location} gives {len(starts)} windows of {len(series_columns.features)} x {length} "
+            f"values, but the limit is {MAX_WINDOW_VALUES} values; raise data.windows.step, or use fewer rows",
             "the windows hold too many values; raise data.windows.step, or use fewer rows",
         )
     x = np.empty((len(starts), len(series_columns.features), length), dtype)

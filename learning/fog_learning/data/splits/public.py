@@ -35,7 +35,8 @@ def set_aside_public_rows(dataset: Dataset, rows: int, train_limit: int | None, 
     count = len(dataset.train_y)
     if rows >= count:
         raise DataError(
-            f"data.public.rows: data set {dataset.name} has {count} training examples, so {rows} leave none for the nodes; lower it"
+            f"data.public.rows: data set {dataset.name} has {count} training examples, "
+            f"so {rows} leave none for the nodes; lower it"
         )
     public = dataset.train_x[stream("train_limit", seed).permutation(count)[-rows:]]
     return replace(dataset.limit_rows(min(train_limit or count, count - rows), None, seed), public_x=public)
@@ -55,7 +56,8 @@ def with_public_dataset(
         raise DataError(f"data.public.name: {error}") from None
     if public.shape[1:] != dataset.input_shape:
         raise DataError(
-            f"data.public.name: the rows of {name} have shape {public.shape[1:]}, those of {dataset.name} {dataset.input_shape}"
+            f"data.public.name: the rows of {name} have shape {public.shape[1:]}, "
+            f"those of {dataset.name} {dataset.input_shape}"
         )
     if len(public) < rows:
         raise DataError(f"data.public.rows: data set {name} has {len(public)} rows on this node, not {rows}; lower it")

@@ -57,8 +57,10 @@ def select_columns(file: Path, header: tuple[str, ...], options: LoadOptions) ->
     """
     if not any(header):
         raise DataError(
-            f"{file} has no header; its first line must be the names of the columns (data.format.skip_rows skips a title)",
-            "the table has no header; its first line must be the names of the columns (data.format.skip_rows skips a title)",
+            f"{file} has no header; "
+            "its first line must be the names of the columns (data.format.skip_rows skips a title)",
+            "the table has no header; "
+            "its first line must be the names of the columns (data.format.skip_rows skips a title)",
         )
     positions, notes = named_column_positions(file, header), []
     if options.use_all_columns:
@@ -82,7 +84,8 @@ def select_columns(file: Path, header: tuple[str, ...], options: LoadOptions) ->
     )
     if missing := [column for column in features if column not in positions]:
         raise DataError(
-            f"{file} has no column {', '.join(missing)}, which data.features names (found: {format_column_names(header)})",
+            f"{file} has no column {', '.join(missing)}, which data.features names (found: "
+            f"{format_column_names(header)})",
             f"the table has no column {', '.join(missing)}, which data.features names",
         )
     if label in features:
@@ -95,7 +98,8 @@ def select_columns(file: Path, header: tuple[str, ...], options: LoadOptions) ->
         )
     if options.id is None and id_name in usable and not options.features:
         notes.append(
-            f"{file}: column {id_name} is taken as the ids of the rows, and is not used as a feature; list it in data.features if it is one"
+            f"{file}: column {id_name} is taken as the ids of the rows, and is not used as a feature; "
+            "list it in data.features if it is one"
         )
     feature_positions = {column: positions[column] for column in features}
     return ColumnSelection(
@@ -111,7 +115,8 @@ def drop_label_columns(file: Path, names: Iterable[str], options: LoadOptions, n
     labels = [name for name in names if name.lower() in LABEL_COLUMNS and name.lower() != "y"]
     if labels and not options.features:
         notes.append(
-            f"{file}: column {format_column_names(labels)} is left out, since the job learns without labels; list it in data.features if it is a feature"
+            f"{file}: column {format_column_names(labels)} is left out, since the job learns without labels; "
+            "list it in data.features if it is a feature"
         )
     return [name for name in names if name not in labels]
 
@@ -152,25 +157,29 @@ def find_label_column(file: Path, columns: list[str], requested_label: str | Non
     if requested_label is not None:
         if requested_label not in columns:
             raise DataError(
-                f"{file} has no column {requested_label}, which data.label names (found: {format_column_names(columns)})",
+                f"{file} has no column {requested_label}, which data.label names (found: "
+                f"{format_column_names(columns)})",
                 f"the table has no column {requested_label}, which data.label names",
             )
         return requested_label
     candidates = [column for column in columns if column.lower() in LABEL_COLUMNS]
     if not candidates:
         raise Unclear(
-            f"{file} has no label column; set data.label in the job file, or name one of its columns {', '.join(LABEL_COLUMNS)} (found: "
-            f"{format_column_names(columns)})",
-            f"the table has no label column; set data.label in the job file, or name one of its columns {', '.join(LABEL_COLUMNS)}",
+            f"{file} has no label column; set data.label in the job file, "
+            f"or name one of its columns {', '.join(LABEL_COLUMNS)} (found: {format_column_names(columns)})",
+            "the table has no label column; set data.label in the job file, "
+            f"or name one of its columns {', '.join(LABEL_COLUMNS)}",
         )
     if len(candidates) > 1:
         raise Unclear(
-            f"{file}: the label may be {' or '.join(candidates)}; set data.label, and data.ignore for what must not be a feature",
+            f"{file}: the label may be {' or '.join(candidates)}; "
+            "set data.label, and data.ignore for what must not be a feature",
             "several columns may be the label; set data.label, and data.ignore for what must not be a feature",
         )
     if candidates[0].lower() == "y" and len(columns) > 2 and "x" in map(str.lower, columns):
         raise Unclear(
-            f"{file}: {candidates[0]} may be the label, or a coordinate beside x; set data.label (columns: {format_column_names(columns)})",
+            f"{file}: {candidates[0]} may be the label, or a coordinate beside x; set data.label (columns: "
+            f"{format_column_names(columns)})",
             "column y may be the label, or a coordinate beside x; set data.label",
         )
     return candidates[0]

@@ -48,9 +48,10 @@ def check_no_missing(table: Table, position: int, name: str) -> None:
             else "drop, mean or a number"
         )
         raise Unclear(
-            f"{table.locate_row(int(missing.argmax()))}, column {name}: the value is missing; correct or remove the row, set data.missing to {remedies}, "
+            f"{table.locate_row(int(missing.argmax()))}, column {name}: the value is missing; "
+            f"correct or remove the row, set data.missing to {remedies}, or leave the column out with data.ignore",
+            f"in column {name}, a value is missing; correct or remove the row, set data.missing, "
             "or leave the column out with data.ignore",
-            f"in column {name}, a value is missing; correct or remove the row, set data.missing, or leave the column out with data.ignore",
         )
 
 
@@ -62,10 +63,14 @@ def drop_incomplete_rows(file: object, table: Table, positions: Collection[int])
     kept_rows, locate_row = np.flatnonzero(~incomplete), table.locate_row
     if not len(kept_rows):
         raise DataError(
-            f"{file}: every row lacks a value, so data.missing: drop leaves none; leave empty columns out with data.ignore",
+            f"{file}: every row lacks a value, so data.missing: drop leaves none; "
+            "leave empty columns out with data.ignore",
             "every row lacks a value, so data.missing: drop leaves none; leave empty columns out with data.ignore",
         )
-    note = f"{table.rows - len(kept_rows)} of {table.rows} rows lack a value and are dropped (data.missing); the first is {locate_row(int(incomplete.argmax()))}"
+    note = (
+        f"{table.rows - len(kept_rows)} of {table.rows} rows lack a value and are dropped (data.missing); "
+        f"the first is {locate_row(int(incomplete.argmax()))}"
+    )
     columns = {position: replace(column, values=column.values[kept_rows]) for position, column in table.columns.items()}
     return replace(
         table,
@@ -154,7 +159,8 @@ def load_table_dataset(name: str, path: Path, options: LoadOptions) -> Dataset |
     selection = _select_columns_redacted(source, options)
     if unknown := [column for column, _ in options.kinds if column not in selection.features]:
         raise DataError(
-            f"{files.train[0]} has no feature {format_column_names(unknown)}, which data.kinds names (features: {format_column_names(selection.features)})",
+            f"{files.train[0]} has no feature {format_column_names(unknown)}, which data.kinds names (features: "
+            f"{format_column_names(selection.features)})",
             f"the table has no feature {format_column_names(unknown)}, which data.kinds names",
         )
     (train, read_notes), test = _read_part(source, selection, options), None
@@ -168,7 +174,8 @@ def load_table_dataset(name: str, path: Path, options: LoadOptions) -> Dataset |
                 format_column_names(test_selection.features),
             )
             raise DataError(
-                f"{files.test[0]} has the features {test_features}, but {files.train[0].name} {train_features}; set data.features or data.ignore",
+                f"{files.test[0]} has the features {test_features}, but {files.train[0].name} {train_features}; "
+                "set data.features or data.ignore",
                 "the test file has other features than the training file; set data.features or data.ignore",
             )
         kinds = tuple((column.name, column.kind) for column in train.columns or map(InputColumn, selection.features))
@@ -197,7 +204,10 @@ def _open_with_header(files: Sequence[Path], options: LoadOptions) -> tuple[Tabl
             source_with_header = open_table_part(files, replace(options, format=changed(options.format, header=True)))
             if "y" in map(str.lower, source_with_header.names):
                 return source_with_header, (
-                    f"{files[0]}: the first row is taken as the header, though it may be one of values; if it is, put names above it",
+                    (
+                        f"{files[0]}: the first row is taken as the header, though it may be one of values; "
+                        "if it is, put names above it"
+                    ),
                 )
     return source, ()
 
@@ -228,9 +238,13 @@ def open_table_part(files: Sequence[Path], options: LoadOptions) -> TableFiles:
         and not source.names_certain
         and (options.use_all_columns or not options.features)
     ):
-        remedy = "put the names of the columns above the rows and call the label's column `label`, or list the names in data.features"
+        remedy = (
+            "put the names of the columns above the rows and call the label's column `label`, "
+            "or list the names in data.features"
+        )
         raise DataError(
-            f"{files[0]}: the header ({format_column_names(source.names)!r}) may be a row, which must not leave the node as names; {remedy}",
+            f"{files[0]}: the header ({format_column_names(source.names)!r}) may be a row, "
+            f"which must not leave the node as names; {remedy}",
             f"the header may be a row, which must not leave the node as names; {remedy}",
         )
     return source
@@ -305,7 +319,8 @@ def feature_matrix(table: Table, features: dict[str, int], dtype: str = "") -> A
     for name, position in features.items():
         if (kind := table.columns[position].kind) in ("word", "time"):
             raise Unclear(
-                f"{table.locate_row(0)}, column {name}: it holds {kind}s, not numbers; leave the column out with data.ignore",
+                f"{table.locate_row(0)}, column {name}: it holds {kind}s, not numbers; "
+                "leave the column out with data.ignore",
                 f"column {name} holds {kind}s, not numbers; leave it out with data.ignore",
             )
         check_no_missing(table, position, name)
@@ -357,7 +372,8 @@ def labels_from_column(table: Table, position: int, name: str) -> Labels | Array
             else ""
         )
         raise DataError(
-            f"{table.locate_row(int(missing.argmax()))}: the label is empty or marked as missing; complete or remove the row{more}{hint}",
+            f"{table.locate_row(int(missing.argmax()))}: the label is empty or marked as missing; "
+            f"complete or remove the row{more}{hint}",
             "a label is empty or marked as missing; complete or remove the row",
         )
     if column.kind == "word":

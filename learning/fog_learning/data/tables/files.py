@@ -55,9 +55,10 @@ def find_table_files(path: Path, options: LoadOptions = LoadOptions()) -> TrainT
     others = [entry for entry in others if entry not in tables_by_folder]
     if train and others:
         raise DataError(
-            f"{path} holds {format_column_names(entry.name for entry in others)} beside {train[0].name}; put `train` or `test` into the name of each "
-            "table, or move it out of the folder",
-            "its folder holds tables of no part; put `train` or `test` into the name of each, or move it out of the folder",
+            f"{path} holds {format_column_names(entry.name for entry in others)} beside {train[0].name}; "
+            "put `train` or `test` into the name of each table, or move it out of the folder",
+            "its folder holds tables of no part; put `train` or `test` into the name of each, "
+            "or move it out of the folder",
         )
     if not (train or others):
         train, test = test, []

@@ -26,11 +26,13 @@ def likely_label_mistakes(dataset: Dataset) -> tuple[str, ...]:
     notes = []
     if pairs := [" and ".join(names) for names in spellings.values() if len(names) > 1]:
         notes.append(
-            f"{location}: labels that differ only in case, accents or punctuation are separate classes ({format_column_names(pairs, 4)}); if they mean the same, spell them alike"
+            f"{location}: labels that differ only in case, accents or punctuation are separate classes "
+            f"({format_column_names(pairs, 4)}); if they mean the same, spell them alike"
         )
     if untrained := sorted(test_classes - train_classes):
         notes.append(
-            f"{location}: only the test part has the classes {format_column_names(untrained)}, which are never trained; check their spelling"
+            f"{location}: only the test part has the classes {format_column_names(untrained)}, "
+            "which are never trained; check their spelling"
         )
     return tuple(notes)
 

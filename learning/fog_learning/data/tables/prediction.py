@@ -139,8 +139,8 @@ def _looks_like_data_row(names: tuple[str, ...], features: tuple[str, ...]) -> b
 def _select_by_position(file: Path, positions: range, features: tuple[str, ...]) -> ColumnSelection:
     if features and len(positions) != len(features):
         raise DataError(
-            f"{file} has {len(positions)} columns without names, but the model takes {len(features)} ({format_column_names(features)}); put the names of the "
-            "columns into the first line"
+            f"{file} has {len(positions)} columns without names, but the model takes {len(features)} "
+            f"({format_column_names(features)}); put the names of the columns into the first line"
         )
     return ColumnSelection(
         None, dict(zip(features or (str(position + 1) for position in positions), positions, strict=True))
@@ -153,7 +153,8 @@ def _select_by_name(file: Path, header: tuple[str, ...], options: LoadOptions) -
     if not options.features:
         if not options.by_position:
             raise DataError(
-                f"{file}: the model was not trained on named columns; remove the header, or put the rows into an npz file (array x)"
+                f"{file}: the model was not trained on named columns; "
+                "remove the header, or put the rows into an npz file (array x)"
             )
         label_position = next(
             (position for name in LABEL_COLUMNS for position, column in enumerate(header) if column.lower() == name),
@@ -166,7 +167,10 @@ def _select_by_name(file: Path, header: tuple[str, ...], options: LoadOptions) -
             label_position,
             feature_positions,
             (
-                f"{file}: the model does not name its columns, so they are taken in the order of the file: {format_column_names(feature_positions)}",
+                (
+                    f"{file}: the model does not name its columns, so they are taken in the order of the file: "
+                    f"{format_column_names(feature_positions)}"
+                ),
             ),
         )
     others = [column for column in positions if column not in options.features]
@@ -175,7 +179,8 @@ def _select_by_name(file: Path, header: tuple[str, ...], options: LoadOptions) -
     }
     if missing := [name for name, column in column_by_feature.items() if not column]:
         raise DataError(
-            f"{file} has no column {format_column_names(missing)}, on which the model was trained (found: {format_column_names(header)})"
+            f"{file} has no column {format_column_names(missing)}, on which the model was trained (found: "
+            f"{format_column_names(header)})"
         )
     others = [column for column in others if column not in column_by_feature.values()]
     label_candidates = [column for column in others if column.lower() in LABEL_COLUMNS]
@@ -218,7 +223,8 @@ def _check_input_column(table: Table, position: int, input_column: InputColumn) 
                 format_column_names((repr(column.words[code]) for code in unknown), 5),
             )
             notes.append(
-                f"{_locate_first_row(table, rows, input_column)}: the model does not know {words}, and answers without this column; it knows {format_column_names(input_column.words)}"
+                f"{_locate_first_row(table, rows, input_column)}: the model does not know {words}, "
+                f"and answers without this column; it knows {format_column_names(input_column.words)}"
             )
     else:
         values = column.values if input_column.fill is None else np.where(missing, input_column.fill, column.values)
@@ -238,7 +244,10 @@ def _check_input_column(table: Table, position: int, input_column: InputColumn) 
 
 def _locate_first_row(table: Table, rows: Array, input_column: InputColumn) -> str:
     """Describe where the first row selected by the boolean mask `rows` is, and how many more there are."""
-    return f"{table.locate_row(int(rows.argmax()))}{f' and {rows.sum() - 1} more' if rows.sum() > 1 else ''}, column {input_column.name}"
+    return (
+        f"{table.locate_row(int(rows.argmax()))}{f' and {rows.sum() - 1} more' if rows.sum() > 1 else ''}, "
+        f"column {input_column.name}"
+    )
 
 
 def _with_labels(

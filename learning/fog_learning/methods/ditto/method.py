@@ -102,7 +102,10 @@ SYNCHRONOUS = replace(
     own=lambda plan: "held",
     summed=TRAIN_OP.name,
     refuses={
-        "learner": "adds a pull towards the shared model to each gradient of a second model, and a Learner does not show its gradients"
+        "learner": (
+            "adds a pull towards the shared model to each gradient of a second model, "
+            "and a Learner does not show its gradients"
+        )
     },
 ).with_inferred_support()
 METHOD = with_asynchronous_variant(SYNCHRONOUS, TRAIN_OP, EVALUATE_OP)

@@ -96,10 +96,13 @@ class Converter(Machine, kw_only=True):
         if exit_rows or not self.needs_exit_table:
             return None
         if exit_rows is None:
-            return f"thresholds need the accuracy of the side heads, but {self.node} {_WITHHOLDS_REASON}; choose another node"
+            return (
+                "thresholds need the accuracy of the side heads, "
+                f"but {self.node} {_WITHHOLDS_REASON}; choose another node"
+            )
         return (
-            f"thresholds need {MIN_TABLE_ROWS} held-out training examples, and no fewer than data.min_rows, but {self.node} lacks them; "
-            "choose another node, or train with a larger model.exit_holdout"
+            f"thresholds need {MIN_TABLE_ROWS} held-out training examples, and no fewer than data.min_rows, "
+            f"but {self.node} lacks them; choose another node, or train with a larger model.exit_holdout"
         )
 
     def _refusal_reason(self) -> str | None:
@@ -143,7 +146,8 @@ def check(job: JobFile, plan: Struct) -> None:
         and registry_model.card.privacy.data == job.data.name
     ):
         raise ConfigError(
-            f"data.name: the model protects the rows of {job.data.name}, but the ranges of int8 would get no noise; name public rows"
+            f"data.name: the model protects the rows of {job.data.name}, "
+            "but the ranges of int8 would get no noise; name public rows"
         )
     if job.stated_slots != 1:
         raise ConfigError("nodes: one node exports a model; set `nodes: {count: 1}`")

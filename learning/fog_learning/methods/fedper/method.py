@@ -35,7 +35,8 @@ class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
 def check(job: JobFile, plan: Plan) -> None:
     if is_custom_model(job.model) and not plan.head:
         raise ConfigError(
-            "method.head: the order of the blocks of a custom module is not known here; name its last one, e.g. head: [classifier]"
+            "method.head: the order of the blocks of a custom module is not known here; "
+            "name its last one, e.g. head: [classifier]"
         )
     personalised.check(job, plan)
 
@@ -44,7 +45,10 @@ def preflight(model: ModelFacts, plan: Plan) -> list[str]:
     if shared_blocks(plan.layers, model.weighted_blocks):
         return model.unknown_block_errors("head", plan.head)
     return [
-        f"method.head is the whole model {model.name} ({', '.join(model.weighted_blocks)}), so nodes would share nothing; choose a deeper model"
+        (
+            f"method.head is the whole model {model.name} ({', '.join(model.weighted_blocks)}), "
+            "so nodes would share nothing; choose a deeper model"
+        )
     ]
 
 
@@ -60,7 +64,10 @@ SYNCHRONOUS = replace(
     own=star.personalised_model_kind,
     summed="train",
     refuses={
-        "learner": "divides a model by its blocks, whereas a Learner does that itself under fedavg, by keeping its head in round.state"
+        "learner": (
+            "divides a model by its blocks, whereas a Learner does that itself under fedavg, "
+            "by keeping its head in round.state"
+        )
     },
 ).with_inferred_support()
 METHOD = with_asynchronous_variant(SYNCHRONOUS)

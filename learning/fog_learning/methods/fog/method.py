@@ -240,14 +240,16 @@ def check(job: JobFile, plan: Plan) -> None:
             plan,
             "method",
             ("deep",),
-            "a strategy makes the whole next model of the whole mean, but most rounds would have no mean of these blocks",
+            "a strategy makes the whole next model of the whole mean, "
+            "but most rounds would have no mean of these blocks",
         )
     if plan.movement_settings is not None:
         check_movement(job, plan.movement_settings)
         refuse_ineffective_keys(plan, "method", ("deep", "prox_mu"), "moved examples train the whole model")
     elif job.data.arrive is not None:
         raise ConfigError(
-            "data.arrive: this needs method.movement, which decides where the examples are processed; set it to none, theorem3 or optimal"
+            "data.arrive: this needs method.movement, which decides where the examples are processed; "
+            "set it to none, theorem3 or optimal"
         )
     if plan.clusters < 1.0 and job.given_topology.layers == []:
         raise ConfigError(
@@ -266,7 +268,8 @@ def check(job: JobFile, plan: Plan) -> None:
         if job.participation.rule.reweights_updates and (plan.has_subrounds or plan.deep):
             key = "period" if plan.has_subrounds else "deep"
             raise ConfigError(
-                f"method.{key}: by: {job.participation.by} scales one update from the root's weights; remove the key, or choose another rule"
+                f"method.{key}: by: {job.participation.by} scales one update from the root's weights; "
+                "remove the key, or choose another rule"
             )
     if plan.has_subrounds:
         refuse_ineffective_keys(
@@ -278,7 +281,8 @@ def check(job: JobFile, plan: Plan) -> None:
     layers = job.given_topology.layers
     if isinstance(plan.period, list) and layers is not None and len(plan.period) > len(layers):
         raise ConfigError(
-            f"method.period names {len(plan.period)} layers of inner nodes, topology.layers {len(layers)}; remove the last of method.period"
+            f"method.period names {len(plan.period)} layers of inner nodes, topology.layers {len(layers)}; "
+            "remove the last of method.period"
         )
     if plan.deep_every > 1 and not plan.deep:
         raise ConfigError(
@@ -293,11 +297,13 @@ def check(job: JobFile, plan: Plan) -> None:
     )
     if plan.deep and job.averaging.rule == "clipped":
         raise ConfigError(
-            "aggregation: clipped measures updates of all blocks, which method.deep leaves out at times; choose another rule"
+            "aggregation: clipped measures updates of all blocks, "
+            "which method.deep leaves out at times; choose another rule"
         )
     if job.stragglers.late == "accept":
         raise ConfigError(
-            "stragglers.late: a cluster's mean holds updates of one round only; set late: drop, or let slow clusters count later with `rounds: {mode: async}`"
+            "stragglers.late: a cluster's mean holds updates of one round only; set late: "
+            "drop, or let slow clusters count later with `rounds: {mode: async}`"
         )
 
 
@@ -344,7 +350,8 @@ def _check_compression(job: JobFile, plan: Plan) -> None:
     if "sign" in (section.up, section.down):
         key = "up" if section.up == "sign" else "down"
         raise ConfigError(
-            f"compression.{key}: a majority of the clusters' votes is not the majority of the nodes; name a codec, e.g. {{ternary: 0.01}}"
+            f"compression.{key}: a majority of the clusters' votes is not the majority of the nodes; "
+            "name a codec, e.g. {ternary: 0.01}"
         )
     check_compression(job)
     refuse_ineffective_keys(plan, "method", ("deep",), "compression encodes the change of the whole model")
@@ -356,7 +363,8 @@ def _check_compression(job: JobFile, plan: Plan) -> None:
     )
     if plan.mode == "d2d" and plan.compressed == "all":
         raise ConfigError(
-            "method.compressed: all leaves no cluster for mode: d2d, whose exchanges are not compressed; set compressed: upper or root"
+            "method.compressed: all leaves no cluster for mode: d2d, whose exchanges are not compressed; "
+            "set compressed: upper or root"
         )
     periods = [plan.period] * 2 if isinstance(plan.period, int) else plan.period
     if layers := [layer for layer, period in enumerate(periods, 1) if period > 1 and layer > plan.uncompressed_layers]:
@@ -364,8 +372,8 @@ def _check_compression(job: JobFile, plan: Plan) -> None:
             f"compressed: upper with period: [{periods[0]}]" if layers == [1] or isinstance(plan.period, int) else ""
         )
         raise ConfigError(
-            "method.period: compressed links carry changes of the root's model, but rounds within a cluster begin from other models; "
-            f"set {remedy and f'{remedy}, or '}compressed: root"
+            "method.period: compressed links carry changes of the root's model, "
+            f"but rounds within a cluster begin from other models; set {remedy and f'{remedy}, or '}compressed: root"
         )
 
 
@@ -451,11 +459,13 @@ def _check_deep(job: JobFile, plan: Plan) -> None:
     spec = placeholder_spec(job.model)
     if unknown := [name for name in plan.deep if name not in spec.block_names]:
         raise ConfigError(
-            f"method.deep: model {spec.name} has no block {', '.join(unknown)}; its blocks are {', '.join(spec.block_names)}"
+            f"method.deep: model {spec.name} has no block {', '.join(unknown)}; "
+            f"its blocks are {', '.join(spec.block_names)}"
         )
     if not {name.split(".")[0] for name in spec.parameter_shapes()} - set(plan.deep):
         raise ConfigError(
-            "method.deep names every block that has weights, so that nothing would be averaged in between; leave one out"
+            "method.deep names every block that has weights, so that nothing would be averaged in between; "
+            "leave one out"
         )
 
 
@@ -465,7 +475,10 @@ def preflight(model: ModelFacts, plan: Plan) -> list[str]:
         return problems
     if plan.deep and not set(model.weighted_blocks) - set(plan.deep):
         return [
-            f"method.deep names all blocks of model {model.name}, so that nothing would be averaged in between; leave one out"
+            (
+                f"method.deep names all blocks of model {model.name}, "
+                "so that nothing would be averaged in between; leave one out"
+            )
         ]
     return []
 

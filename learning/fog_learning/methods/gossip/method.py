@@ -105,7 +105,8 @@ def check_compression(job: JobFile, plan: Plan) -> None:
     if job.compression is not None:
         if job.compression.up in ("auto", "sign"):
             raise ConfigError(
-                f"compression.up: gossip has no root, which {job.compression.up} needs; name a codec, e.g. {{ternary: 0.05}}"
+                f"compression.up: gossip has no root, which {job.compression.up} needs; "
+                "name a codec, e.g. {ternary: 0.05}"
             )
         refuse_ineffective_keys(
             job.compression,
@@ -123,18 +124,21 @@ def check_compression(job: JobFile, plan: Plan) -> None:
         )
     if scheme.stochastic and scheme.amount < 4:
         raise ConfigError(
-            "compression.up: stochastic rounding below 4 bits makes the neighbours' copies of a model drift away from it; set rounding: nearest"
+            "compression.up: stochastic rounding below 4 bits makes the neighbours' copies of a model drift away from "
+            "it; set rounding: nearest"
         )
     if plan.consensus_step is None and default_consensus_step(scheme) is None:
         raise ConfigError(
-            f"method.consensus_step is missing: with {scheme.codec} set it to about the fraction of the values that are sent, e.g. 0.05"
+            "method.consensus_step is missing: "
+            f"with {scheme.codec} set it to about the fraction of the values that are sent, e.g. 0.05"
         )
     refuse_ineffective_keys(
         plan, "method", ("tracking",), "the corrections need exact exchanges, but this job has compression"
     )
     if job.averaging.rule == "clipped":
         raise ConfigError(
-            "aggregation: clipped measures a neighbour's whole model, which compression does not send; remove one of the two"
+            "aggregation: clipped measures a neighbour's whole model, which compression does not send; "
+            "remove one of the two"
         )
 
 
@@ -168,7 +172,8 @@ def check(job: JobFile, plan: Plan) -> None:
     if plan.tracking and (job.train.optimizer != "sgd" or job.train.momentum):
         optimiser = job.train.optimizer if job.train.optimizer != "sgd" else f"momentum {job.train.momentum:g}"
         raise ConfigError(
-            f"method.tracking corrects plain gradient steps: expected train.optimizer sgd with momentum 0, got {optimiser}"
+            "method.tracking corrects plain gradient steps: "
+            f"expected train.optimizer sgd with momentum 0, got {optimiser}"
         )
     if plan.tracking:
         refuse_ineffective_keys(
@@ -263,7 +268,10 @@ METHOD = Method(
             ("server_optimizer", "strategy"),
             "has no server and no common model, but only weighted means among neighbours",
         ),
-        "sampling": "has no server that calls some of the nodes, and its mixing weights keep the mean only if all neighbours take part",
+        "sampling": (
+            "has no server that calls some of the nodes, "
+            "and its mixing weights keep the mean only if all neighbours take part"
+        ),
         "asynchrony": "keeps the mean of the models only because both ends of a link mix the models of the same turn",
     },
 ).with_inferred_support()

@@ -94,7 +94,9 @@ SYNCHRONOUS = replace(
     own=lambda plan: "derived",
     summed=TRAIN_OP.name,
     refuses={
-        "learner": "takes each gradient at weights that another gradient has moved, and a Learner does not show its gradients"
+        "learner": (
+            "takes each gradient at weights that another gradient has moved, and a Learner does not show its gradients"
+        )
     },
 ).with_inferred_support()
 METHOD = with_asynchronous_variant(SYNCHRONOUS, TRAIN_OP, *ops_named("adapt"))

@@ -54,7 +54,8 @@ def check(job: JobFile, plan: Plan) -> None:
     plan.check()
     if job.placement is not None and not plan.is_cut:
         raise ConfigError(
-            "placement: it chooses the helpers of a split model, but this job has no cut; set `method.cut: auto`, or remove the section"
+            "placement: it chooses the helpers of a split model, but this job has no cut; set `method.cut: "
+            "auto`, or remove the section"
         )
 
 
@@ -86,7 +87,9 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
 METHOD = Method(
     name="serve",
     title="Serve a trained model on the nodes, whole or split between them",
-    source="Open Inference Protocol, version 2; Neurosurgeon (Kang et al. 2017); BranchyNet (Teerapittayanon et al. 2016)",
+    source=(
+        "Open Inference Protocol, version 2; Neurosurgeon (Kang et al. 2017); BranchyNet (Teerapittayanon et al. 2016)"
+    ),
     plan=Plan,
     roles=(
         Role("entry", EntryTask, bound="slot", talks_to=("segment",), light=True),

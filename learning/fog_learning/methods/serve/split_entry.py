@@ -284,7 +284,10 @@ class SplitEntryTask(EntryTask, kw_only=True):
         if rows > route.max_rows:  # too large for the chain's messages, so try this node alone
             route = self.routes.local_only.get(version, route)
         if rows > route.max_rows:
-            reason = f"the activations and outputs of {rows} rows have more than {MAX_TENSOR_BYTES >> 20} MB; send at most {route.max_rows}"
+            reason = (
+                f"the activations and outputs of {rows} rows have more than {MAX_TENSOR_BYTES >> 20} MB; "
+                f"send at most {route.max_rows}"
+            )
             return self._end_batch([InferRefusal("too_large", reason)] * len(self.batch), now)
         self.route, self.session = route, route.session
         self.prober.uses += len(self.batch)

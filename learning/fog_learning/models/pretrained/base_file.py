@@ -95,7 +95,8 @@ def find_base(section: Pretrained, files: Mapping[str, str]) -> Path:
         else "simulate a job with that source here"
     )
     raise ConfigError(
-        f"the pretrained base {section.source} is not on this machine; {remedy}, or in Python pass weights={{{name!r}: PATH}}"
+        f"the pretrained base {section.source} is not on this machine; "
+        f"{remedy}, or in Python pass weights={{{name!r}: PATH}}"
     )
 
 
@@ -109,6 +110,6 @@ def read_description(file: Path, title: str) -> BaseDescription:
         )
     except (KeyError, WireError, msgspec.MsgspecError, RecursionError):
         raise ConfigError(
-            f"{title} is not a pretrained base that this version of foglearn can read; give a name on the hub or a folder as the source, "
-            "and an earlier result as model.weights"
+            f"{title} is not a pretrained base that this version of foglearn can read; "
+            "give a name on the hub or a folder as the source, and an earlier result as model.weights"
         ) from None

@@ -39,7 +39,8 @@ class HubCheckpoint:
             raise ConfigError(f"{source} is neither a folder nor a name on the hub, such as facebook/dinov2-small")
         if (config := self.fetch_file("config.json")) is None:
             raise ConfigError(
-                f"{source} has no config.json; give a model of the library transformers, as its save_pretrained writes it"
+                f"{source} has no config.json; give a model of the library transformers, "
+                "as its save_pretrained writes it"
             )
         self.folder, self.config = config.parent, _read_json_object(config)
         self._revision, self._model_exists = self.folder.name, True  # pin the commit, so that all files match
@@ -70,7 +71,8 @@ class HubCheckpoint:
         for name in names:
             if "/" in name or not name.endswith(".safetensors") or (file := self.fetch_file(name)) is None:
                 raise ConfigError(
-                    f"{self._source} has no safetensors file {name[:80]!r}, which {SHARD_INDEX_FILE} names; save the model again"
+                    f"{self._source} has no safetensors file {name[:80]!r}, which {SHARD_INDEX_FILE} names; "
+                    "save the model again"
                 )
             files.append(file)
             self._check_size(sum(each.stat().st_size for each in files))
@@ -97,15 +99,17 @@ class HubCheckpoint:
             self._remote_size(name) is not None if self._repository else self.fetch_file(name) for name in PICKLE_FILES
         ):
             return ConfigError(
-                f"{self._source} has its weights only as a pickle ({PICKLE_FILES[0]}), which can run code when it is opened; choose a model with "
-                f"{WEIGHTS_FILE}, or, if you trust this one, load it with transformers and give the folder that save_pretrained writes"
+                f"{self._source} has its weights only as a pickle ({PICKLE_FILES[0]}), "
+                f"which can run code when it is opened; choose a model with {WEIGHTS_FILE}, or, "
+                "if you trust this one, load it with transformers and give the folder that save_pretrained writes"
             )
         return ConfigError(f"{self._source} has no {WEIGHTS_FILE}; choose a model with weights in that format")
 
     def _check_size(self, size: int) -> None:
         if size > MAX_BLOB_BYTES:
             raise ConfigError(
-                f"the weights of {self._source} are beyond the limit of {MAX_BLOB_BYTES >> 30} GiB; choose a smaller model"
+                f"the weights of {self._source} are beyond the limit of {MAX_BLOB_BYTES >> 30} GiB; "
+                "choose a smaller model"
             )
 
     def _remote_size(self, name: str) -> int | None:
@@ -137,15 +141,16 @@ class HubCheckpoint:
                 if self._model_exists:  # a mirror may not say that only the file is missing
                     return None
                 raise ConfigError(
-                    f"the hub has no model {self._source}, and there is no such folder; check the spelling, or set HF_TOKEN if it is private"
+                    f"the hub has no model {self._source}, and there is no such folder; "
+                    "check the spelling, or set HF_TOKEN if it is private"
                 ) from None
             if isinstance(error, OSError) and error.strerror:
                 raise FogError(
                     f"{self._source} cannot be stored in {constants.HF_HUB_CACHE}: {error.strerror}"
                 ) from None
             raise FogError(
-                f"{self._source} cannot be downloaded, because the hub at {constants.ENDPOINT} cannot be reached ({type(error).__name__}); "
-                "try again, or download it elsewhere and give its folder"
+                f"{self._source} cannot be downloaded, because the hub at {constants.ENDPOINT} cannot be reached "
+                f"({type(error).__name__}); try again, or download it elsewhere and give its folder"
             ) from None
 
 

@@ -46,7 +46,8 @@ class Backbone(nn.Module):
         missing = sorted(name for name in report["missing_keys"] if not name.endswith(OPTIONAL_TENSORS))
         if missing_required := [name for name in missing if not name.startswith("pooler.")]:
             raise ConfigError(
-                f"its weights lack {len(missing_required)} tensors of its config.json, such as {missing_required[0]}; save the whole model"
+                f"its weights lack {len(missing_required)} tensors of its config.json, such as {missing_required[0]}; "
+                "save the whole model"
             )
         if missing or self._preprocessing is None:
             model.pooler = None
@@ -182,7 +183,8 @@ def takes_images(config: Mapping[str, Any]) -> bool:
         raise ConfigError("it is a model of the library timm; choose one of transformers, such as microsoft/resnet-50")
     if config.get("auto_map"):
         raise ConfigError(
-            "it comes with code of its own (auto_map in config.json), which is never run; choose a model that transformers has built in"
+            "it comes with code of its own (auto_map in config.json), which is never run; "
+            "choose a model that transformers has built in"
         )
     if config.get("quantization_config"):
         raise ConfigError("its weights are quantised; choose the original model")
@@ -195,7 +197,8 @@ def takes_images(config: Mapping[str, Any]) -> bool:
     )
     if main_input not in ("pixel_values", "input_ids") or config.get("is_encoder_decoder"):
         raise ConfigError(
-            f"its architecture {model_type[:60]!r} is no image or text encoder that transformers has built in; choose another model"
+            f"its architecture {model_type[:60]!r} is no image or text encoder that transformers has built in; "
+            "choose another model"
         )
     return main_input == "pixel_values"
 

@@ -108,6 +108,7 @@ def _describe_text_model(checkpoint: HubCheckpoint, config: Any) -> BaseDescript
         raise ConfigError("its tokenizer does not run on the package tokenizers; choose a model with a tokenizer.json")
     if len(tokenizer) > config.vocab_size:
         raise ConfigError(
-            f"its tokenizer has {len(tokenizer)} tokens, but the model only {config.vocab_size}; save its own tokenizer beside it"
+            f"its tokenizer has {len(tokenizer)} tokens, but the model only {config.vocab_size}; "
+            "save its own tokenizer beside it"
         )
     return BaseDescription(checkpoint.config, tokenizer=tokenizer.backend_tokenizer.to_str())

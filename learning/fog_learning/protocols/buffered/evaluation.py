@@ -146,7 +146,10 @@ class ServerEvaluations(Struct):
             round_number = self.pending.pop(0).call.base.version
             metrics_by_slot = {slot: metrics for slot, metrics in sorted(oldest.metrics_by_slot.items()) if metrics}
             if reason:
-                self.status_note = f"round {round_number} was evaluated on {len(metrics_by_slot)} of {len({*oldest.participating_slots(live), *oldest.metrics_by_slot})} nodes: {reason}"
+                self.status_note = (
+                    f"round {round_number} was evaluated on {len(metrics_by_slot)} of "
+                    f"{len({*oldest.participating_slots(live), *oldest.metrics_by_slot})} nodes: {reason}"
+                )
             if self.adaptation and round_number >= round_log.rounds:
                 results.append((round_number, adaptation_metrics(self.adaptation, metrics_by_slot)))
             else:

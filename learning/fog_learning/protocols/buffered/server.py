@@ -466,7 +466,10 @@ class BufferServer(ServerWithChannel):
             0 < live_count < buffer_size
             and f"rounds close with {live_count} of {buffer_size} updates, since no more nodes take part",
             self.too_stale_count
-            and f"updates refused as too stale (rounds.max_staleness: {self.settings.max_staleness}): {self.too_stale_count}",
+            and (
+                f"updates refused as too stale (rounds.max_staleness: {self.settings.max_staleness}): "
+                f"{self.too_stale_count}"
+            ),
             too_few_updates_note(self.aggregation, self.last_underfilled_round),
             self.channel.status_note(),
             self.remote_evaluation and self.remote_evaluation.status_note,
@@ -644,7 +647,8 @@ class BufferServer(ServerWithChannel):
         if not self.buffer:
             slot = min(self.local_rounds.errors_by_slot)
             return self.round_log.fail(
-                f"no trainer can continue in round {self.round_log.round}: {self._describe_slot(slot)}: {self.local_rounds.errors_by_slot[slot]}"
+                f"no trainer can continue in round {self.round_log.round}: {self._describe_slot(slot)}: "
+                f"{self.local_rounds.errors_by_slot[slot]}"
             )
         assert self.weights is not None
         self.aggregating_count = min(len(self.buffer), self.settings.buffer)

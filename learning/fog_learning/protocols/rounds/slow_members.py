@@ -218,13 +218,19 @@ class StragglerBackoff(Struct, omit_defaults=True):
         slowest = max(slow.values(), key=lambda straggler: straggler.took_s)
         subject = f"{format_list(sorted(slow))} {'rests' if len(slow) == 1 else 'rest'} and will be tried again"
         if settings.deadline_s is None and settings.quorum >= 1.0:
-            return f"{subject}: the link breaks before an update gets through. Repair it, or add `compression` to make updates smaller"
+            return (
+                f"{subject}: the link breaks before an update gets through. "
+                "Repair it, or add `compression` to make updates smaller"
+            )
         reason = f"an update takes {slowest.took_s:.0f} s and arrives" if slowest.took_s else "updates arrive"
         remedies = [
             *([_accept_late_advice(settings, slowest)] if may_accept_late else []),
             _wait_longer_advice(settings, slowest),
         ]
-        return f"{subject}: {reason} too late to count. To learn from that data, {', or '.join(remedies)}, or add `compression` to make updates smaller"
+        return (
+            f"{subject}: {reason} too late to count. To learn from that data, {', or '.join(remedies)}, "
+            "or add `compression` to make updates smaller"
+        )
 
 
 def _accept_late_advice(settings: Stragglers, slowest: Straggler) -> str:
@@ -237,7 +243,10 @@ def _accept_late_advice(settings: Stragglers, slowest: Straggler) -> str:
     needed_rounds = math.ceil(1.25 * rounds) + 1
     if settings.late == "accept":
         return f"raise `stragglers.late_rounds`{f' to {needed_rounds}' if needed_rounds > settings.late_rounds else ''}"
-    return f"set `stragglers.late: accept`{f' with `late_rounds: {needed_rounds}`' if needed_rounds > settings.late_rounds else ''}"
+    return (
+        "set `stragglers.late: "
+        f"accept`{f' with `late_rounds: {needed_rounds}`' if needed_rounds > settings.late_rounds else ''}"
+    )
 
 
 def _wait_longer_advice(settings: Stragglers, slowest: Straggler) -> str:

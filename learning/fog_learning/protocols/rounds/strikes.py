@@ -68,7 +68,10 @@ class StrikeCounter(Struct):
     def status_note(self) -> str:
         """Describe the refused updates to the user. The text is empty if there were none."""
         return "; ".join(
-            f"{node} {'is out of the job' if count >= self.max_strikes else 'sent an update that was refused'}: {self.last_reasons[node]}"
+            (
+                f"{node} {'is out of the job' if count >= self.max_strikes else 'sent an update that was refused'}: "
+                f"{self.last_reasons[node]}"
+            )
             + (f" ({count} refused updates)" if count > 1 else "")
             for node, count in sorted(self.refusal_counts.items())
         )

@@ -289,7 +289,10 @@ class SecureServerChannel(Struct):
     def status_note(self) -> str:
         clipping_notes = (
             [
-                f"round {self.last_clipped_round} had changes above {self.bound:g}, which were cut; raise privacy.secure_aggregation.bound"
+                (
+                    f"round {self.last_clipped_round} had changes above {self.bound:g}, which were cut; "
+                    "raise privacy.secure_aggregation.bound"
+                )
             ]
             if self.last_clipped_round
             else []
@@ -377,7 +380,8 @@ class SecureServerChannel(Struct):
             )
             self._end_attempt(
                 AggregationFailed(
-                    f"too few nodes can help to unmask the sum, and a second sum could reveal an update ({missing_text[:1000]})"
+                    "too few nodes can help to unmask the sum, "
+                    f"and a second sum could reveal an update ({missing_text[:1000]})"
                 )
             )
         if not self.busy or self.is_set_final:

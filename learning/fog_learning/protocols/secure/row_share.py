@@ -30,6 +30,7 @@ def row_share_refusal(share: float, limit: float) -> str | None:
     if share <= limit:
         return None
     return (
-        f"a sum could have {100 * share:.3g}% of its rows from this node, and its policy.secure_aggregation.max_row_share allows {100 * limit:.3g}%; "
+        f"a sum could have {100 * share:.3g}% of its rows from this node, "
+        f"and its policy.secure_aggregation.max_row_share allows {100 * limit:.3g}%; "
         "add nodes with as many rows to its group, or leave it out"
     )

@@ -156,7 +156,8 @@ def build(job: JobFile, plan: StarSettings, peer: Peer, ops: TrainerOps | UnsetT
 def check(job: JobFile, plan: StarSettings) -> None:
     if plan.layers and job.evaluation.where == "central":
         raise ConfigError(
-            "method.layers gives each node a personalised model: evaluation.where must be federated or none, got central"
+            "method.layers gives each node a personalised model: "
+            "evaluation.where must be federated or none, got central"
         )
     check_server_step(job, plan)
 

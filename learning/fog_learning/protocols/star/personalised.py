@@ -25,8 +25,8 @@ def check(job: JobFile, plan: StarSettings) -> None:
     """Raise ConfigError if the job cannot run with personalised models."""
     if job.evaluation.where == "central":
         raise ConfigError(
-            f"evaluation.where: with method {job.method['name']} each node has a personalised model, which only it can evaluate; set `evaluation: "
-            "{where: federated}`, or none"
+            f"evaluation.where: with method {job.method['name']} each node has a personalised model, "
+            "which only it can evaluate; set `evaluation: {where: federated}`, or none"
         )
     check_compression(job)
     star.check(job, plan)

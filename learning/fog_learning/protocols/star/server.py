@@ -276,7 +276,8 @@ class Server(ServerWithChannel):
                 return self.round_log.fail(f"round {self.round}: {reason}")
             case OpFailed((op_kind, *_), reason):
                 return self.round_log.fail(
-                    f"{_OP_DESCRIPTIONS.get(str(op_kind), str(op_kind))} failed in round {self.round}: {self.tally.first_error or reason}"
+                    f"{_OP_DESCRIPTIONS.get(str(op_kind), str(op_kind))} failed in round {self.round}: "
+                    f"{self.tally.first_error or reason}"
                 )
         return []
 

@@ -126,7 +126,10 @@ def compare_modes(
         "uplink": (float(d2d_bytes), float(vertical_bytes), "B over the uplink"),
     }[objective]
     d2d = d2d_cost < vertical_cost
-    reason = f"{objective}: d2d {d2d_cost:.3g} {unit} ({iterations} turn{'' if iterations == 1 else 's'} on {directed_links // 2} links), vertical {vertical_cost:.3g} {unit}"
+    reason = (
+        f"{objective}: d2d {d2d_cost:.3g} {unit} ({iterations} turn{'' if iterations == 1 else 's'} on "
+        f"{directed_links // 2} links), vertical {vertical_cost:.3g} {unit}"
+    )
     return ModeComparison(d2d, reason, d2d_j, vertical_bytes, d2d_bytes)
 
 

@@ -47,7 +47,8 @@ def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
 def check(job: JobFile, plan: Struct) -> None:
     if job.privacy.share_samples is not True:
         raise ConfigError(
-            "privacy.share_samples: centralized sends the nodes' samples away; that needs `privacy: {share_samples: true}`"
+            "privacy.share_samples: centralized sends the nodes' samples away; that needs `privacy: "
+            "{share_samples: true}`"
         )
 
 

@@ -78,7 +78,8 @@ def train_union(backend: TensorBackend, task: str, inputs: dict[str, Any], param
         total_loss, examples_seen = total_loss + float(loss.detach()) * len(y), examples_seen + len(y)
     if not isfinite(total_loss):
         raise OpError(
-            f"training diverged in round {int(params['round'])}: the loss is {total_loss}; lower train.lr ({train.lr:g})"
+            f"training diverged in round {int(params['round'])}: the loss is {total_loss}; "
+            f"lower train.lr ({train.lr:g})"
         )
     return {"weights": backend.models.weights_of(module), "opt": opt}, {
         "loss": total_loss / max(1, examples_seen),

@@ -221,32 +221,37 @@ def check(job: JobFile, plan: DistillPlan) -> None:
     if job.regression and plan.variant != "fedmd":
         variant_behaviour = "averages outputs for each class" if plan.per_label else "sharpens class probabilities"
         raise ConfigError(
-            f"method.variant: {plan.variant} {variant_behaviour}, and a regression (loss: mse) has no classes; set variant: fedmd"
+            f"method.variant: {plan.variant} {variant_behaviour}, and a regression (loss: "
+            "mse) has no classes; set variant: fedmd"
         )
     _check_variant(job, plan)
     if job.averaging.rule == "clipped":
         raise ConfigError(
-            "aggregation: clipped limits the distance from the round's weights, and method distill has no common weights; use median or trimmed_mean"
+            "aggregation: clipped limits the distance from the round's weights, "
+            "and method distill has no common weights; use median or trimmed_mean"
         )
     if plan.per_label and not job.averaging.is_streaming:
         raise ConfigError(
-            f"aggregation: with variant fd each node takes its own outputs out of the sum of all, which {job.averaging.rule} does not form; "
-            "use mean, or variant: fedmd"
+            "aggregation: with variant fd each node takes its own outputs out of the sum of all, "
+            f"which {job.averaging.rule} does not form; use mean, or variant: fedmd"
         )
     if job.stragglers.late == "accept":
         raise ConfigError(
-            "stragglers.late: outputs belong to their round; set late: drop, and a late node still keeps what it has learned"
+            "stragglers.late: outputs belong to their round; set late: "
+            "drop, and a late node still keeps what it has learned"
         )
     if job.participation is not None and job.participation.rule.reweights_updates:
         raise ConfigError(
-            f"participation.by: {job.participation.by} scales changes of weights, and distill sends none; choose another rule"
+            f"participation.by: {job.participation.by} scales changes of weights, "
+            "and distill sends none; choose another rule"
         )
     refuse_ineffective_keys(
         job.evaluation, "evaluation", ("keep_best", "keep_every"), "distill has no common model to keep"
     )
     if job.data.local and job.evaluation.where == "central":
         raise ConfigError(
-            "evaluation.where: nodes that own their data (data.local: true) have no common test part; use federated or none"
+            "evaluation.where: nodes that own their data (data.local: true) have no common test part; "
+            "use federated or none"
         )
 
 
@@ -259,7 +264,8 @@ def _check_variant(job: JobFile, plan: DistillPlan) -> None:
     if job.data.public is UNSET:
         example = "{name: DATA_SET, rows: 1000}" if job.data.local else "{rows: 1000}"
         raise ConfigError(
-            f"data.public: variant {plan.variant} needs rows that all nodes have; set `data: {{public: {example}}}`, or variant: fd"
+            f"data.public: variant {plan.variant} needs rows that all nodes have; set `data: {{public: "
+            f"{example}}}`, or variant: fd"
         )
 
 
@@ -302,10 +308,16 @@ METHOD = Method(
     models_differ=True,
     rates_at_slots=True,
     refuses={
-        "learner": "needs a model's outputs on public examples and trains it towards other outputs, and a Learner offers neither",
+        "learner": (
+            "needs a model's outputs on public examples and trains it towards other outputs, "
+            "and a Learner offers neither"
+        ),
         "server_optimizer": _NO_COMMON_MODEL_REASON,
         "strategy": _NO_COMMON_MODEL_REASON,
-        "asynchrony": "averages outputs on the examples of one round, and a stale update holds those on other examples or of an older consensus",
+        "asynchrony": (
+            "averages outputs on the examples of one round, "
+            "and a stale update holds those on other examples or of an older consensus"
+        ),
         "compression": "sends outputs, which are no change of a common model that a codec could encode",
     },
 )

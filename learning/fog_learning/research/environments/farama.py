@@ -34,7 +34,8 @@ class SingleAgentAdapter:
             SAFE_ENTRY_POINTS
         ):
             raise ConfigError(
-                f"is not of Gymnasium's classic control, toy text or Box2D; name its module, as in id: pkg.mod:{settings.id}"
+                "is not of Gymnasium's classic control, toy text or Box2D; name its module, as in id: "
+                f"pkg.mod:{settings.id}"
             )
         self._inner = gymnasium.make(
             settings.id, max_episode_steps=settings.steps, disable_env_checker=True, **settings.arguments
@@ -67,7 +68,8 @@ class VectorisedParallelEnv:
         first_env = make_env()
         if hasattr(first_env, "agent_iter") or not getattr(first_env, "possible_agents", None):
             raise ConfigError(
-                f"gave a {type(first_env).__name__}, not a parallel environment with possible_agents; name its parallel_env"
+                f"gave a {type(first_env).__name__}, not a parallel environment with possible_agents; "
+                "name its parallel_env"
             )
         self._make_env, self._envs, self._agent_names = make_env, [first_env], list(first_env.possible_agents)
         self._observation_spaces = [first_env.observation_space(name) for name in self._agent_names]
@@ -77,7 +79,8 @@ class VectorisedParallelEnv:
         for name, size in zip(self._agent_names, sizes, strict=True):
             if size != sizes[0]:
                 raise ConfigError(
-                    f"has (observation, actions) {sizes[0]} for {self._agent_names[0]} and {size} for {name}; pad them to one size with a wrapper"
+                    f"has (observation, actions) {sizes[0]} for {self._agent_names[0]} and {size} for {name}; "
+                    "pad them to one size with a wrapper"
                 )
         shape, actions = sizes[0]
         state = len(sizes) * prod(shape) if self._state_space is None else flatdim(self._state_space)
@@ -112,7 +115,8 @@ class VectorisedParallelEnv:
             ]
             if any(ended) and not all(ended):
                 raise OpError(
-                    f"agent {self._agent_names[ended.index(True)]} has ended while others continue; keep it until the end with a wrapper"
+                    f"agent {self._agent_names[ended.index(True)]} has ended while others continue; "
+                    "keep it until the end with a wrapper"
                 )
             self._terminated[env_index], self._truncated[env_index] = (
                 all(terminated),
@@ -147,7 +151,8 @@ class VectorisedParallelEnv:
             values = _flatten_observation(space, value)
             if values.size != prod(shape):
                 raise OpError(
-                    f"agent {self._agent_names[agent]} sees {values.size} values, its space has {prod(shape)}; correct the environment"
+                    f"agent {self._agent_names[agent]} sees {values.size} values, its space has {prod(shape)}; "
+                    "correct the environment"
                 )
             observed.observations[env_index, agent] = values.reshape(shape)
         state = (

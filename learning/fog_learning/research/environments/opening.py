@@ -43,8 +43,9 @@ def open_environment(
     """
     if settings.import_target and not is_factory_allowed(settings.import_target, allowed):
         raise Refused(
-            f"environment {settings.title} is code that this node does not allow; if you trust it, add {settings.import_target} to allow_models "
-            f"in the agent's configuration (in fogctl: --allow-model {settings.import_target})"
+            f"environment {settings.title} is code that this node does not allow; "
+            f"if you trust it, add {settings.import_target} to allow_models in the agent's configuration (in fogctl: "
+            f"--allow-model {settings.import_target})"
         )
     if agents < 1:
         raise ConfigError(f"environment {settings.title} needs at least one agent; method.agents is {agents}")

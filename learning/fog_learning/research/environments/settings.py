@@ -172,7 +172,8 @@ class GymnasiumSettings(EnvironmentKind, tag="gymnasium", frozen=True, kw_only=T
     def spaces(self, agents: int) -> None:
         if agents != 1:
             raise ConfigError(
-                f"method.agents is {agents}, but a Gymnasium environment has one agent; set agents: 1, or use pettingzoo"
+                f"method.agents is {agents}, but a Gymnasium environment has one agent; set agents: "
+                "1, or use pettingzoo"
             )
 
 

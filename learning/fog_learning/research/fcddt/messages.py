@@ -85,7 +85,8 @@ def trunk_block_range(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, int]:
     names, trunk_end = ", ".join(blocks), len(blocks) - (plan.tail if plan.u_shaped else 0)
     if len(blocks) < 2:
         raise ConfigError(
-            f"method.cut: the model has one block with weights ({names}), and a cut needs two; choose a method that trains it uncut"
+            f"method.cut: the model has one block with weights ({names}), and a cut needs two; "
+            "choose a method that trains it uncut"
         )
     if isinstance(plan.cut, str):
         if plan.cut not in blocks:
@@ -96,11 +97,13 @@ def trunk_block_range(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, int]:
     if not 1 <= trunk_start < len(blocks):
         side = "nodes" if trunk_start >= len(blocks) else "trunk"
         raise ConfigError(
-            f"method.cut: {plan.cut!r} puts every block on the {side}; the model has {len(blocks)} blocks ({names}), cut 1 to {len(blocks) - 1}"
+            f"method.cut: {plan.cut!r} puts every block on the {side}; "
+            f"the model has {len(blocks)} blocks ({names}), cut 1 to {len(blocks) - 1}"
         )
     if trunk_start >= trunk_end:
         raise ConfigError(
-            f"method.tail: {plan.tail} blocks after the cut at {plan.cut!r} leave the trunk none; the model has {len(blocks)} ({names})"
+            f"method.tail: {plan.tail} blocks after the cut at {plan.cut!r} leave the trunk none; "
+            f"the model has {len(blocks)} ({names})"
         )
     return trunk_start, trunk_end
 

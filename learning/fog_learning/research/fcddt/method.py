@@ -123,21 +123,24 @@ def check(job: JobFile, plan: Plan) -> None:
         raise ConfigError("method.sync_every: a frozen front has nothing to sync; remove the key")
     if plan.is_front_frozen and plan.u_shaped:
         raise ConfigError(
-            "method.u_shaped: the last blocks learn on the nodes, which frozen_front does not allow; set backward: cut_gradient"
+            "method.u_shaped: the last blocks learn on the nodes, which frozen_front does not allow; "
+            "set backward: cut_gradient"
         )
     if job.participation is not None and job.participation.rule.needs_measurements:
         raise ConfigError(
-            f"participation.by: {job.participation.by} judges a node by its own update, but the fronts of fcddt take every step together, "
-            "so that none has an update or a duration of its own; choose random or fair"
+            f"participation.by: {job.participation.by} judges a node by its own update, but the fronts of fcddt take "
+            "every step together, so that none has an update or a duration of its own; choose random or fair"
         )
     if job.participation is not None and job.participation.grants:
         raise ConfigError(
-            "participation.grants: a grant is for one upload in a round, but the fronts of fcddt send in every step; remove the key"
+            "participation.grants: a grant is for one upload in a round, "
+            "but the fronts of fcddt send in every step; remove the key"
         )
     built_in_model = MODELS.get(str(job.model.get("name")))
     if plan.cut == AUTO and built_in_model is None:
         raise ConfigError(
-            "method.cut: auto needs a built-in model; name the last block of your module that runs on the nodes (`fogctl models show`)"
+            "method.cut: auto needs a built-in model; "
+            "name the last block of your module that runs on the nodes (`fogctl models show`)"
         )
     if built_in_model is not None:  # a custom module is cut on a node, by the preflight
         trunk_block_range(plan if plan.cut != AUTO else replace(plan, cut=1), placeholder_spec(job.model).block_names)
@@ -162,7 +165,8 @@ METHOD = Method(
     name="fcddt",
     title="Decomposed training: front on the nodes, trunk in the cloud",
     source=(
-        "Qian and Barzegaran 2021, A Decomposed Deep Training Solution for Fog Computing Platforms, Algorithms 1 to 3, with an exact backward pass"
+        "Qian and Barzegaran 2021, A Decomposed Deep Training Solution for Fog Computing Platforms, "
+        "Algorithms 1 to 3, with an exact backward pass"
     ),
     plan=Plan,
     roles=(
@@ -196,6 +200,8 @@ METHOD = Method(
     segments=Segments("cut", cut_points),
     refuses={
         **SPLIT_MODEL_REFUSALS,
-        "robust_rule": "computes one gradient on the rows of all nodes together, so the trunk has no updates of nodes to compare",
+        "robust_rule": (
+            "computes one gradient on the rows of all nodes together, so the trunk has no updates of nodes to compare"
+        ),
     },
 )

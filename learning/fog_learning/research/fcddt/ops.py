@@ -144,7 +144,8 @@ def try_front(backend: TensorBackend, slot: int) -> None:
     )
     if not split.is_front_frozen and not trained_parameters(backend, split.front):
         raise OpError(
-            "the blocks on the nodes have no parameter that is trained; set method.backward: frozen_front, or cut the model later"
+            "the blocks on the nodes have no parameter that is trained; set method.backward: "
+            "frozen_front, or cut the model later"
         )
     outputs = front_forward(backend, "", {"local": front_weights}, {"slot": slot, "step": 1})[0]
     backend.encode(outputs["rows"])
@@ -203,7 +204,8 @@ def _front_gradient(backend: TensorBackend, inputs: dict[str, Any]) -> Weights:
     cut_gradient = unpack_activations("z", inputs["cut"], backend, split_model_of(backend).wire)
     if cut_gradient.shape != graph.output.shape:
         raise OpError(
-            f"the gradient of the cut has shape {tuple(cut_gradient.shape)}, the activations had {tuple(graph.output.shape)}"
+            f"the gradient of the cut has shape {tuple(cut_gradient.shape)}, "
+            f"the activations had {tuple(graph.output.shape)}"
         )
     gradient = backward(graph, graph.output, cut_gradient)[1].compute()
     gradient.update(inputs.get("tail") or {})
@@ -425,7 +427,8 @@ def _validated_labels(backend: TensorBackend, slot: int, rows: dict[str, Tensor]
     """Return the labels (B,) that a slot sent. Raise OpError if they are missing or do not fit."""
     if "labels" not in rows:
         raise OpError(
-            f"slot {slot} sent activations without labels, which the trunk needs; if labels are to stay on the nodes, set method.u_shaped: true"
+            f"slot {slot} sent activations without labels, which the trunk needs; "
+            "if labels are to stay on the nodes, set method.u_shaped: true"
         )
     y = rows["labels"].to(backend.device, backend.dtype if backend.job.regression else torch.int64)
     if len(y) != count:
@@ -452,5 +455,6 @@ def _pack_cut_gradients(
 def _check_same_tensors(tensors: Weights, template: Weights, slot: int) -> None:
     if set(tensors) != set(template) or any(tensors[name].shape != template[name].shape for name in template):
         raise OpError(
-            f"slot {slot} sent other tensors than the front has: {', '.join(sorted(set(tensors) ^ set(template))[:3]) or 'shapes differ'}"
+            f"slot {slot} sent other tensors than the front has: "
+            f"{', '.join(sorted(set(tensors) ^ set(template))[:3]) or 'shapes differ'}"
         )

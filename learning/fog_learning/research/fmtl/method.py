@@ -156,15 +156,18 @@ def check(job: JobFile, plan: MultiTaskPlan) -> None:
         raise ConfigError("evaluation.where: method fmtl gives each node a personalised model; use federated or none")
     if (nodes := job.stated_slots) > MAX_PAIRED_SLOTS:
         raise ConfigError(
-            f"nodes: method fmtl relates each pair of nodes, and takes at most {MAX_PAIRED_SLOTS}, not {nodes}; make several jobs"
+            f"nodes: method fmtl relates each pair of nodes, and takes at most {MAX_PAIRED_SLOTS}, "
+            f"not {nodes}; make several jobs"
         )
     if job.train.rounds < 2 * plan.relate_every:
         raise ConfigError(
-            f"method.relate_every: Ω is never learned in fewer than {2 * plan.relate_every} rounds; lower it, or raise train.rounds"
+            f"method.relate_every: Ω is never learned in fewer than {2 * plan.relate_every} rounds; "
+            "lower it, or raise train.rounds"
         )
     if job.averaging.rule not in ("mean", "clipped"):
         raise ConfigError(
-            f"aggregation: method fmtl keeps each node's update, and {job.averaging.rule} drops some; use clipped, or remove the key"
+            f"aggregation: method fmtl keeps each node's update, and {job.averaging.rule} drops some; "
+            "use clipped, or remove the key"
         )
     if job.participation is not None and job.participation.rule.reweights_updates:
         raise ConfigError(
@@ -230,10 +233,18 @@ METHOD = Method(
     pairs="nodes that are alike (correlations of Ω⁻¹)",
     refuses={
         "learner": "keeps a dual variable for each example, and a Learner does not show its examples",
-        "custom_module": "solves a convex problem in a model's last linear layer, and a custom module does not say that its output is such a layer",
+        "custom_module": (
+            "solves a convex problem in a model's last linear layer, "
+            "and a custom module does not say that its output is such a layer"
+        ),
         "server_optimizer": _NO_MEAN_REASON,
         "strategy": _NO_MEAN_REASON,
-        "asynchrony": "bounds the nodes' joint step only if all begin at the same duals (method.work_s lets a slow node take fewer steps)",
-        "compression": "makes the models from the exact sums of the nodes' duals, and a rounded sum belongs to no feasible duals",
+        "asynchrony": (
+            "bounds the nodes' joint step only if all begin at the same duals (method.work_s lets a slow "
+            "node take fewer steps)"
+        ),
+        "compression": (
+            "makes the models from the exact sums of the nodes' duals, and a rounded sum belongs to no feasible duals"
+        ),
     },
 )

@@ -59,7 +59,8 @@ def check(job: JobFile, plan: TeamPlan) -> None:
         raise ConfigError("method.share: there is one network, and none to average it with; remove the key")
     if plan.replay < job.train.batch_size:
         raise ConfigError(
-            f"method.replay: {plan.replay} transitions never fill a batch of {job.train.batch_size} (train.batch_size); raise it"
+            "method.replay: "
+            f"{plan.replay} transitions never fill a batch of {job.train.batch_size} (train.batch_size); raise it"
         )
     _check_layouts(job, plan)
     _check_starts(plan)
@@ -67,8 +68,8 @@ def check(job: JobFile, plan: TeamPlan) -> None:
     transitions_before_last = (rounds - 1) * plan.episodes * plan.environment.steps
     if transitions_before_last < job.train.batch_size:
         raise ConfigError(
-            f"{key}: the rounds before the last play at most {transitions_before_last} transitions, too few for a batch of {job.train.batch_size}, "
-            "so that nothing would be learned; raise train.rounds or method.episodes"
+            f"{key}: the rounds before the last play at most {transitions_before_last} transitions, too few for a "
+            f"batch of {job.train.batch_size}, so that nothing would be learned; raise train.rounds or method.episodes"
         )
     if job.nodes.device == "cuda":
         raise ConfigError("nodes.device: the agents' networks compute on the CPU; use auto or cpu")
@@ -78,7 +79,8 @@ def check(job: JobFile, plan: TeamPlan) -> None:
             message_bytes := 4 * max(prod(spaces.observation) * plan.parallel_episodes, state_value_count)
         ) > MAX_BODY_BYTES // 2:
             raise ConfigError(
-                f"method.episodes: one message would have {message_bytes >> 20} MB, at most {MAX_BODY_BYTES >> 21} are possible; lower it"
+                f"method.episodes: one message would have {message_bytes >> 20} MB, "
+                f"at most {MAX_BODY_BYTES >> 21} are possible; lower it"
             )
 
 
@@ -93,12 +95,14 @@ def _check_layouts(job: JobFile, plan: TeamPlan) -> None:
     trial_count, leftover_rounds = divmod(job.train.rounds, plan.trial_rounds or 1)
     if leftover_rounds:
         raise ConfigError(
-            f"train.rounds: the last {leftover_rounds} of {job.train.rounds} rounds would not finish a trial of {plan.trial_rounds} (method.meta.rounds), "
-            f"and so would not change the initial weights; set it to {(trial_count + 1) * plan.trial_rounds}"
+            f"train.rounds: the last {leftover_rounds} of {job.train.rounds} rounds would not finish a trial "
+            f"of {plan.trial_rounds} (method.meta.rounds), and so would not change the initial weights; "
+            f"set it to {(trial_count + 1) * plan.trial_rounds}"
         )
     if plan.layouts > trial_count:
         raise ConfigError(
-            f"method.layouts: {job.train.rounds} rounds reach only {trial_count} of {plan.layouts} layouts; lower it, or raise train.rounds"
+            f"method.layouts: {job.train.rounds} rounds reach only {trial_count} of {plan.layouts} layouts; "
+            "lower it, or raise train.rounds"
         )
 
 

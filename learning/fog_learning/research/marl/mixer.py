@@ -364,7 +364,10 @@ class MixerTask(Machine, kw_only=True):
             if answers[slot].last_learned_round < round_number
         ]
         if tasks_without_replay or outdated_agents:
-            self.recovery_note = f"round {round_number + 1} began: {', '.join([*(f'{task} with an empty replay' for task in tasks_without_replay), *outdated_agents])}"
+            self.recovery_note = (
+                f"round {round_number + 1} began: "
+                f"{', '.join([*(f'{task} with an empty replay' for task in tasks_without_replay), *outdated_agents])}"
+            )
         self.first_transition_id = min(
             end_id,
             max(

@@ -74,13 +74,13 @@ def check(job: JobFile, plan: Plan) -> None:
     check_movement(job, plan.row_movement)
     if job.participation is not None and job.participation.rule.reweights_updates:
         raise ConfigError(
-            f"participation.by: {job.participation.by} scales an update up for the rounds that its node skips, but in method network_aware the "
-            "examples of those rounds wait and are in the update already; choose another rule"
+            f"participation.by: {job.participation.by} scales an update up for the rounds that its node skips, but in "
+            "method network_aware the examples of those rounds wait and are in the update already; choose another rule"
         )
     if job.participation is not None and job.participation.grants:
         raise ConfigError(
-            "participation.grants: method network_aware processes each example once, so an update that the link garbles would lose its examples; "
-            "remove the key, or simulate a cell without a scheduler"
+            "participation.grants: method network_aware processes each example once, so an update that the link "
+            "garbles would lose its examples; remove the key, or simulate a cell without a scheduler"
         )
 
 
@@ -111,7 +111,9 @@ METHOD = Method(
     idle=ineffective_keys,
     refuses={
         "learner": "moves single examples between nodes, and a Learner does not show its examples",
-        "asynchrony": "plans which node processes an example in which interval, so all nodes must count the same intervals",
+        "asynchrony": (
+            "plans which node processes an example in which interval, so all nodes must count the same intervals"
+        ),
         "anomalies": "trains only on examples with labels",
     },
 ).with_inferred_support()

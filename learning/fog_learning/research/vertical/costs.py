@@ -106,7 +106,8 @@ def requirements(
     block_limit = names.index(plan.stages[0]) if plan.stages and plan.stages[0] in names else len(names)
     if block_limit < 2:
         raise ConfigError(
-            f"method.{plan.first_shared_block_key}: model {spec.name} has {', '.join(names)}; there is no place to join the sources"
+            f"method.{plan.first_shared_block_key}: model {spec.name} has {', '.join(names)}; "
+            "there is no place to join the sources"
         )
     return tuple(
         _requirements_for_cut(job, plan.with_first_shared_block(first_shared_block), spec, slots, test_examples)

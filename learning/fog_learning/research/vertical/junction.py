@@ -329,7 +329,10 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         if slot in self.rejoining_slots:
             return f"{task} is back and takes part again after the next checkpoint"
         last_learned_step = self.last_learned_steps.get(slot, 0)
-        return f"{task} takes no part {f'from step {last_learned_step + 1} on' if last_learned_step else 'yet'}; its features count as 0 until it is back"
+        return (
+            f"{task} takes no part {f'from step {last_learned_step + 1} on' if last_learned_step else 'yet'}; "
+            "its features count as 0 until it is back"
+        )
 
     def progress(self) -> int:
         return min(1 + self.completed_steps // self.schedule.round_steps, self.schedule.rounds)

@@ -42,17 +42,31 @@ _ONE_OPTIMIZER_REASON = (
     "takes each step with the one optimiser of `train`, and makes no updates of nodes that a server could combine"
 )
 SPLIT_MODEL_REFUSALS = {
-    "learner": "passes activations and gradients between the parts of a model, and a Learner offers only whole rounds of training",
+    "learner": (
+        "passes activations and gradients between the parts of a model, "
+        "and a Learner offers only whole rounds of training"
+    ),
     "server_optimizer": _ONE_OPTIMIZER_REASON,
     "strategy": _ONE_OPTIMIZER_REASON,
-    "asynchrony": "needs the forward and backward pass of all parts on the same weights, so that a stale part has no valid gradient",
-    "compression": "sends activations and gradients, which are no changes of a common model (method.wire compresses the activations)",
+    "asynchrony": (
+        "needs the forward and backward pass of all parts on the same weights, "
+        "so that a stale part has no valid gradient"
+    ),
+    "compression": (
+        "sends activations and gradients, "
+        "which are no changes of a common model (method.wire compresses the activations)"
+    ),
 }
 """The reason why a method that cuts the model does not support each of these features."""
 REFUSALS = {
     **SPLIT_MODEL_REFUSALS,
-    "robust_rule": "gets different features from each source, which are no estimates of one value that a rule could compare",
-    "sampling": "joins the features of all sources for each example, so that leaving one out changes the model's input and not its sample",
+    "robust_rule": (
+        "gets different features from each source, which are no estimates of one value that a rule could compare"
+    ),
+    "sampling": (
+        "joins the features of all sources for each example, "
+        "so that leaving one out changes the model's input and not its sample"
+    ),
 }
 
 
@@ -194,7 +208,8 @@ def check(job: JobFile, plan: JointSettings) -> None:
     built_in_model = MODELS.get(str(job.model.get("name")))
     if plan.first_shared_block == AUTO and built_in_model is None:
         raise ConfigError(
-            f"method.{plan.first_shared_block_key}: auto needs a built-in model; name the first shared block of your module"
+            f"method.{plan.first_shared_block_key}: auto needs a built-in model; "
+            "name the first shared block of your module"
         )
     if built_in_model is not None:  # a custom module is cut on a node, by the preflight
         cut_points(
@@ -215,7 +230,8 @@ def check(job: JobFile, plan: JointSettings) -> None:
         describe_shape_mismatch(views, None) or not all(view.uses_job_defaults for view in views.values())
     ):
         raise ConfigError(
-            "method.share_branches_every: the sources have blocks of different shapes, which cannot be averaged; remove the key"
+            "method.share_branches_every: the sources have blocks of different shapes, "
+            "which cannot be averaged; remove the key"
         )
     where = job.evaluation.where
     if job.data.local and where == "central":
@@ -224,7 +240,8 @@ def check(job: JobFile, plan: JointSettings) -> None:
         )
     if where == "federated" and not job.data.local:
         raise ConfigError(
-            "evaluation.where: with data.views the junction's node has the test part of all sources; use central or none"
+            "evaluation.where: with data.views the junction's node has the test part of all sources; "
+            "use central or none"
         )
 
 
@@ -271,14 +288,16 @@ def cut_points(plan: JointSettings, blocks: tuple[str, ...]) -> tuple[int, ...]:
     )
     if not 0 < first_shared_block < len(blocks):
         raise ConfigError(
-            f"method.{key}: {configured_block!r} leaves no block {'on the sources' if first_shared_block < 1 else 'after them'}; the model has {names}"
+            f"method.{key}: {configured_block!r} leaves no block "
+            f"{'on the sources' if first_shared_block < 1 else 'after them'}; the model has {names}"
         )
     if unknown := [stage for stage in plan.stages if stage not in blocks]:
         raise ConfigError(f"method.stages: the model has no block {unknown[0]!r}; it has {names}")
     cuts = (first_shared_block, *(blocks.index(stage) for stage in plan.stages))
     if list(cuts) != sorted(set(cuts)):
         raise ConfigError(
-            f"method.stages: {', '.join(plan.stages)} must be in the model's order and come after {blocks[first_shared_block]}; the model has {names}"
+            f"method.stages: {', '.join(plan.stages)} must be in the model's order and come after "
+            f"{blocks[first_shared_block]}; the model has {names}"
         )
     return cuts
 

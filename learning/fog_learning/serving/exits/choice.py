@@ -40,7 +40,8 @@ def choose_exits(export: Export, blocks: Sequence[str] | None, max_accuracy_loss
         raise ConfigError("the model has no side heads; train it with `model: {exits: [BLOCK]}`")
     if unknown := [name for name in blocks or () if name not in export.exits]:
         raise ConfigError(
-            f"the model has no side head after {unknown[0]!r}; name some of {', '.join(export.exits)}, or train it with model.exits"
+            f"the model has no side head after {unknown[0]!r}; "
+            f"name some of {', '.join(export.exits)}, or train it with model.exits"
         )
     if not 0 <= max_accuracy_loss <= 1:
         raise ConfigError(
@@ -52,15 +53,15 @@ def choose_exits(export: Export, blocks: Sequence[str] | None, max_accuracy_loss
     counts = next((each for each in table.counts if each.blocks == exit_blocks), None) if table is not None else None
     if table is None or counts is None:
         raise ConfigError(
-            f"the {export.precision} export has no thresholds for its side heads; `fogctl model export MODEL --precision {export.precision}` "
-            "measures them on a node with held-out training examples"
+            f"the {export.precision} export has no thresholds for its side heads; `fogctl model export MODEL "
+            f"--precision {export.precision}` measures them on a node with held-out training examples"
         )
     bounds = accuracy_loss_bounds(counts, table.rows)
     safe_threshold_count = len(list(takewhile(lambda bound: bound <= max_accuracy_loss, bounds)))
     if not safe_threshold_count:
         raise ConfigError(
-            f"{table.rows} held-out examples cannot guarantee a loss of at most {100 * max_accuracy_loss:g} points of accuracy; "
-            f"allow {100 * bounds[0] + 0.005:.2f} or more, or train with a larger model.exit_holdout"
+            f"{table.rows} held-out examples cannot guarantee a loss of at most {100 * max_accuracy_loss:g} points of "
+            f"accuracy; allow {100 * bounds[0] + 0.005:.2f} or more, or train with a larger model.exit_holdout"
         )
     threshold_index = safe_threshold_count - 1
     return tuple(

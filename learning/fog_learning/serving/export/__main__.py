@@ -52,7 +52,8 @@ def main() -> int:
     size_mb = options.source.stat().st_size >> 20 if options.source.is_file() else 0
     if size_mb >= MAX_ONNX_BYTES >> 20:
         return _report_error(
-            f"the model has {size_mb} MiB, and an ONNX model can have {MAX_ONNX_BYTES >> 20} MiB; use it in Python with foglearn.load"
+            f"the model has {size_mb} MiB, and an ONNX model can have {MAX_ONNX_BYTES >> 20} MiB; "
+            "use it in Python with foglearn.load"
         )
     size_mb = max(size_mb, _claimed_mb(options.claimed, options.folder))
     cpu_s, memory_mb = (

@@ -48,7 +48,10 @@ def check_against_module(
                 continue
             if difference is not None:
                 prefix = f"{spec.name!r} of the export differs from that of the Learner's module"
-                remedy = "does its code depend on the sizes or values of its inputs outside tensor operations, or need more than float32?"
+                remedy = (
+                    "does its code depend on the sizes or values of its inputs outside tensor operations, "
+                    "or need more than float32?"
+                )
                 text = f"{prefix} {difference} in {title}; {remedy}"
                 raise ConfigError(Problem(text, f"{prefix}; {remedy}", text))
 
@@ -62,7 +65,10 @@ def _run_test_case(session: ProbeSession, feed: Mapping[str, Array], title: str)
             str(error).rpartition("Status Message: ")[2].strip(),
         )
         cause = cause if len(cause) <= 200 else f"… {cause[-200:].partition(' ')[2]}"
-        remedy = "the first axis must count the rows, in each input and inside the module; build recurrent layers with batch_first=True"
+        remedy = (
+            "the first axis must count the rows, in each input and inside the module; "
+            "build recurrent layers with batch_first=True"
+        )
         raise ConfigError(Problem(f"{prefix} ({cause}); {remedy}", f"{prefix}; {remedy}")) from None
 
 

@@ -122,12 +122,14 @@ def read_media_declaration(
             "rate",
         }:
             raise ConfigError(
-                f"the metadata `{kind}` of the model is not where a declaration is read; rename the key to `{METADATA_PREFIX}{kind}`"
+                f"the metadata `{kind}` of the model is not where a declaration is read; "
+                f"rename the key to `{METADATA_PREFIX}{kind}`"
             )
     kinds = [key.removeprefix(METADATA_PREFIX) for key in metadata if key.startswith(METADATA_PREFIX)]
     if unknown := next((kind for kind in kinds if kind not in MEDIA_KINDS), None):
         raise ConfigError(
-            f"the metadata `{METADATA_PREFIX}{unknown[:60]}` of the model: {unknown_name_message(unknown, list(MEDIA_KINDS))}"
+            f"the metadata `{METADATA_PREFIX}{unknown[:60]}` of the model: "
+            f"{unknown_name_message(unknown, list(MEDIA_KINDS))}"
         )
     if len(kinds) > 1:
         raise ConfigError("the model declares both `image` and `sound`; its one input is one of them")
@@ -136,7 +138,8 @@ def read_media_declaration(
     declared, spec = declared_input(kinds[0], _parse_json(metadata[METADATA_PREFIX + kinds[0]]), inputs)
     if prod(spec.shape[1:]) * ITEM_BYTES[spec.datatype] > MAX_TENSOR_BYTES:
         raise ConfigError(
-            f"{kinds[0]}: one example of shape {list(spec.shape[1:])} has more than the {MAX_TENSOR_BYTES >> 20} MB of a request"
+            f"{kinds[0]}: "
+            f"one example of shape {list(spec.shape[1:])} has more than the {MAX_TENSOR_BYTES >> 20} MB of a request"
         )
     return declared, spec
 

@@ -33,7 +33,8 @@ def dry_run(process: LearnerProcess, private: bool) -> list[Problem]:
     if missing := [name for name in ("onnx", "onnxruntime") if find_spec(name) is None]:
         return [
             public(
-                f"{NOT_TRIED_PREFIX}this node lacks {', '.join(missing)}; pip install 'foglearn[export-torch]', or [export-sklearn]"
+                f"{NOT_TRIED_PREFIX}this node lacks {', '.join(missing)}; "
+                "pip install 'foglearn[export-torch]', or [export-sklearn]"
             )
         ]
     from fog_learning.serving.export.learner import write_and_check_export, write_in_process

@@ -59,7 +59,8 @@ def _locate_tensor_data(file: Path, tensor: TensorProto) -> tuple[Path, int, int
     path = (folder / location.replace("\\", "/").replace("\0", "")).resolve()
     if not path.is_relative_to(folder) or any(part.startswith(".") for part in path.relative_to(folder).parts):
         raise ConfigError(
-            f"{prefix}, which is hidden or leads out of the model's folder; copy the model and its data into one folder, {remedy}"
+            f"{prefix}, which is hidden or leads out of the model's folder; "
+            f"copy the model and its data into one folder, {remedy}"
         )
     if not path.is_file():
         raise ConfigError(f"{prefix}, and there is no such file; put it beside the model under that name, {remedy}")

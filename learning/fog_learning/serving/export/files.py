@@ -87,8 +87,8 @@ def _check_worst_case(content: bytes, signature: Signature) -> None:
     if (worst_case := with_all_true_masks(content)) is not None:
         if not has_varying_cost(signature):  # only then does a node limit the memory of a run
             raise ConfigError(
-                "the values of a request decide how much the model computes after a mask, although its outputs have fixed sizes; "
-                "use torch.where or a product in place of the selection"
+                "the values of a request decide how much the model computes after a mask, "
+                "although its outputs have fixed sizes; use torch.where or a product in place of the selection"
             )
         try:
             session = ProbeSession(worst_case)

@@ -192,7 +192,10 @@ def _write_feature_names(proto: ModelProto, features: list[str], first_input: Te
         return []
     if first_input.shape[1:] != (len(features),):
         return [
-            f"`features` is not used: that needs an input of shape [rows, {len(features)}], but {first_input.name!r} is {list(first_input.shape)}"
+            (
+                f"`features` is not used: that needs an input of shape [rows, {len(features)}], "
+                f"but {first_input.name!r} is {list(first_input.shape)}"
+            )
         ]
     helper.set_model_props(
         proto,

@@ -41,14 +41,18 @@ def assign_classes_to_output(
     if not candidates:
         raise ConfigError(
             public(
-                f"`classes` names an output that the module lacks; it has only {_format_names([spec.name for spec in outputs])}"
+                "`classes` names an output that the module lacks; "
+                f"it has only {_format_names([spec.name for spec in outputs])}"
             )
         )
     if any(spec.name == "logits" and spec.shape[1:] == (len(names),) for spec in candidates):
         return {"logits": names}, []
     if label_output := next((spec for spec in candidates if _is_label_output(spec, bool(output_name))), None):
         return {}, [
-            f"`classes` is not used: {label_output.name!r} has the numbers of classes, and answers give them as they are"
+            (
+                f"`classes` is not used: {label_output.name!r} has the numbers of classes, "
+                "and answers give them as they are"
+            )
         ]
     matching = [spec for spec in candidates if spec.shape[1:] == (len(names),) and spec.datatype != "BYTES"]
     if len(matching) > 1:
@@ -59,7 +63,10 @@ def assign_classes_to_output(
     if output_name and len(candidates[0].shape) == 2 and candidates[0].shape[1] > 1:
         text = f"`classes` has {len(names)} names, but {shapes}; give a name for each column"
         raise ConfigError(Problem(text, "`classes` needs a name for each column of its output", text))
-    note = f"`classes` is not used, so answers have no class: that needs an output of shape [rows, {len(names)}], but {shapes}"
+    note = (
+        "`classes` is not used, so answers have no class: "
+        f"that needs an output of shape [rows, {len(names)}], but {shapes}"
+    )
     if any([size for size in spec.shape[1:] if size != 1] == [len(names)] for spec in candidates):
         note += "; return scores.flatten(1) in evaluation mode"
     return {}, [note]

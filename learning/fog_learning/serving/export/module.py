@@ -232,5 +232,6 @@ def _check_against_torch(
         difference = largest_difference(actual, expected)
         if difference > tolerance:
             raise ConfigError(
-                f"the export of model {spec.name} differs from torch by {difference:.2g} in a batch of {size}; allowed is {tolerance:g}"
+                f"the export of model {spec.name} differs from torch by {difference:.2g} in a batch of {size}; "
+                f"allowed is {tolerance:g}"
             )

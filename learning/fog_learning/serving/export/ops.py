@@ -49,7 +49,8 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
         return {"converted": msgspec.msgpack.encode(export_learner(backend, source))}, {}
     if card.loss == "reconstruction" and precision != "float32":
         raise ConfigError(
-            f"the threshold of an autoencoder holds for its exact weights, and {precision} would change its scores; use float32"
+            "the threshold of an autoencoder holds for its exact weights, "
+            f"and {precision} would change its scores; use float32"
         )
     model = _build_float32_model(backend, source)
     session = held_out = None

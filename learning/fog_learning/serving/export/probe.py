@@ -151,7 +151,8 @@ def _first_run(session: ProbeSession) -> tuple[int, list[Array]]:
         except ConfigError as error:
             errors.append(str(error))
     raise ConfigError(
-        f"none of the lengths {list(PROBE_LENGTHS)} suits the model's free axes; export it with fixed sizes ({errors[0]})"
+        f"none of the lengths {list(PROBE_LENGTHS)} suits the model's free axes; "
+        f"export it with fixed sizes ({errors[0]})"
     )
 
 
@@ -171,7 +172,8 @@ def _run_with_sizes(session: ProbeSession, rows: int, length: int) -> list[Array
 def _tensor_spec(kind: str, argument: Any) -> TensorSpec:
     if argument.type not in _DATATYPES:
         raise ConfigError(
-            f"{kind} {argument.name!r} of the model is a {argument.type}; only tensors of numbers, booleans or strings can be served"
+            f"{kind} {argument.name!r} of the model is a {argument.type}; "
+            "only tensors of numbers, booleans or strings can be served"
         )
     if not (argument.name.isprintable() and len(argument.name) <= 128):
         raise ConfigError(
@@ -258,7 +260,8 @@ def _with_media(session: ProbeSession, signature: Signature) -> Signature:
         declared, declared_spec = declaration
         if declared_spec != signature.inputs[0]:
             raise ConfigError(
-                f"the model declares an input of shape {list(declared_spec.shape)}, but leaves its size free; export it with that size"
+                f"the model declares an input of shape {list(declared_spec.shape)}, but leaves its size free; "
+                "export it with that size"
             )
         return (
             replace(signature, declared_image=declared)

@@ -144,7 +144,10 @@ def _parse_literal(text: str) -> Any:
 
 _SEQUENCE_OPS: Final = {"LSTM", "GRU", "RNN", "Scan", "CumSum"}
 """If rows affect each other in a model with one of these operators, they are treated as steps of one sequence."""
-_ONE_BY_ONE_NOTE: Final = "the rows of one request affect each other's answers, so `fogctl infer` and Python send them one by one; over HTTP, do the same"
+_ONE_BY_ONE_NOTE: Final = (
+    "the rows of one request affect each other's answers, so `fogctl infer` and Python send them one by one; "
+    "over HTTP, do the same"
+)
 
 
 def check_pushed_file(content: bytes) -> ExportFiles:

@@ -104,7 +104,8 @@ def build_result_model(
     card, inputs = read_card(ERROR_SUBJECT, content, card)
     if (learner := card_learner(card)) is not None:
         raise Refused(
-            f"{ERROR_SUBJECT} is the result of the Learner {learner.reference}, which only a node with its code and torch can export"
+            f"{ERROR_SUBJECT} is the result of the Learner {learner.reference}, "
+            "which only a node with its code and torch can export"
         )
     if len(card.sources) > MAX_ITEMS or not all(map(is_id, card.sources)):
         raise ConfigError(
@@ -147,7 +148,8 @@ def build_result_model(
     threshold = None if sources else anomaly_threshold(ERROR_SUBJECT, card, spec)
     if (threshold is None and not 0 < spec.classes <= MAX_FLEET_ITEMS) or len(writer.cut_points) > MAX_ITEMS:
         raise ConfigError(
-            f"{ERROR_SUBJECT} has {spec.classes} outputs and {len(writer.cut_points)} blocks; allowed are 1 to {MAX_FLEET_ITEMS} and {MAX_ITEMS}"
+            f"{ERROR_SUBJECT} has {spec.classes} outputs and {len(writer.cut_points)} blocks; "
+            f"allowed are 1 to {MAX_FLEET_ITEMS} and {MAX_ITEMS}"
         )
     if heads and (card.loss != "cross_entropy" or inputs.target_shift):
         raise ConfigError(f"{ERROR_SUBJECT} has side heads, which only a classifier can have")

@@ -32,7 +32,8 @@ def calibration_and_test_rows(
     _check_dataset_matches(dataset, list(views.values()), signature)
     if signature.own_scale and node not in card.scales:
         raise ConfigError(
-            "each node scaled its data separately (data.scale: per_node); name one that has trained the model: --on node=NAME"
+            "each node scaled its data separately (data.scale: per_node); "
+            "name one that has trained the model: --on node=NAME"
         )
 
     def to_raw_rows(x: Array, y: Array, ids: Array | None) -> RawRows:
@@ -100,7 +101,8 @@ def _to_model_inputs(x: Array, dataset: Dataset, signature: Signature) -> dict[s
 def _check_dataset_matches(dataset: Dataset, views: list[View], signature: Signature) -> None:
     def mismatch_error(what: str, actual: object, expected: object) -> ConfigError:
         return ConfigError(
-            f"data set {dataset.name} has {what} {str(actual)[:200]}, the model {str(expected)[:200]}; give the data with which it was trained"
+            f"data set {dataset.name} has {what} {str(actual)[:200]}, the model {str(expected)[:200]}; "
+            "give the data with which it was trained"
         )
 
     for slot, view in enumerate(views):

@@ -95,7 +95,10 @@ _SIZE_DECIDING_INPUTS: Final = {
         (slice(0, None), "BlackmanWindow HammingWindow HannWindow MelWeightMatrix"),
         (
             slice(1, None),
-            "Expand Tile Reshape Resize Upsample Slice Split Squeeze Unsqueeze TopK Compress CenterCropPad Col2Im AffineGrid",
+            (
+                "Expand Tile Reshape Resize Upsample Slice Split Squeeze Unsqueeze TopK Compress "
+                "CenterCropPad Col2Im AffineGrid"
+            ),
         ),
         (
             slice(1, None),
@@ -155,7 +158,8 @@ def _check_tensors_and_ops(model: ModelProto) -> None:
             if part.external_data or part.data_location != TensorProto.DEFAULT:
                 raise ConfigError(
                     f"tensor {part.name!r} of the model is external data, which would be read from the node's disk; "
-                    "push the model where the package onnx is installed, or export it as one file (torch.onnx.export: external_data=False)"
+                    "push the model where the package onnx is installed, or export it as one file (torch.onnx.export: "
+                    "external_data=False)"
                 )
             _checked_element_count(part.name, part.dims)
         elif isinstance(part, SparseTensorProto):
@@ -163,12 +167,14 @@ def _check_tensors_and_ops(model: ModelProto) -> None:
         elif isinstance(part, FunctionProto):
             if not part.domain or str(part.domain).startswith(_RUNTIME_DOMAINS):
                 raise ConfigError(
-                    f"the model defines {part.name!r} in the reserved domain {part.domain!r}; export it with its functions inlined"
+                    f"the model defines {part.name!r} in the reserved domain {part.domain!r}; "
+                    "export it with its functions inlined"
                 )
         elif isinstance(part, NodeProto) and (part.domain, part.op_type, part.overload) not in functions:
             if part.domain not in _DOMAINS or not onnx.defs.has(part.op_type, _DOMAINS[part.domain]):
                 raise ConfigError(
-                    f"the model has the custom operator {part.op_type!r} of domain {part.domain!r}; only those of standard ONNX may run"
+                    f"the model has the custom operator {part.op_type!r} of domain {part.domain!r}; "
+                    "only those of standard ONNX may run"
                 )
             if part.op_type in _RANDOM_OPS:
                 raise ConfigError(
@@ -265,8 +271,8 @@ def _check_data_flow(
                 size_deciding |= request_dependent & {body.output[0].name}
         if size_deciding:
             raise ConfigError(
-                f"the values of a request decide how much the model's operator {node.op_type} computes, so a trial cannot show its cost; "
-                "export the model without that step"
+                f"the values of a request decide how much the model's operator {node.op_type} computes, "
+                "so a trial cannot show its cost; export the model without that step"
             )
         if depends_on_request or node.op_type == "Dropout":
             request_dependent.update(name for name in node.output if name)
@@ -286,8 +292,8 @@ def _check_non_max_suppression(
         )
     if node.output[0] not in final_outputs:
         raise ConfigError(
-            "the values of a request decide how many boxes NonMaxSuppression selects, so a trial cannot show what the steps after it cost; "
-            "end the model with the selected indices"
+            "the values of a request decide how many boxes NonMaxSuppression selects, "
+            "so a trial cannot show what the steps after it cost; end the model with the selected indices"
         )
 
 

@@ -37,7 +37,8 @@ def named_tensors(result: Any, per_row_lists: Collection[OutputPath] = ()) -> di
         description = type(result).__name__ + (f" of {kinds}" if kinds and _children(result) else "")
         raise ConfigError(
             public(
-                f"the module returns a {description}, without a tensor; return a tensor, or tuples, lists or dicts of tensors"
+                f"the module returns a {description}, without a tensor; "
+                "return a tensor, or tuples, lists or dicts of tensors"
             )
         )
     return {name: tensors[name] for name in sorted(tensors, key=lambda name: name != "logits")}
@@ -53,7 +54,10 @@ def non_tensor_notes(result: Any, per_row_lists: Collection[OutputPath]) -> list
     more = f" and {len(non_tensors) - 5} more" if len(non_tensors) > 5 else ""
     return (
         [
-            f"outputs that are no tensors are not served: {', '.join(non_tensors[:5])}{more}; return tensors to serve them"
+            (
+                f"outputs that are no tensors are not served: {', '.join(non_tensors[:5])}{more}; "
+                "return tensors to serve them"
+            )
         ]
         if non_tensors
         else []

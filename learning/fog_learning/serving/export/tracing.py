@@ -30,9 +30,18 @@ TRACED_ROWS: Final = 2
 """The batch size for tracing. With one row, torch would treat the size as a constant."""
 RANDOM_ROWS: Final = 8
 """The rows of the random test case that is added when an example's values are all equal."""
-_DATA_DEPENDENT_MESSAGE: Final = "its control flow depends on data{}; use tensor operations such as torch.where in place of `if`, .item() and .tolist()"
-_PACKED_SEQUENCE_MESSAGE: Final = "ONNX has no packed sequences{}; in evaluation mode, run the layer on the padded batch and gather the step at each length"
-_HIDDEN_STATE_REMEDY: Final = "a served model keeps no hidden state, so let module() return a wrapper that starts from zeros (`fogctl docs export-a-learner`)"
+_DATA_DEPENDENT_MESSAGE: Final = (
+    "its control flow depends on data{}; use tensor operations such as torch.where in place of `if`, "
+    ".item() and .tolist()"
+)
+_PACKED_SEQUENCE_MESSAGE: Final = (
+    "ONNX has no packed sequences{}; "
+    "in evaluation mode, run the layer on the padded batch and gather the step at each length"
+)
+_HIDDEN_STATE_REMEDY: Final = (
+    "a served model keeps no hidden state, "
+    "so let module() return a wrapper that starts from zeros (`fogctl docs export-a-learner`)"
+)
 
 Inputs = Mapping[str, Tensor]
 ModuleCaller = Callable[[nn.Module, dict[str, Tensor]], Any]
@@ -64,7 +73,8 @@ def trace(
     if isinstance(module, torch.jit.ScriptModule):
         raise ConfigError(
             public(
-                f"torch cannot export TorchScript; give {learner} the module without torch.jit.script or torch.jit.trace"
+                "torch cannot export TorchScript; "
+                f"give {learner} the module without torch.jit.script or torch.jit.trace"
             )
         )
     example = _select_only_input(module, example, synthetic)
@@ -173,7 +183,8 @@ def _export_problem(error: BaseException, title: str) -> Problem:
         return public(f"{prefix}: {_PACKED_SEQUENCE_MESSAGE.format(location)}")
     if any(frame.f_code.co_name == "_detect_is_causal_mask" for frame in frames):
         return public(
-            f"{prefix}: the transformer looks at the values of its mask{location}; pass is_causal=True or False with the mask"
+            f"{prefix}: the transformer looks at the values of its mask{location}; "
+            "pass is_causal=True or False with the mask"
         )
     if "data-dependent" in cause:
         return public(f"{prefix}: {_DATA_DEPENDENT_MESSAGE.format(location)}")
@@ -384,7 +395,8 @@ def _export_flat_module(
     if not hasattr(dim, "DYNAMIC"):
         raise ConfigError(
             public(
-                f"{MISSING_PACKAGE_PREFIX} torch 2.6 or newer; export with `fogctl model export --on node=NAME` where it is"
+                f"{MISSING_PACKAGE_PREFIX} torch 2.6 or newer; "
+                "export with `fogctl model export --on node=NAME` where it is"
             )
         )
     batch_axis = {0: dim.DYNAMIC} if rows > 1 else {}
@@ -395,7 +407,8 @@ def _export_flat_module(
     if rows > 1 and any(each.type.tensor_type.shape.dim[0].dim_value for each in proto.graph.input):
         raise ConfigError(
             public(
-                f"torch cannot export {title} for any number of rows; replace its loop over the first axis by tensor operations"
+                f"torch cannot export {title} for any number of rows; "
+                "replace its loop over the first axis by tensor operations"
             )
         )
     _fix_squeezed_axes(proto.graph)
@@ -488,6 +501,7 @@ def _check_dtype(name: str, tensor: Tensor) -> None:
     if tensor.dtype == torch.bfloat16 or tensor.is_complex():
         raise ConfigError(
             public(
-                f"{name!r} of the module is {tensor.dtype}, which cannot be served; convert module and example with .float()"
+                f"{name!r} of the module is {tensor.dtype}, which cannot be served; "
+                "convert module and example with .float()"
             )
         )

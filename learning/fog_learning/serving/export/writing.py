@@ -120,7 +120,8 @@ def _require_packages(packages: Iterable[str], extra: str) -> None:
     if missing := [name for name in packages if find_spec(name) is None]:
         raise ConfigError(
             public(
-                f"{MISSING_PACKAGE_PREFIX} {', '.join(missing)}; pip install {' '.join(missing)}, or 'foglearn[{extra}]'"
+                f"{MISSING_PACKAGE_PREFIX} {', '.join(missing)}; "
+                f"pip install {' '.join(missing)}, or 'foglearn[{extra}]'"
             )
         )
 
@@ -130,7 +131,8 @@ def _example_input(learner: Learner) -> Any:
         name = type(learner).__name__
         raise ConfigError(
             public(
-                f"{name} has no method example_input(), which the export needs; return one batch of inputs for its module"
+                f"{name} has no method example_input(), which the export needs; "
+                "return one batch of inputs for its module"
             )
         )
     return example

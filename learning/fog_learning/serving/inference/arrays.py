@@ -59,7 +59,10 @@ def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str 
         return _columns_problem(columns, array)
     column_hint = ""
     if array.shape[1:2] == (len(columns),):
-        column_hint = f"; column {printable(columns[np.argwhere(~np.isfinite(array))[0, 1]].name, 128)!r} needs a number in every row"
+        column_hint = (
+            f"; column {printable(columns[np.argwhere(~np.isfinite(array))[0, 1]].name, 128)!r} needs "
+            "a number in every row"
+        )
     return f"input {name!r} holds NaN or infinity, the model takes finite values only{column_hint}"
 
 

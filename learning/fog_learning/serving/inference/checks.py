@@ -48,7 +48,10 @@ MAX_MEDIA_ITEMS: Final = 256
 """The most files or texts in one request."""
 IMAGE_MAGIC_BYTES: Final = (b"\xff\xd8\xff", b"\x89PNG")
 FILE_MAGIC_BYTES: Final = (*IMAGE_MAGIC_BYTES, b"RIFF", b"RF64")
-HOW_TO_DECLARE: Final = "to send files, give a Learner `image` or `sound`, or push an ONNX file with --image or --sound; see `fogctl docs photos-and-sound`"
+HOW_TO_DECLARE: Final = (
+    "to send files, give a Learner `image` or `sound`, or push an ONNX file with --image or --sound; "
+    "see `fogctl docs photos-and-sound`"
+)
 
 
 def request_problem(request: InferRequest, signature: Signature) -> str | None:
@@ -69,7 +72,10 @@ def request_problem(request: InferRequest, signature: Signature) -> str | None:
             )
             return f"input {spec.name!r} {problem}" + (f"; {HOW_TO_DECLARE}" if may_be_files else "")
     if padded and request.inputs[0].shape[0] > MAX_MEDIA_ITEMS:
-        return f"the request has {request.inputs[0].shape[0]} rows, and the limit for this model is {MAX_MEDIA_ITEMS}; send fewer at a time"
+        return (
+            f"the request has {request.inputs[0].shape[0]} rows, and the limit for this model is {MAX_MEDIA_ITEMS}; "
+            "send fewer at a time"
+        )
     if (
         (signature.batches or padded)
         and len(tensors_by_name) > 1
@@ -91,7 +97,10 @@ def _media_problem(tensor: InferTensor, signature: Signature) -> str | None:
     row_bytes = prod(spec.shape[1:]) * ITEM_BYTES[spec.datatype]
     limit = min(MAX_MEDIA_ITEMS, MAX_TENSOR_BYTES // row_bytes) if signature.batches or signature.length_outputs else 1
     if tensor.shape[0] > limit:
-        return f"the request has {tensor.shape[0]} {plural_noun}, and the limit for this model is {limit}; send fewer at a time"
+        return (
+            f"the request has {tensor.shape[0]} {plural_noun}, and the limit for this model is {limit}; "
+            "send fewer at a time"
+        )
     try:
         (unpack_bytes if signature.takes_files else unpack_texts)(tensor.data, tensor.shape[0])
     except ValueError as error:

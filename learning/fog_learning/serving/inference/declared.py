@@ -65,7 +65,8 @@ def declared_input(
     """
     if len(inputs) != 1:
         raise ConfigError(
-            f"{kind}: a file can only become a model's one input, and this model has {', '.join(spec.name for spec in inputs)}"
+            f"{kind}: a file can only become a model's one input, "
+            f"and this model has {', '.join(spec.name for spec in inputs)}"
         )
     (spec,) = inputs
     if len(spec.shape) < 2 or spec.shape[0] not in (-1, 1):
@@ -84,7 +85,8 @@ def to_json_value(value: Any) -> Any:
         )
     except (AttributeError, TypeError):
         raise ConfigError(
-            "a declaration of an image or a sound is a dict of numbers, lists and words, without objects such as transforms"
+            "a declaration of an image or a sound is a dict of numbers, lists and words, "
+            "without objects such as transforms"
         ) from None
 
 
@@ -108,7 +110,8 @@ def _declare_image(raw_keys: Any, spec: TensorSpec) -> tuple[DeclaredImage, tupl
     missing = []
     if keys.scale is None and spec.datatype not in _INTEGER_PIXEL_TYPES:
         missing.append(
-            "image.scale is missing: give the range of the pixels before any mean and std, [0, 1] after ToTensor or / 255, or [0, 255]"
+            "image.scale is missing: give the range of the pixels before any mean and std, [0, "
+            "1] after ToTensor or / 255, or [0, 255]"
         )
     if keys.fit is None and keys.resize is None:
         missing.append(
@@ -119,7 +122,8 @@ def _declare_image(raw_keys: Any, spec: TensorSpec) -> tuple[DeclaredImage, tupl
     resize = _as_pair(keys.resize)
     if resize is not None and (keys.fit == "pad" or resize[0] < size[0] or resize[1] < size[1]):
         raise ConfigError(
-            f"image.resize: the centre of {list(size)} is cut from it, so it must be at least that, and does not go with fit: pad"
+            f"image.resize: the centre of {list(size)} is cut from it, so it must be at least that, "
+            "and does not go with fit: pad"
         )
     if keys.bgr and channels == 1:
         raise ConfigError(f"image.bgr: {_describe_input(spec)}, which is grey; leave the key out")
@@ -162,11 +166,13 @@ def _image_axes(keys: ImageKeys, spec: TensorSpec) -> tuple[Literal[1, 3], tuple
         side not in (-1, declared_side) for side, declared_side in zip(sides, size, strict=True)
     ):
         raise ConfigError(
-            f"image.size: {list(size)} is not the height and width of the model's input: {_describe_input(spec)}; leave the key out"
+            f"image.size: {list(size)} is not the height and width of the model's input: "
+            f"{_describe_input(spec)}; leave the key out"
         )
     if depth not in (-1, 1, 3):
         raise ConfigError(
-            f"{'image.size' if len(row_shape) == 1 else 'image'}: {_describe_input(spec)}, which is no such image with 1 or 3 channels"
+            f"{'image.size' if len(row_shape) == 1 else 'image'}: "
+            f"{_describe_input(spec)}, which is no such image with 1 or 3 channels"
         )
     if keys.channels is not None and depth not in (-1, keys.channels):
         raise ConfigError(
@@ -192,11 +198,13 @@ def _image_scale(
     span = high - low
     if any(not low <= each <= high for each in mean) or (mean and std and span > 100 and max(*mean, *std) < 1):
         raise ConfigError(
-            f"image.mean: {list(mean)} is not that of pixels from {low:g} to {high:g}; `scale` is the range before mean and std"
+            f"image.mean: {list(mean)} is not that of pixels from {low:g} to {high:g}; "
+            "`scale` is the range before mean and std"
         )
     if any(each > 2 * span for each in std):
         raise ConfigError(
-            f"image.std: {list(std)} is not that of pixels from {low:g} to {high:g}; `scale` is the range before mean and std"
+            f"image.std: {list(std)} is not that of pixels from {low:g} to {high:g}; "
+            "`scale` is the range before mean and std"
         )
     return scale, mean, std
 
@@ -205,7 +213,8 @@ def _per_channel(key: str, value: float | tuple[float, ...], channels: int) -> t
     values = value if isinstance(value, tuple) else (value,)
     if len(values) not in (0, 1, channels):
         raise ConfigError(
-            f"image.{key}: expected one number{f', or {channels}' if channels > 1 else ' for a grey image'}, got {len(values)}"
+            f"image.{key}: "
+            f"expected one number{f', or {channels}' if channels > 1 else ' for a grey image'}, got {len(values)}"
         )
     return values * channels if len(values) == 1 else values
 
@@ -223,7 +232,8 @@ def _declare_sound(raw_keys: Any, spec: TensorSpec) -> tuple[SoundInput, tuple[i
     long_axes = [length for length in row_shape if length != 1]
     if len(long_axes) != 1:
         raise ConfigError(
-            f"sound: {_describe_input(spec)}, which is not one channel of samples; compute features such as a spectrogram in the model"
+            f"sound: {_describe_input(spec)}, which is not one channel of samples; "
+            "compute features such as a spectrogram in the model"
         )
     if keys.length is None and long_axes[0] < 0:
         raise ConfigError(

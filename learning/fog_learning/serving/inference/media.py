@@ -64,7 +64,8 @@ def file_rows(sources: list[Path | bytes], signature: Signature, index_offset: i
             rows[index] = _decode_file(source, signature)
         except (BadImage, BadSound) as error:
             raise DataError(
-                f"{f'{signature.media_noun} {index_offset + index + 1}' if isinstance(source, bytes) else source} {error}"
+                f"{f'{signature.media_noun} {index_offset + index + 1}' if isinstance(source, bytes) else source} "
+                f"{error}"
             ) from None
     return rows
 

@@ -125,7 +125,8 @@ class ModelSession:
                     output.shape != shape and not shape_matches(output.shape, shape)
                 ):
                     raise BadRun(
-                        f"output {spec.name!r} is {output.dtype} {list(output.shape)}, the signature says {spec.datatype} {list(shape)}"
+                        f"output {spec.name!r} is {output.dtype} {list(output.shape)}, "
+                        f"the signature says {spec.datatype} {list(shape)}"
                     )
                 size += output.nbytes + (
                     sum(len(text.encode()) for text in output.flat) if spec.datatype == "BYTES" else 0

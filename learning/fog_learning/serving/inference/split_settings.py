@@ -112,8 +112,8 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
             raise ConfigError("method.cut, method.exits: a model that takes words cannot be split; serve it whole")
         if not export.borders or has_free_axes(export.signature):
             raise ConfigError(
-                "method.cut, method.exits: only a chain of blocks with one input can be split, such as the result of training on one source; "
-                "a pushed ONNX file is served whole"
+                "method.cut, method.exits: only a chain of blocks with one input can be split, "
+                "such as the result of training on one source; a pushed ONNX file is served whole"
             )
         cut_points = [INPUT, *export.borders][:-1]
         for name in self.cuts:
@@ -126,7 +126,8 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
             raise ConfigError(f"method.cut: name each cut once, in the model's order: {', '.join(cut_points)}")
         if 0 in starts and export.signature.own_scale:
             raise ConfigError(
-                "method.cut: the model scales its inputs by each node's own numbers, so its first block stays on the entry"
+                "method.cut: the model scales its inputs by each node's own numbers, "
+                "so its first block stays on the entry"
             )
         return starts
 

@@ -89,5 +89,8 @@ def _describe_difference(
             return "it gives NaN or infinity where the CPU does not"
         allowed = tolerance if output.dtype.kind == "f" else 0.0
         if (error := float(np.abs(provider_values - cpu_values).max(initial=0.0)) / scale) > allowed:
-            return f"its answers differ from the CPU's by {100 * error:.2g} % of the largest value, and {100 * allowed:g} % are allowed"
+            return (
+                f"its answers differ from the CPU's by {100 * error:.2g} % of the largest value, "
+                f"and {100 * allowed:g} % are allowed"
+            )
     return None

@@ -39,8 +39,8 @@ class _LocalContext(Context):
             return super().data(name)
         except ConfigError:
             raise ConfigError(
-                f"the Learner asks for the data set {name}, which is not found here; pass datasets={{{name!r}: PATH}} to load, "
-                "or let the Learner open its data on first use instead of in its constructor"
+                f"the Learner asks for the data set {name}, which is not found here; pass datasets={{{name!r}: "
+                "PATH} to load, or let the Learner open its data on first use instead of in its constructor"
             ) from None
 
     def weights(self, name: str) -> Path:
@@ -48,8 +48,8 @@ class _LocalContext(Context):
             return super().weights(name)
         except ConfigError:
             raise ConfigError(
-                f"the Learner asks for the weights {name}, which are not found here; pass weights={{{name!r}: PATH}} to load "
-                "(`fogctl model pull` fetches those of the registry)"
+                f"the Learner asks for the weights {name}, which are not found here; pass weights={{{name!r}: "
+                "PATH} to load (`fogctl model pull` fetches those of the registry)"
             ) from None
 
 
@@ -71,7 +71,8 @@ def load_learner(
         return arrays
     if project is None and not is_factory_allowed(section.factory, allow_models):
         raise Refused(
-            f"{path} is the result of the Learner {section.factory}, which allow_models does not name; add it, or pass project=FOLDER"
+            f"{path} is the result of the Learner {section.factory}, which allow_models does not name; "
+            "add it, or pass project=FOLDER"
         )
     with open_learner(path, card, section, project, allow_models, datasets, weights) as learner:
         description = describe(learner, arrays)[1]
@@ -152,8 +153,9 @@ def _project_on_path(project: Path, reference: str, allow_models: Collection[str
             _check_origin(top_package, project)
         elif not is_factory_allowed(reference, allow_models):
             raise Refused(
-                f"project: {project} has no module {top_package}, which holds the result's Learner {reference}; give the job's project folder, "
-                f"or if the module is installed and you trust it, allow_models=[{reference.partition(':')[0]!r}]"
+                f"project: {project} has no module {top_package}, which holds the result's Learner {reference}; "
+                "give the job's project folder, or if the module is installed and you trust it, "
+                f"allow_models=[{reference.partition(':')[0]!r}]"
             )
         yield
     finally:
@@ -171,7 +173,8 @@ def _check_origin(top_package: str, project: Path) -> None:
     )
     if not locations or not all(location and Path(location).parent.resolve() == project for location in locations):
         raise ConfigError(
-            f"project: this process has another module named {top_package} ({(locations and locations[0]) or 'built in'}) than the one in {project}; "
+            f"project: this process has another module named {top_package} "
+            f"({(locations and locations[0]) or 'built in'}) than the one in {project}; "
             "load the result in a new process"
         )
 
@@ -195,7 +198,8 @@ def _import_factory(reference: str, project: Path | None) -> Callable[..., Any]:
         if in_project or factory.__module__.partition(".")[0] == module.partition(".")[0]:
             return factory
     raise ConfigError(
-        f"module {module} has no Learner {name}, and no function of its own by that name; use the code with which the job ran"
+        f"module {module} has no Learner {name}, and no function of its own by that name; "
+        "use the code with which the job ran"
     )
 
 

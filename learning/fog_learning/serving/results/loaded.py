@@ -192,7 +192,8 @@ class LoadedModel(nn.Module):
             return torch.from_numpy(self.tokenizer(examples))
         if self.image is None or not all(isinstance(each, str | bytes | Path) for each in examples):
             raise ValueError(
-                f"the model takes a tensor of rows, or a list of {'paths or contents of image files' if self.image else 'texts'}"
+                "the model takes a tensor of rows, "
+                f"or a list of {'paths or contents of image files' if self.image else 'texts'}"
             )
         rows = torch.empty(len(examples), *self.image.shape, dtype=torch.uint8)
         for index, each in enumerate(examples):
@@ -359,8 +360,9 @@ def with_frozen_base(
     if name := card.model.get("weights"):
         if not any(candidate.is_file() for candidate in candidate_paths(name, files, os.environ)):
             raise ConfigError(
-                f"{path} lacks its frozen base, which is in model.weights {name}; put that file at $FOGLEARN_DATA/{local_name(name)}.safetensors, "
-                f"or name it: in Python weights={{{local_name(name)!r}: PATH}}, on a node under `weights:` in the agent's configuration"
+                f"{path} lacks its frozen base, which is in model.weights {name}; "
+                f"put that file at $FOGLEARN_DATA/{local_name(name)}.safetensors, or name it: in Python "
+                f"weights={{{local_name(name)!r}: PATH}}, on a node under `weights:` in the agent's configuration"
             )
         initial_weights = as_weights(
             merge_stored_weights(
@@ -428,8 +430,8 @@ def _build_if_allowed(
     elif spec.factory and not is_factory_allowed(spec.factory, allow_models):
         name = spec.factory.partition(":")[0]
         raise Refused(
-            f"{path} has a custom model, {spec.factory}, and opening it runs that code here; if you trust both, allow it: --allow-model {name}, "
-            f"in Python allow_models=[{name!r}]"
+            f"{path} has a custom model, {spec.factory}, and opening it runs that code here; "
+            f"if you trust both, allow it: --allow-model {name}, in Python allow_models=[{name!r}]"
         )
     try:
         return build_module(spec, seed=seed, dtype=dtype)
@@ -441,8 +443,9 @@ def _build_if_allowed(
 def _require_consent(path: str, module: ShippedModule, allow_models: Collection[str]) -> None:
     """Raise Refused unless this process already trusts the module, or one of the allowed files is its source."""
     refusal = Refused(
-        f"{path} has a custom model, module {module.title}, and opening it runs that code here; get it by `fogctl model pull {module.reference}`, "
-        "and if you trust both, allow it: --allow-model FILE.py, in Python allow_models=['FILE.py']"
+        f"{path} has a custom model, module {module.title}, and opening it runs that code here; "
+        f"get it by `fogctl model pull {module.reference}`, and if you trust both, allow it: "
+        "--allow-model FILE.py, in Python allow_models=['FILE.py']"
     )
     for file in (name for name in allow_models if name.endswith(".py")):
         try:

@@ -123,8 +123,8 @@ def assumptions(card: ModelCard) -> list[str]:
     if not card.version1 or card.scale != "shared" or card.version1.name == "digits":
         return []
     return [
-        f"{card.job} stored no scale, so it gets that of the usual files of {card.version1.name}, whose values are bytes (0 to 255); "
-        "if it was trained on other files, pass --trained-on PATH, in Python trained_on=PATH"
+        f"{card.job} stored no scale, so it gets that of the usual files of {card.version1.name}, whose values are "
+        "bytes (0 to 255); if it was trained on other files, pass --trained-on PATH, in Python trained_on=PATH"
     ]
 
 
@@ -188,7 +188,8 @@ def _complete_card(path: str, card: ModelCard, shapes: Mapping[str, Shape], supp
         )
         if shape is None:
             raise ConfigError(
-                f"{path} does not store the shape of its examples; pass it, as in --model '{{input_shape: [1, 28, 28]}}'"
+                f"{path} does not store the shape of its examples; "
+                "pass it, as in --model '{input_shape: [1, 28, 28]}'"
             )
         inputs = _inputs_from_scale(supplied.scale, tuple(shape))
     elif card.inputs is not None:
@@ -201,7 +202,8 @@ def _complete_card(path: str, card: ModelCard, shapes: Mapping[str, Shape], supp
     names += tuple(map(str, range(len(names), outputs if names else 0)))
     if len(names) > outputs:
         raise ConfigError(
-            f"--trained-on: the data set has {len(names)} classes, the model of {path} {outputs}; give the files on which it was trained"
+            f"--trained-on: the data set has {len(names)} classes, the model of {path} {outputs}; "
+            "give the files on which it was trained"
         )
     return replace(card, outputs=outputs, inputs=replace(inputs, classes=names), scale="given", version1=data)
 
@@ -216,8 +218,8 @@ def _resolve_trained_on(text: str, stored_name: str) -> tuple[str, Inputs, int]:
         name, location = (text, "") if model_card_v1.default_inputs(text) else (stored_name, text)
     if not name:
         raise ConfigError(
-            f"--trained-on {text}: expected a known data set such as digits or mnist, or NAME=PATH with the job's data.name, "
-            "which determines the examples that were held out"
+            f"--trained-on {text}: expected a known data set such as digits or mnist, "
+            "or NAME=PATH with the job's data.name, which determines the examples that were held out"
         )
     if stored_name and name != stored_name:
         raise ConfigError(f"--trained-on {text}: the job's data set was {stored_name}, not {name}")
@@ -237,7 +239,8 @@ def _inputs_from_scale(scale: str | Mapping[str, Any], shape: Shape) -> Inputs:
         return Inputs(shape, IDENTITY_SCALE.shift, IDENTITY_SCALE.divide)
     if isinstance(scale, str):
         raise ConfigError(
-            f"--scale: expected none or {{shift: [..], divide: [..]}}, got {scale[:40]!r}; a data set is named by --trained-on"
+            f"--scale: expected none or {{shift: [..], divide: [..]}}, got {scale[:40]!r}; "
+            "a data set is named by --trained-on"
         )
     given_scale = config.convert(
         {key: each.tolist() if hasattr(each, "tolist") else each for key, each in scale.items()},
@@ -246,7 +249,7 @@ def _inputs_from_scale(scale: str | Mapping[str, Any], shape: Shape) -> Inputs:
     )
     if {len(given_scale.shift), len(given_scale.divide)} - {1, shape[0]}:
         raise ConfigError(
-            f"--scale: shift and divide need one number, or one for each of the {shape[0]} columns or channels of examples of shape {shape}; "
-            "pass another shape, as in --model '{input_shape: [3, 32, 32]}'"
+            f"--scale: shift and divide need one number, or one for each of the {shape[0]} columns or channels of "
+            f"examples of shape {shape}; pass another shape, as in --model '{{input_shape: [3, 32, 32]}}'"
         )
     return Inputs(shape, tuple(given_scale.shift), tuple(given_scale.divide))

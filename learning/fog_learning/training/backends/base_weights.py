@@ -116,17 +116,20 @@ def merge_stored_weights(
     for key, tensor in stored_arrays.items():
         if key not in state:
             raise ConfigError(
-                f"model.weights {name} holds {key!r}, which model {model_name} does not have (it has {', '.join(list(state)[:4])} …)"
+                f"model.weights {name} holds {key!r}, "
+                f"which model {model_name} does not have (it has {', '.join(list(state)[:4])} …)"
             )
         if tensor.shape != state[key].shape:
             raise ConfigError(
-                f"model.weights {name}: {key!r} has shape {tuple(tensor.shape)}, model {model_name} needs {tuple(state[key].shape)}"
+                f"model.weights {name}: {key!r} has shape {tuple(tensor.shape)}, "
+                f"model {model_name} needs {tuple(state[key].shape)}"
             )
         merged[key] = tensor if tensor.dtype == state[key].dtype else cast_to(to_float64(tensor), state[key].dtype)
         if key not in untrained and not is_finite(merged[key]):
             raise ConfigError(f"model.weights {name}: {key!r} holds values that are not finite")
     if stored.untrained is not None and (stored_arrays.keys() != state.keys() or stored.untrained != set(untrained)):
         raise ConfigError(
-            f"model.weights {name} belongs to another version of model {model_name}; write it again with `fogctl models init`"
+            f"model.weights {name} belongs to another version of model {model_name}; "
+            "write it again with `fogctl models init`"
         )
     return Arrays(merged, frozen=True)

@@ -40,7 +40,8 @@ def captured_dataset(job: JobFile, path: str, inputs: Inputs, weight_files: Mapp
     if shape != (expected_shape := () if inputs.text else section.raw_shape if section else inputs.raw_shape):
         raise DataError(
             public(
-                f"the captured examples have shape {shape}, and the version takes {expected_shape}; retrain the version that is served"
+                f"the captured examples have shape {shape}, and the version takes {expected_shape}; "
+                "retrain the version that is served"
             )
         )
     if section is not None and inputs.text:
@@ -103,7 +104,8 @@ def read_matching_version(inputs: Inputs, read: Callable[[Data], Dataset], data:
                 format_names([*map(str, each)]) or "without names" for each in (actual, expected)
             )
             raise DataError(
-                f"data set {data.name} has the {aspect} {actual_text}, and the version to retrain has {expected_text}; use the `data` of its own job",
+                f"data set {data.name} has the {aspect} {actual_text}, "
+                f"and the version to retrain has {expected_text}; use the `data` of its own job",
                 f"data set {data.name} has other {aspect} than the version to retrain; use the `data` of its own job",
             )
     return dataset

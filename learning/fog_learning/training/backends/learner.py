@@ -57,10 +57,13 @@ MAX_STATE_COPIES: Final = 5
 MAX_WARNINGS: Final = 8
 """The maximum number of warnings for one slot."""
 UNCHANGED_WEIGHTS_WARNING: Final = (
-    "a round of training changed no weight; check that train returns the new weights, that the optimiser steps the model's parameters, "
-    "and that the learning rate is above 0"
+    "a round of training changed no weight; check that train returns the new weights, "
+    "that the optimiser steps the model's parameters, and that the learning rate is above 0"
 )
-EVALUATE_ELSEWHERE_HINT: Final = "this node only evaluates; to leave that to nodes with data, set evaluation.where: federated, or evaluation.by: data_node"
+EVALUATE_ELSEWHERE_HINT: Final = (
+    "this node only evaluates; to leave that to nodes with data, set evaluation.where: "
+    "federated, or evaluation.by: data_node"
+)
 
 
 class LearnerBackend(BackendDefaults):
@@ -315,7 +318,8 @@ class LearnerBackend(BackendDefaults):
         """Leave out the metrics that have no value on this node, so that the mean is that of the others."""
         if undefined := [name for name, value in metrics.items() if math.isnan(value)]:
             self._warn(
-                f"{format_list(sorted(undefined), 4)}: not a finite number in some rounds, so this node is left out of the mean there",
+                f"{format_list(sorted(undefined), 4)}: not a finite number in some rounds, "
+                "so this node is left out of the mean there",
                 slot,
             )
         return {name: value for name, value in metrics.items() if name not in undefined}
@@ -346,7 +350,8 @@ class LearnerBackend(BackendDefaults):
             if reserved := sorted(initial_weights.keys() - self._model_tensors(initial_weights).keys()):
                 raise OpError(
                     public(
-                        f"initial_weights names an array {reserved[0][:80]!r}, but a job with a strategy reserves the prefix {SIDECAR_PREFIX}; rename it"
+                        f"initial_weights names an array {reserved[0][:80]!r}, "
+                        f"but a job with a strategy reserves the prefix {SIDECAR_PREFIX}; rename it"
                     )
                 )
             if self.job.retrain:
@@ -360,7 +365,8 @@ class LearnerBackend(BackendDefaults):
         if _layout_digest(stored) != _layout_digest(initial_weights):
             raise OpError(
                 public(
-                    f"initial_weights gives other names, shapes or dtypes than {version} has; use the code and arguments of its own job"
+                    f"initial_weights gives other names, shapes or dtypes than {version} has; "
+                    "use the code and arguments of its own job"
                 )
             )
         return Arrays({name: stored[name].copy() for name in initial_weights})
@@ -373,7 +379,8 @@ class LearnerBackend(BackendDefaults):
             if agreed_shared_weights is not None and agreed_shared_weights.layout != self.layout:
                 raise OpError(
                     public(
-                        "initial_weights gives other names, shapes or dtypes here than on the nodes with which the job began"
+                        "initial_weights gives other names, "
+                        "shapes or dtypes here than on the nodes with which the job began"
                     )
                 )
         except FogError as error:
@@ -484,7 +491,8 @@ class LearnerBackend(BackendDefaults):
             self._query_privacy(slots[0])
             if self.shared.buffers:
                 raise OpError(
-                    f"privacy.dp: the buffer {self.shared.buffers[0]} would get no noise; use GroupNorm in place of BatchNorm, or do not share it"
+                    f"privacy.dp: the buffer {self.shared.buffers[0]} would get no noise; "
+                    "use GroupNorm in place of BatchNorm, or do not share it"
                 )
         if training_slots and self._dry_run:
             state_bytes = self._dry_run_training(training_slots[0])
@@ -538,7 +546,8 @@ class LearnerBackend(BackendDefaults):
             self.unfit_slot = None if all_slots_empty else slot
             raise OpError(
                 public(
-                    f"num_examples is 0, and `{conflicting_key}` needs examples on each node; give it data, or leave it out with nodes.select"
+                    f"num_examples is 0, and `{conflicting_key}` needs examples on each node; "
+                    "give it data, or leave it out with nodes.select"
                 )
             )
         self._warn(public("num_examples is 0, so the job trains without this node"), slot)
@@ -557,7 +566,8 @@ class LearnerBackend(BackendDefaults):
             if self._is_result_of_this_learner(name):
                 raise OpError(
                     public(
-                        f"{text}, so it would start from scratch; to start from that version, write `retrain: {{model: {reference}}}`"
+                        f"{text}, so it would start from scratch; to start from that version, write `retrain: "
+                        f"{{model: {reference}}}`"
                     )
                 )
             self._warn(public(f"{text}, so the key has had no effect so far"), slot)

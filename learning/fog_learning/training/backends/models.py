@@ -258,11 +258,13 @@ class Models:
             for name, tensor in (weights or {}).items():
                 if name not in state:
                     raise OpError(
-                        f"weights hold {name!r}, which model {self.spec.name} does not have; do the nodes have different models?"
+                        f"weights hold {name!r}, which model {self.spec.name} does not have; "
+                        "do the nodes have different models?"
                     )
                 if tensor.shape != state[name].shape:
                     raise OpError(
-                        f"weights {name!r} have shape {tuple(tensor.shape)}, model {self.spec.name} needs {tuple(state[name].shape)}"
+                        f"weights {name!r} have shape {tuple(tensor.shape)}, "
+                        f"model {self.spec.name} needs {tuple(state[name].shape)}"
                     )
                 merged[name] = tensor
         with torch.no_grad():
@@ -305,8 +307,8 @@ class Models:
         }
         if unfrozen and not self.frozen_base.may_change:
             raise OpError(
-                f"training changed {min(unfrozen)}, which was frozen when the job began; with secure aggregation or privacy.dp, that needs "
-                "`send_frozen: true` under `model`"
+                f"training changed {min(unfrozen)}, which was frozen when the job began; "
+                "with secure aggregation or privacy.dp, that needs `send_frozen: true` under `model`"
             )
         return unfrozen
 

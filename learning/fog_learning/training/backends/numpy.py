@@ -213,7 +213,10 @@ class PlainBackend(BackendDefaults):
     def _check_model(self) -> list[str]:
         if not self.knows_model:
             return [
-                f"model {self._model_name} cannot be built here without torch; install it, or name a file of `fogctl models init` in model.weights"
+                (
+                    f"model {self._model_name} cannot be built here without torch; "
+                    "install it, or name a file of `fogctl models init` in model.weights"
+                )
             ]
         self.weights = "" if self._stored_weights is None else self._stored_weights.digest
         if self._stored_weights is not None and self._stored_weights.frozen and may_have_frozen_base(self.job):

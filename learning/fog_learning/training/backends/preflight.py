@@ -125,7 +125,10 @@ def dry_run_training_step(backend: TensorBackend, slot: int) -> str | None:
         return wrap_problem(f"a training step on {len(x)} rows of this node fails: ", problem_of(error))
     except Exception as error:  # a user's module may raise any exception
         advice = (
-            "BatchNorm cannot train on batches of one row: choose nodes with more rows and train.batch_size above 1, or use GroupNorm"
+            (
+                "BatchNorm cannot train on batches of one row: "
+                "choose nodes with more rows and train.batch_size above 1, or use GroupNorm"
+            )
             if len(x) == 1 and has_batch_norm
             else ""
         )
@@ -161,13 +164,15 @@ def column_problems(job: JobFile, dataset: Dataset, examples: ExampleSummary) ->
         if offending_column is None:
             return [
                 public(
-                    f"{key} does not work with data.missing: {job.data.missing}; set data.missing: drop; see `fogctl docs columns`"
+                    f"{key} does not work with data.missing: {job.data.missing}; set data.missing: drop; "
+                    "see `fogctl docs columns`"
                 )
             ]
         remedy = "leave it out with data.ignore, or write it as numbers; see `fogctl docs columns`"
         return [
             public(
-                f"{key} does not work with column {offending_column.name} of data set {dataset.name}, which holds {offending_column.kind}s; {remedy}"
+                f"{key} does not work with column {offending_column.name} of data set {dataset.name}, "
+                f"which holds {offending_column.kind}s; {remedy}"
             )
         ]
     return (
@@ -278,7 +283,10 @@ def _check_model(
         return [f"model {spec.name} {error}"]
     if takes_integer_inputs(module) and method_of(backend.job).reads_data and backend.job.data.scale != "none":
         return [
-            f"model {spec.name} takes whole numbers only, such as token ids, and data.scale changes them; set `data: {{scale: none}}`"
+            (
+                f"model {spec.name} takes whole numbers only, such as token ids, and data.scale changes them; "
+                "set `data: {scale: none}`"
+            )
         ]
     problems = _check_method(backend, list(module.state_dict()))
     if not problems:
@@ -403,10 +411,16 @@ def _check_dataset(
     except DataError as error:
         if slots or not job.data.local:
             raise
-        hint = "this node needs it only to evaluate the model; set `evaluation: {where: federated}` to leave that to the nodes with data"
+        hint = (
+            "this node needs it only to evaluate the model; set `evaluation: {where: "
+            "federated}` to leave that to the nodes with data"
+        )
         if job.privacy.dp:
             where = "federated" if job.privacy.per_row_dp and job.loss == "cross_entropy" else "none"
-            hint = f"this node needs it only to evaluate the model; give it rows that need no protection, or set `evaluation: {{where: {where}}}`"
+            hint = (
+                "this node needs it only to evaluate the model; "
+                f"give it rows that need no protection, or set `evaluation: {{where: {where}}}`"
+            )
         raise DataError(wrap_problem("", problem_of(error), f"; {hint}")) from None
     if job.privacy.dp and (leak_problem := _dp_leak_problem(job, dataset)):
         return [public(leak_problem)]
@@ -435,7 +449,8 @@ def _check_dataset(
         targets = dataset.classes  # the columns that are learned
         problems.append(
             public(
-                f"data set {dataset.name} has {targets} numbers to learn per row, the model gives {spec.classes}; set model.classes: {targets}"
+                f"data set {dataset.name} has {targets} numbers to learn per row, the model gives {spec.classes}; "
+                f"set model.classes: {targets}"
             )
         )
     if not job.regression and max_label >= spec.classes:
@@ -443,7 +458,8 @@ def _check_dataset(
     if (evaluates_here or job.evaluation.by == "data_node") and not len(dataset.test_y):
         problems.append(
             public(
-                f"data set {dataset.name} has no test part on this node, which evaluates; set evaluation.where: federated"
+                f"data set {dataset.name} has no test part on this node, which evaluates; "
+                "set evaluation.where: federated"
             )
         )
     if isinstance(job.data.scale, FixedScale) and {len(job.data.scale.shift), len(job.data.scale.divide)} - {
@@ -453,7 +469,8 @@ def _check_dataset(
         width = dataset.input_shape[0]
         problems.append(
             public(
-                f"data.scale: shift and divide need one number, or one for each of the {width} channels or columns of data set {dataset.name}"
+                "data.scale: shift and divide need one number, "
+                f"or one for each of the {width} channels or columns of data set {dataset.name}"
             )
         )
     if not problems:
@@ -486,11 +503,15 @@ def _too_few_outputs_problem(job: JobFile, dataset: Dataset, max_label: int, out
     The agent announces a data set's class count anyway. If the job chooses the label column, however, its maximum is a
     value from the data, and must not be disclosed.
     """
-    text = f"data set {dataset.name} has labels up to {max_label}, the model has {outputs} outputs; set model.classes: {max_label + 1} or more"
+    text = (
+        f"data set {dataset.name} has labels up to {max_label}, the model has {outputs} outputs; set model.classes: "
+        f"{max_label + 1} or more"
+    )
     where = f" in column {job.data.label}" if job.data.label and dataset.features else ""
     return Problem(
         "; ".join((text, *likely_label_mistakes(dataset))),
-        f"data set {dataset.name} has a label{where} that is too large for the model's {outputs} outputs; check data.label, or raise model.classes",
+        f"data set {dataset.name} has a label{where} that is too large for the model's {outputs} outputs; "
+        "check data.label, or raise model.classes",
         None if job.data.label else text,
     )
 
@@ -498,7 +519,10 @@ def _too_few_outputs_problem(job: JobFile, dataset: Dataset, max_label: int, out
 def _dp_leak_problem(job: JobFile, dataset: Dataset) -> str | None:
     """Return the problem if the job needs statistics of private rows that would get no noise, and otherwise None."""
     if column := next((each.name for each in dataset.columns if each.kind == "word"), ""):
-        return f"privacy.dp: the vocabulary of column {column} would get no noise; leave it out with data.ignore, or write it as numbers"
+        return (
+            f"privacy.dp: the vocabulary of column {column} would get no noise; "
+            "leave it out with data.ignore, or write it as numbers"
+        )
     return (
         f"data.scale: under privacy.dp {MEASURED_SCALE_REASON}"
         if job.data.scale == "shared" and dataset.scale is None

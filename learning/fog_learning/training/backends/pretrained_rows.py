@@ -65,8 +65,8 @@ def _as_pixels(dataset: Dataset, image: ImageInput, source: str) -> Dataset:
     if dtype != np.uint8 or len(shape) != 3 or shape[0] not in (1, 3):
         raise DataError(
             public(
-                f"{source} takes images, but data set {dataset.name} has examples of shape {shape} in {dtype}; give a folder of images for each "
-                "class, or an array of images in uint8"
+                f"{source} takes images, but data set {dataset.name} has examples of shape {shape} in {dtype}; "
+                "give a folder of images for each class, or an array of images in uint8"
             )
         )
     parts = {
@@ -103,13 +103,15 @@ def _as_tokens(dataset: Dataset, tokenizer: TextTokenizer, source: str) -> Datas
     if not texts:
         raise DataError(
             public(
-                f"{source} takes text, but data set {dataset.name} has no column with any; give a table with a text and a label in each row"
+                f"{source} takes text, but data set {dataset.name} has no column with any; "
+                "give a table with a text and a label in each row"
             )
         )
     if len(texts) > 1:
         raise DataError(
             public(
-                f"data set {dataset.name}: the text may be in {format_column_names(each.name for each in texts)}; name its column in data.features"
+                f"data set {dataset.name}: the text may be in {format_column_names(each.name for each in texts)}; "
+                "name its column in data.features"
             )
         )
     name, tokens = texts[0].name, tokenizer(texts[0].words)
@@ -123,7 +125,8 @@ def _as_tokens(dataset: Dataset, tokenizer: TextTokenizer, source: str) -> Datas
         )
     if truncated_count := int((train[:, -1] >= 0).sum()):
         notes.append(
-            f"{dataset.origin}: {truncated_count} of {len(train)} texts reach the {tokenizer.max_tokens} tokens at which they are cut (model.max_tokens)"
+            f"{dataset.origin}: {truncated_count} of {len(train)} texts reach the {tokenizer.max_tokens} tokens at "
+            "which they are cut (model.max_tokens)"
         )
     return replace(
         dataset,

@@ -228,7 +228,8 @@ class FileRows:
         """Return the data set's test part, once for each view. Raises DataError if the views differ in shape."""
         if mismatch := self._view_shape_mismatch():
             raise DataError(
-                f"data.views: the examples of the views have different shapes ({mismatch}), so no single model can be evaluated on all of them"
+                f"data.views: the examples of the views have different shapes ({mismatch}), "
+                "so no single model can be evaluated on all of them"
             )
         return self._get_part("test", -1)
 
@@ -428,8 +429,9 @@ class FileRows:
         if not self._has_expected_columns():
             raise DataError(
                 public(
-                    f"the columns of data set {self._job.data.name} are not of the kinds with which the job began: either its files have changed, or "
-                    "the coordinator is too old for words, booleans, times and data.missing"
+                    f"the columns of data set {self._job.data.name} are not of the kinds with which the job began: "
+                    "either its files have changed, or the coordinator is too old for words, booleans, "
+                    "times and data.missing"
                 )
             )
         raw = x if self._columns and self._job_inputs is None else None

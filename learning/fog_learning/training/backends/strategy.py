@@ -112,8 +112,9 @@ class StrategyProcess(Strategy):
             module = reference.partition(":")[0]
             ship_hint = "put it beside the job file, or " if self._section.factory else ""
             raise Refused(
-                f"{STRATEGY_NOT_ALLOWED}: {module} is not among the installed modules that are allowed; {ship_hint}allow it: "
-                f"`allow_models: [{module}]` in the agent's configuration, --allow-model {module} for fogctl"
+                f"{STRATEGY_NOT_ALLOWED}: {module} is not among the installed modules that are allowed; "
+                f"{ship_hint}allow it: `allow_models: [{module}]` in the agent's configuration, "
+                f"--allow-model {module} for fogctl"
             )
         return reference
 
@@ -132,10 +133,14 @@ class StrategyProcess(Strategy):
         alternatives = (
             ""
             if targets
-            else ", or name your own class with strategy.import, or a built-in one with method.server_optimizer or aggregation"
+            else (
+                ", or name your own class with strategy.import, "
+                "or a built-in one with method.server_optimizer or aggregation"
+            )
         )
         raise Refused(
-            f"{STRATEGY_NOT_ALLOWED}: {name!r} is offered by {offered_by} (entry points of the group {ENTRY_POINT_GROUP}){alternatives}"
+            f"{STRATEGY_NOT_ALLOWED}: "
+            f"{name!r} is offered by {offered_by} (entry points of the group {ENTRY_POINT_GROUP}){alternatives}"
         )
 
 
@@ -168,7 +173,8 @@ class _BackendWithStrategy:
             self._strategy.start()
             if self._strategy.needs_each_update and self._job.averaging.rule != "each":
                 raise OpError(
-                    "the job's strategy iterates over the updates, of which the server keeps only the mean; set `aggregation: each`"
+                    "the job's strategy iterates over the updates, of which the server keeps only the mean; "
+                    "set `aggregation: each`"
                 )
             if self._dry_run:
                 self._dry_run_aggregation(self._strategy)

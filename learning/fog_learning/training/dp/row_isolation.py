@@ -55,7 +55,8 @@ def isolate_rows(module: nn.Module, loss: object = None) -> Iterator[Callable[[]
     ) in module.named_modules():
         if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm is not None:
             raise ConfigError(
-                f"privacy.dp: layer {name} has max_norm, which changes the weights of the rows' tokens without noise; remove max_norm"
+                f"privacy.dp: layer {name} has max_norm, which changes the weights of the rows' tokens without noise; "
+                "remove max_norm"
             )
     snapshot = _Snapshot(module, loss)
     try:
@@ -109,7 +110,8 @@ class _Snapshot:
 
     def _refuse(self, name: str) -> NoReturn:
         _refused_modules[self._module] = (
-            f"privacy.dp: the forward pass changes {name}, and that change would get no noise; only the optimiser may change it"
+            f"privacy.dp: the forward pass changes {name}, and that change would get no noise; "
+            "only the optimiser may change it"
         )
         raise ConfigError(_refused_modules[self._module])
 

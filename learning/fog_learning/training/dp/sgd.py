@@ -38,7 +38,8 @@ def refuse_batch_norm(module: nn.Module) -> None:
     for name, layer in module.named_modules():
         if layer.training and (isinstance(layer, _BatchNorm) or getattr(layer, "track_running_stats", False)):
             raise ConfigError(
-                f"privacy.dp: layer {name} is a {type(layer).__name__}, whose statistics of the rows would get no noise; use GroupNorm or LayerNorm"
+                f"privacy.dp: layer {name} is a {type(layer).__name__}, "
+                "whose statistics of the rows would get no noise; use GroupNorm or LayerNorm"
             )
 
 
@@ -141,8 +142,8 @@ def _refuse_stateful_forward(
     changed_name = restore_state()
     if not torch.allclose(after_first, second_loss(), rtol=1e-4, equal_nan=True):
         raise ConfigError(
-            f"privacy.dp: the loss of a row depends on what earlier rows have left in {changed_name}, such as a counter or a running mean, and that "
-            "would get no noise; set it before training, and keep it constant"
+            f"privacy.dp: the loss of a row depends on what earlier rows have left in {changed_name}, such as a "
+            "counter or a running mean, and that would get no noise; set it before training, and keep it constant"
         )
 
 

@@ -56,7 +56,8 @@ class FlowerLearner(Learner):
         if unknown := sorted(set(arguments) - set(ALLOWED_ARGUMENTS)):
             raise ConfigError(
                 public(
-                    f"learner.arguments.{unknown[0]}: a Flower client takes {', '.join(ALLOWED_ARGUMENTS)}; its own settings go under run_config"
+                    f"learner.arguments.{unknown[0]}: a Flower client takes {', '.join(ALLOWED_ARGUMENTS)}; "
+                    "its own settings go under run_config"
                 )
             )
         self._app, self._config = _as_client_app(client), config

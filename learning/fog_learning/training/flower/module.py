@@ -40,7 +40,8 @@ class FlowerModule:
         if not hasattr(module, "load_state_dict"):
             raise ConfigError(
                 public(
-                    f"learner.arguments.module: {self._reference} gave a {type(module).__name__}; expected a torch.nn.Module"
+                    f"learner.arguments.module: {self._reference} gave a {type(module).__name__}; "
+                    "expected a torch.nn.Module"
                 )
             )
         return module
@@ -54,7 +55,8 @@ class FlowerModule:
         for name, (shared_name, array) in zip(names, weights.items(), strict=True):
             if tuple(state[name].shape) != array.shape:
                 raise self._mismatch_error(
-                    f"its {name} has the shape {tuple(state[name].shape)}, and the app's array {shared_name} has {array.shape}"
+                    f"its {name} has the shape {tuple(state[name].shape)}, "
+                    f"and the app's array {shared_name} has {array.shape}"
                 )
         module.load_state_dict(
             {name: torch.tensor(array) for name, array in zip(names, weights.values(), strict=True)}, strict=False

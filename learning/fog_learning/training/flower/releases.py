@@ -23,7 +23,8 @@ if _installed_version and _installed_version < MIN_FLOWER_VERSION:
     _min_version_text = ".".join(map(str, MIN_FLOWER_VERSION))
     raise ConfigError(
         public(
-            f"foglearn needs Flower {_min_version_text} or later, and {sys.executable} has {flwr.__version__}; install 'flwr>={_min_version_text}'"
+            f"foglearn needs Flower {_min_version_text} or later, and {sys.executable} has {flwr.__version__}; "
+            f"install 'flwr>={_min_version_text}'"
         )
     )
 

@@ -64,8 +64,8 @@ MAX_EXAMPLES: Final = 2**32 - 1
 MAX_ERROR_CHARS: Final = 600
 """The number of characters of an exception's text that are reported. The log has the full text."""
 GROWING_MODELS_HINT: Final = (
-    "Models that grow, such as random forests and boosted trees, cannot be federated; train one in one place and serve it "
-    "(see `fogctl docs learners`, Models that grow)"
+    "Models that grow, such as random forests and boosted trees, cannot be federated; "
+    "train one in one place and serve it (see `fogctl docs learners`, Models that grow)"
 )
 _T = TypeVar("_T")
 
@@ -129,7 +129,8 @@ class UserCodeHost:
         if not hasattr(namespace, name):
             raise InterfaceViolation(
                 public(
-                    f"{self._setup['section']}: module {module} ({getattr(namespace, '__file__', 'built in')}) defines no {name}"
+                    f"{self._setup['section']}: "
+                    f"module {module} ({getattr(namespace, '__file__', 'built in')}) defines no {name}"
                 )
             )
         return getattr(namespace, name)
@@ -201,7 +202,10 @@ class LearnerHost(UserCodeHost):
         if name := next(
             (name for name in (*reference_shapes, *shapes) if reference_shapes.get(name) != shapes.get(name)), None
         ):
-            difference = f"{name[:80]!r} is {shapes.get(name, 'missing')} here, and {reference_shapes.get(name, 'missing')} on another node"
+            difference = (
+                f"{name[:80]!r} is {shapes.get(name, 'missing')} here, "
+                f"and {reference_shapes.get(name, 'missing')} on another node"
+            )
             remedy = "give all nodes the same vocabulary and classes, instead of deriving them from each node's data"
             text = f"the nodes' Learners share different arrays: {difference}; {remedy}"
             raise InterfaceViolation(Problem(text, f"the nodes' Learners share different arrays; {remedy}", text))
@@ -321,7 +325,8 @@ class LearnerHost(UserCodeHost):
                     raise
                 warn(
                     public(
-                        "the project cannot be imported twice, so the Learners of one process share its globals; keep no data in them"
+                        "the project cannot be imported twice, so the Learners of one process share its globals; "
+                        "keep no data in them"
                     )
                 )
                 factory = self._load_factory()
@@ -383,8 +388,9 @@ def build_learner(factory: Callable[..., Any], context: Context, arguments: Mapp
 def _require_built_in_loop(learner: Any) -> Any:
     if not getattr(learner, "uses_our_loop", False):
         raise InterfaceViolation(
-            f"privacy.dp: this {type(learner).__name__} runs its own training loop, which the node cannot make private; use "
-            "TorchLearner(loss=…, optimizer=…) without a training function, a job with `model:`, or unit: node"
+            f"privacy.dp: this {type(learner).__name__} runs its own training loop, "
+            "which the node cannot make private; use TorchLearner(loss=…, optimizer=…) without a training function, "
+            "a job with `model:`, or unit: node"
         )
     return learner
 
@@ -481,7 +487,8 @@ def as_arrays(method_name: str, value: object, what: str = "weights") -> Arrays:
             or name.startswith(("#", "z/", "__metadata__"))
         ):
             raise InterfaceViolation(
-                f"{method_name} gave {repr(name)[:80]} as a name in {what}; use printable text that begins neither with # nor with z/"
+                f"{method_name} gave {repr(name)[:80]} as a name in {what}; "
+                "use printable text that begins neither with # nor with z/"
             )
         try:
             array = np.asarray(tensor.detach().cpu() if hasattr(tensor, "detach") else tensor)
@@ -492,7 +499,8 @@ def as_arrays(method_name: str, value: object, what: str = "weights") -> Arrays:
             growth_hint = f". {GROWING_MODELS_HINT}" if isinstance(tensor, bytes) or hasattr(tensor, "fit") else ""
             raise InterfaceViolation(
                 public(
-                    f"{method_name} gave {kind} as {name!r} in {what}; expected an array of float16, float32, float64, integers or booleans{growth_hint}"
+                    f"{method_name} gave {kind} as {name!r} in {what}; "
+                    f"expected an array of float16, float32, float64, integers or booleans{growth_hint}"
                 )
             )
         arrays[name] = array.astype(array.dtype.newbyteorder("<"), copy=False)
@@ -532,7 +540,10 @@ def _describe_error(error: BaseException, code_host: UserCodeHost) -> Problem:
     about_code = wrong_arguments or (isinstance(error, SyntaxError) and is_user_file(error.filename or "", folder))
     problem = problem_with_type_name(error)
     if isinstance(error, ValueError) and "num_samples=0" in str(error):
-        location += "; a DataLoader cannot shuffle an empty data set, so write shuffle=len(dataset) > 0, and the job trains without this node"
+        location += (
+            "; a DataLoader cannot shuffle an empty data set, so write shuffle=len(dataset) > 0, "
+            "and the job trains without this node"
+        )
     return wrap_problem(
         f"{code_host.current_activity} raised ", _one_line(public(str(problem)) if about_code else problem), location
     )

@@ -153,7 +153,8 @@ class UserCodeProcess:
             subject = name if name in _USER_METHOD_REQUESTS else self._title
             raise OpError(
                 public(
-                    f"{subject} did not return within {self._timeout_s:g} s{location}; raise {self._section}.timeout_s if it needs longer"
+                    f"{subject} did not return within {self._timeout_s:g} s{location}; "
+                    f"raise {self._section}.timeout_s if it needs longer"
                 )
             ) from None
         except (EOFError, OSError):
@@ -171,7 +172,8 @@ class UserCodeProcess:
         if not self.secret_seeds and (reply["secret_seeds"] or "seed_was_public" in reply):
             self.secret_seeds = self._setup["adds_noise"] = True
             sys.stderr.write(
-                f"{self._section}: this code may add privacy noise, so it gets secret seeds and its results are not repeatable\n"
+                f"{self._section}: this code may add privacy noise, "
+                "so it gets secret seeds and its results are not repeatable\n"
             )
         if "seed_was_public" in reply:  # the result could be stripped of its noise, so it ends with its process
             self.close()
@@ -218,7 +220,8 @@ class UserCodeProcess:
             except OSError as error:
                 raise OpError(
                     public(
-                        f"{self._title}'s interpreter {self._python} cannot be started: {error.strerror}; check ${PYTHON_ENV_VAR}"
+                        f"{self._title}'s interpreter {self._python} cannot be started: {error.strerror}; "
+                        f"check ${PYTHON_ENV_VAR}"
                     )
                 ) from None
             with contextlib.suppress(OSError):  # the call finds out why the process has ended
@@ -232,7 +235,8 @@ class UserCodeProcess:
         self.close()
         if stack.startswith(launch.BAD_INTERPRETER_PREFIX):
             return public(
-                f"{self._title}'s interpreter {self._python} (${PYTHON_ENV_VAR}) {stack.removeprefix(launch.BAD_INTERPRETER_PREFIX)}"
+                f"{self._title}'s interpreter {self._python} (${PYTHON_ENV_VAR}) "
+                f"{stack.removeprefix(launch.BAD_INTERPRETER_PREFIX)}"
             )
         location = self._user_code_location(stack)
         exit_code, call_text = child.process.returncode, f" in {call}" if call in _USER_METHOD_REQUESTS else ""
@@ -284,8 +288,9 @@ class LearnerProcess(UserCodeProcess):
         ):
             module = section.reference.partition(":")[0]
             raise Refused(
-                f"learner: {module} is not in the job's project folder, and not among the installed modules that may run here; put it beside "
-                f"the job file, or allow it: `allow_models: [{module}]` in the agent's configuration, --allow-model {module} for fogctl"
+                f"learner: {module} is not in the job's project folder, "
+                "and not among the installed modules that may run here; put it beside the job file, or allow it: "
+                f"`allow_models: [{module}]` in the agent's configuration, --allow-model {module} for fogctl"
             )
         env = os.environ if env is None else env
         path_settings = {

@@ -44,7 +44,8 @@ class StrategyHost(UserCodeHost):
         for name, value in config.items():
             if not isinstance(name, str) or not isinstance(value, int | float | str):
                 raise InterfaceViolation(
-                    f"configure gave a {type(value).__name__} as {repr(name)[:80]}; expected a number, string or boolean under a string"
+                    f"configure gave a {type(value).__name__} as {repr(name)[:80]}; "
+                    "expected a number, string or boolean under a string"
                 )
         return {"config": config}, {}
 
@@ -89,7 +90,8 @@ class StrategyHost(UserCodeHost):
             instance = self._call_seeded(reference, lambda: factory(**copy.deepcopy(self._setup["arguments"])))
             if not isinstance(instance, Strategy):
                 raise InterfaceViolation(
-                    f"{reference} gave a {type(instance).__name__}; it must be a subclass of foglearn.Strategy, or return one"
+                    f"{reference} gave a {type(instance).__name__}; "
+                    "it must be a subclass of foglearn.Strategy, or return one"
                 )
             self._instance = instance
         return self._instance

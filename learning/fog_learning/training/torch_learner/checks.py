@@ -40,17 +40,21 @@ def unoptimised_parameters(model: nn.Module, stateful: Collection[Any]) -> list[
         if optimisers and each.requires_grad and id(each) not in optimised
     ]
     if foreign_parameters := [each for key, each in optimised.items() if each.requires_grad and key not in owned_ids]:
-        finding = f"the optimiser holds parameters that are not the model's (shapes {format_list([str(tuple(each.shape)) for each in foreign_parameters], 4)})"
+        finding = (
+            "the optimiser holds parameters that are not the model's (shapes "
+            f"{format_list([str(tuple(each.shape)) for each in foreign_parameters], 4)})"
+        )
         if missing:
             raise ConfigError(
                 public(
-                    f"{finding}, and lacks {format_list(missing, 4)}; build the optimiser after you have replaced layers or copied the model"
+                    f"{finding}, and lacks {format_list(missing, 4)}; "
+                    "build the optimiser after you have replaced layers or copied the model"
                 )
             )
         raise ConfigError(
             public(
-                f"{finding}, so they would be neither averaged nor in the result; make their module an attribute of the model, "
-                "or keep it on each node with extras={NAME: module} and keep_state=True"
+                f"{finding}, so they would be neither averaged nor in the result; make their module an attribute of "
+                "the model, or keep it on each node with extras={NAME: module} and keep_state=True"
             )
         )
     return missing
@@ -101,8 +105,9 @@ def check_input(batch: Any, shapes: Sequence[tuple[int, ...]]) -> None:
     """Warn if the training loop gives the model a different shape from the loader's, which the export would use."""
     if isinstance(batch, Tensor) and shapes and (loader_shape := tuple(batch.shape[1:])) not in shapes:
         warn(
-            f"train_loader gives examples of shape {loader_shape}, but your loop gives the model {shapes[0]}. What the loop does to a batch is not "
-            "served, so declare `image` or `sound` as the model gets it, and pass an example_input of that shape"
+            f"train_loader gives examples of shape {loader_shape}, but your loop gives the model {shapes[0]}. "
+            "What the loop does to a batch is not served, so declare `image` or `sound` as the model gets it, "
+            "and pass an example_input of that shape"
         )
 
 
@@ -113,7 +118,8 @@ def check_scheduler(scheduler: Any, model: nn.Module) -> None:
     }.isdisjoint(map(id, _parameters(optimiser))):
         warn(
             public(
-                "the scheduler belongs to an optimiser that has no parameter of the model; build it after the optimiser that trains"
+                "the scheduler belongs to an optimiser that has no parameter of the model; "
+                "build it after the optimiser that trains"
             )
         )
 
@@ -133,12 +139,14 @@ def check_loop(optimizer: Any, scheduler: Any, *, private: bool) -> None:
         )
         if private:
             raise ConfigError(
-                f"privacy.dp: {name} needs `{required[0]}` for its step, which DP-SGD does not reveal; use another {kind}"
+                f"privacy.dp: {name} needs `{required[0]}` for its step, "
+                f"which DP-SGD does not reveal; use another {kind}"
             )
         if not takes_loss:
             raise ConfigError(
                 public(
-                    f"{name} needs `{required[0]}` for its step, which the loop of loss= does not have; pass train=FUNCTION instead"
+                    f"{name} needs `{required[0]}` for its step, which the loop of loss= does not have; "
+                    "pass train=FUNCTION instead"
                 )
             )
 
@@ -151,13 +159,15 @@ def check_schedule_length(scheduler: Any, rounds: int, *, keep_state: bool) -> N
     if not keep_state and rounds > 1:
         warn(
             public(
-                f"the scheduler {name} is reset in every round, so the learning rate never changes; pass keep_state=True"
+                f"the scheduler {name} is reset in every round, so the learning rate never changes; "
+                "pass keep_state=True"
             )
         )
     elif planned_steps > 2 * rounds:
         warn(
             public(
-                f"the scheduler {name} is made for {planned_steps:g} steps, but with loss= it takes one in each round; pass train=FUNCTION instead"
+                f"the scheduler {name} is made for {planned_steps:g} steps, "
+                "but with loss= it takes one in each round; pass train=FUNCTION instead"
             )
         )
 

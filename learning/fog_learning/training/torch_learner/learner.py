@@ -163,7 +163,8 @@ class TorchLearner(Learner):
         if (count := loaders.count_examples(loader)) is None:
             raise TypeError(
                 public(
-                    f"cannot count the examples of a {type(loader).__name__}: give its data set a __len__, or write the method count_examples"
+                    f"cannot count the examples of a {type(loader).__name__}: "
+                    "give its data set a __len__, or write the method count_examples"
                 )
             )
         return count
@@ -242,7 +243,8 @@ class TorchLearner(Learner):
             metrics = self.evaluate_model(reseed_loader(self.test_loader))
         if not isinstance(metrics, Mapping):
             raise TypeError(
-                f"the evaluation function returned a {type(metrics).__name__}; return a dict such as {{'accuracy': 0.9}}"
+                f"the evaluation function returned a {type(metrics).__name__}; "
+                "return a dict such as {'accuracy': 0.9}"
             )
         return examples, _tensors_to_scalars(metrics)
 
@@ -343,7 +345,8 @@ class TorchLearner(Learner):
             for name, tensor in shared.items():
                 if weights[name].shape != tuple(tensor.shape):  # copy_ would broadcast
                     raise ValueError(
-                        f"these weights are of another model: {name} has shape {weights[name].shape}, not {tuple(tensor.shape)}"
+                        "these weights are of another model: "
+                        f"{name} has shape {weights[name].shape}, not {tuple(tensor.shape)}"
                     )
                 tensor.copy_(torch.from_numpy(np.require(weights[name], requirements=["C", "W"])))
 
@@ -359,7 +362,8 @@ class TorchLearner(Learner):
         for name, parameter in self.model.named_parameters():
             if parameter.requires_grad and name not in self._initial_arrays:
                 raise ValueError(
-                    f"the parameter {name} was frozen when the TorchLearner was built, but is not now; unfreeze it before that"
+                    f"the parameter {name} was frozen when the TorchLearner was built, but is not now; "
+                    "unfreeze it before that"
                 )
         buffers = dict(self.model.named_buffers())
         for name, original in self._constant_buffers.items():
@@ -367,8 +371,8 @@ class TorchLearner(Learner):
                 original, buffers[name].to(original), rtol=0, atol=0, equal_nan=True
             ):
                 raise ValueError(
-                    f"training changed the buffer {name}, which is not shared; list it in TorchLearner(statistics=[...]), "
-                    "or register it with persistent=False if it is a cache"
+                    f"training changed the buffer {name}, which is not shared; "
+                    "list it in TorchLearner(statistics=[...]), or register it with persistent=False if it is a cache"
                 )
 
     def _report_untrained(self, trained: Arrays, start_weights: Arrays) -> None:
@@ -381,7 +385,8 @@ class TorchLearner(Learner):
             unchanged_with_gradients := checks.names_with_gradients(self.model, unchanged)
         ):
             warn(
-                f"{format_list(unchanged_with_gradients, 4)} got gradients but did not change, so your optimiser probably lacks them; {remedy}"
+                f"{format_list(unchanged_with_gradients, 4)} got gradients but did not change, "
+                f"so your optimiser probably lacks them; {remedy}"
             )
 
     def _count_batches(self, loader: Any) -> float:
@@ -456,7 +461,8 @@ def _pack_state(states: Mapping[str, Any]) -> Arrays:
         if isinstance(value, list | tuple):
             return ["list" if isinstance(value, list) else "tuple", [describe(each, path) for each in value]]
         raise TypeError(
-            f"keep_state cannot keep {path}, a {type(value).__name__}; it keeps tensors, numbers, text, and lists and dicts of these"
+            f"keep_state cannot keep {path}, a {type(value).__name__}; "
+            "it keeps tensors, numbers, text, and lists and dicts of these"
         )
 
     text = json.dumps({name: describe(state, name) for name, state in states.items()})

@@ -74,8 +74,8 @@ def check_count(loader: Any, examples: int, first_batch: Any) -> None:
         return
     if not (batches - 1) * size / 2 <= examples <= batches * size * 2:
         warn(
-            f"{examples} examples are counted, which is this node's weight in the average, but train_loader gives {batches} batches of {size}; "
-            "write the method count_examples in a subclass of TorchLearner"
+            f"{examples} examples are counted, which is this node's weight in the average, but train_loader gives "
+            f"{batches} batches of {size}; write the method count_examples in a subclass of TorchLearner"
         )
 
 

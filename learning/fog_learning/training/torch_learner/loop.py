@@ -73,13 +73,14 @@ def poisson_schedule(model: nn.Module, loader: Any, optimizer: Any) -> tuple[flo
     for parameter in (each for group in optimizer.param_groups for each in group["params"]):
         if parameter.requires_grad and id(parameter) not in model_parameter_ids:
             raise ConfigError(
-                f"privacy.dp: the optimiser holds a parameter of shape {tuple(parameter.shape)} outside the model, which would get neither "
-                "clipping nor noise; make it an attribute of the model, or take it out of the optimiser"
+                f"privacy.dp: the optimiser holds a parameter of shape {tuple(parameter.shape)} outside the model, "
+                "which would get neither clipping nor noise; "
+                "make it an attribute of the model, or take it out of the optimiser"
             )
     if not reads_each_row_once(loader):
         raise ConfigError(
-            "privacy.dp: the node draws the batches itself, so train_loader must be a DataLoader with batch_size and without a sampler; "
-            "choose rows with Subset"
+            "privacy.dp: the node draws the batches itself, "
+            "so train_loader must be a DataLoader with batch_size and without a sampler; choose rows with Subset"
         )
     return min(1.0, loader.batch_size / len(loader.dataset)), max(1, len(loader))
 
@@ -134,14 +135,16 @@ def forward(model: nn.Module, batch: Any) -> tuple[Any, Tensor]:
     if not isinstance(batch, tuple | list) or len(batch) != 2:
         raise TypeError(
             public(
-                "with loss=, each batch must be a pair (inputs, targets); change the loader's collate_fn, or pass train=FUNCTION"
+                "with loss=, each batch must be a pair (inputs, targets); "
+                "change the loader's collate_fn, or pass train=FUNCTION"
             )
         )
     (inputs, targets), device = batch, next(model.parameters()).device
     if not (hasattr(inputs, "to") or isinstance(inputs, Mapping)) or not hasattr(targets, "to"):
         raise TypeError(
             public(
-                "with loss=, the inputs must be a tensor or a dict of tensors, and the targets a tensor; otherwise pass train=FUNCTION"
+                "with loss=, the inputs must be a tensor or a dict of tensors, and the targets a tensor; "
+                "otherwise pass train=FUNCTION"
             )
         )
     outputs = (

@@ -28,8 +28,8 @@ def count_correct(model: nn.Module, loader: Any, loss: Loss | None) -> tuple[int
     """
     if not reads_each_row_once(loader):
         raise ConfigError(
-            "privacy.dp: the node counts the right answers itself, so test_loader must be a DataLoader with batch_size and without a sampler; "
-            "pass one, or set `evaluation: {where: none}`"
+            "privacy.dp: the node counts the right answers itself, so test_loader must be a DataLoader with "
+            "batch_size and without a sampler; pass one, or set `evaluation: {where: none}`"
         )
     examples, correct = len(loader.dataset), 0
     seed_from_secret(os.urandom(32))  # with a public seed, one row would shift the random transforms of all later ones
@@ -49,8 +49,9 @@ def _is_correct(outputs: object, target: Tensor, loss: Loss | None) -> bool:
         if outputs.numel() == 1 and (threshold := _binary_threshold(loss)) is not None:
             return not outputs.isnan().any() and (float(outputs) > threshold) == (float(target) > 0.5)
     raise ConfigError(
-        "privacy.dp: federated evaluation counts a classifier's right answers, so it needs one score for each class and a class number as the "
-        "target, or one score and a binary cross-entropy of torch as the loss; for other models set `evaluation: {where: none}`"
+        "privacy.dp: federated evaluation counts a classifier's right answers, so it needs one score for each "
+        "class and a class number as the target, or one score and a binary cross-entropy of torch as the loss; "
+        "for other models set `evaluation: {where: none}`"
     )
 
 

@@ -27,13 +27,19 @@ def test_a_command_works_without_a_stream(closed: str):
 
 
 def test_a_file_never_takes_the_descriptor_of_a_closed_stream():
-    program = "from fog_common.cli import standard_streams as streams; streams.ensure_usable(); import os; os.write(3, str(os.open(os.devnull, os.O_RDONLY)).encode())"
+    program = (
+        "from fog_common.cli import standard_streams as streams; streams.ensure_usable(); import os; "
+        "os.write(3, str(os.open(os.devnull, os.O_RDONLY)).encode())"
+    )
     ended = typed(f"{sys.executable} -c '{program}' 3>&1 <&- >&- 2>&-")
     assert int(ended.stdout) > 3
 
 
 def test_a_command_succeeds_when_stderr_has_no_reader():
-    program = "from fogctl.show.output import Output; out = Output(); out.note('one'); out.note('two'); out.result({}, ['done'])"
+    program = (
+        "from fogctl.show.output import Output; out = Output(); out.note('one'); out.note('two'); "
+        "out.result({}, ['done'])"
+    )
     reader, writer = os.pipe()
     os.close(reader)
     try:

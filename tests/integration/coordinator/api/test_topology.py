@@ -118,7 +118,10 @@ def test_a_tree_over_sites_equals_fedavg_and_keeps_site_traffic_local(
 def test_status_and_plan_point_out_cluster_heads_that_also_train(nodes: dict[str, Any]):
     world, spec = world_of(), job(nodes=nodes, topology={"layers": [{"on": "edge"}]})
     status = world.coordinator.ask(ReadJob(world.submit(spec)))
-    said = "the heads of tier edge also have data and train (6 of 15 nodes); `nodes: {select: {tier: [thing]}}` leaves them out"
+    said = (
+        "the heads of tier edge also have data and train (6 of 15 nodes); `nodes: {select: {tier: "
+        "[thing]}}` leaves them out"
+    )
     assert (
         world.coordinator.ask(PlanJob(spec)).heads_with_data
         == dict(watch.summary_rows(status)).get("note", "")

@@ -10,7 +10,10 @@ import pytest
 
 from fogctl.app import run as fogctl
 
-SHAPE = "groups: [{tier: thing, sites: 45, per_site: 10}, {tier: edge, sites: 45}, {tier: fog, sites: [hub-1, hub-2, hub-3, hub-4, hub-5]}]\n"
+SHAPE = (
+    "groups: [{tier: thing, sites: 45, per_site: 10}, {tier: edge, sites: 45}, {tier: fog, sites: "
+    "[hub-1, hub-2, hub-3, hub-4, hub-5]}]\n"
+)
 JOB = """
 name: large
 method: {name: fog, mode: d2d, local_steps: 2, consensus: {graph: ring, turns: 2}}

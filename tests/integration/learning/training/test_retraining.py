@@ -53,7 +53,8 @@ def test_each_batch_has_its_share_of_captured_rows_in_the_scale_of_the_version(t
 def test_a_pause_suspends_the_learners_process_until_the_pause_ends(tmp_path):
     os.mkfifo(fifo := tmp_path / "fifo")
     (tmp_path / "waits.py").write_text(
-        f"import os\ndef make(context):\n    open('pid', 'w').write(str(os.getpid()))\n    raise ValueError(open('{fifo}').read())"
+        "import os\ndef make(context):\n    open('pid', 'w').write(str(os.getpid()))\n"
+        f"    raise ValueError(open('{fifo}').read())"
     )
     throttle = TrainingThrottle()
 
@@ -80,7 +81,10 @@ def test_a_pause_suspends_the_learners_process_until_the_pause_ends(tmp_path):
 
 
 def test_a_learner_begins_with_the_weights_of_the_version(tmp_path):
-    methods = "num_examples = lambda self: 1; initial_weights = lambda self: {'w': np.zeros(2)}; train = lambda self, weights, round: (weights, {})"
+    methods = (
+        "num_examples = lambda self: 1; initial_weights = lambda self: {'w': np.zeros(2)}; "
+        "train = lambda self, weights, round: (weights, {})"
+    )
     (tmp_path / "zeros.py").write_text(f"import foglearn, numpy as np\nclass Zeros(foglearn.Learner): {methods}")
     job = job_from(RETRAIN | {"learner": {"import": "zeros:Zeros"}, "evaluation": {"where": "none"}})
     for size in (2, 3):

@@ -31,6 +31,9 @@ def test_a_subscription_that_the_broker_refuses_is_a_problem(
     worker.handle(SubscriptionDenied(("fog/v1/main/cast/all/digits~trainer/+/+",)))
     frame = pipe.receive(ours)
     assert isinstance(frame, StateReport)
-    problem = "the broker refuses user 'pi-1' the subscription fog/v1/main/cast/all/digits~trainer/+/+; correct its access list"
+    problem = (
+        "the broker refuses user 'pi-1' the subscription fog/v1/main/cast/all/digits~trainer/+/+; "
+        "correct its access list"
+    )
     assert frame.state.problems == (problem,)
     assert frame.urgent

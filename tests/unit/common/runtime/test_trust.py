@@ -152,9 +152,8 @@ def test_a_message_that_raises_is_undone_and_repeated_faults_block_its_node():
     net.publish_placement(ROOT, LEAF, NEAR)
     assert "word two" not in net.received_by("root")
     (problem,) = net.hosts["n"].problems
-    assert (
-        problem
-        == f"root dropped {MAX_FAULTS_PER_NODE} messages of leaf-0 on m, the last one because of KeyError: 'no such round'"
+    assert problem == (
+        f"root dropped {MAX_FAULTS_PER_NODE} messages of leaf-0 on m, the last one because of KeyError: 'no such round'"
     )
 
 

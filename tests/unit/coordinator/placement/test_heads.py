@@ -265,7 +265,10 @@ def test_a_head_and_the_data_of_its_node_add_up_their_memory():
     world = campus()
     world.submit(**FOG, resources={"memory_mb": 400}, topology={"layers": [{"size": 3}]})
     world.run(2.0)
-    line = "topology.layers[0]: 0 of 6 members may head a cluster, 1 is needed (pi-11, pi-12 and 4 more: 550 MB needed, 537 MB free)"
+    line = (
+        "topology.layers[0]: 0 of 6 members may head a cluster, 1 is needed (pi-11, pi-12 and 4 more: "
+        "550 MB needed, 537 MB free)"
+    )
     assert world.status()["line"] == f"waiting for nodes: {line}"
     for name in ("pi-11", "pi-23"):
         announce(world, name, memory_free_bytes=560_000_000, memory_bytes=1 << 30)

@@ -35,5 +35,8 @@ def test_a_nodes_data_sets_are_shown_with_contents_or_first_error():
     assert lines[at + 1 : at + 4] == [
         "maps: it is a folder of PDFs",
         "new",
-        "pets: 16 training and 4 test samples, shape [12], columns a, b …, 30 classes (ant: 1, bee: 19 …); the last column is a guess",
+        (
+            "pets: 16 training and 4 test samples, shape [12], columns a, b …, 30 classes (ant: 1, bee: 19 …); "
+            "the last column is a guess"
+        ),
     ]

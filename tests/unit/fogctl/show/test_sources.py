@@ -38,7 +38,10 @@ def test_the_summary_shows_gain_and_cost_of_each_source_best_first():
         "source camera-2            contribution unknown, costs 20 % of the bytes, not in the last round",
     ]
     assert [line.split("  ")[-1].strip() for line in job_status_lines(status) if line.startswith("  source")] == [
-        "adds 12.3 points, costs at most 42 % of the bytes, has 50 % of the weights (pi-1, which serves junction, too; round 20)",
+        (
+            "adds 12.3 points, costs at most 42 % of the bytes, has 50 % of the weights (pi-1, "
+            "which serves junction, too; round 20)"
+        ),
         "adds 0.3 points, costs 21 % of the bytes, has 8 % of the weights (pi-4; round 20)",
         "contribution unknown, costs 20 % of the bytes, not in the last round (pi-2)",
     ]

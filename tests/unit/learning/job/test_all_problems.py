@@ -56,7 +56,10 @@ def places(document: config.Document | str) -> list[str]:
         ),
         (  # the file lacks data.scale, so that key cannot be taken out
             BUILT_IN
-            + "data: {name: iris, local: true}\nprivacy: {dp: {epsilon: 3}}\nnodes: {count: 5, select: {names: [a, b]}}\n",
+            + (
+                "data: {name: iris, local: true}\nprivacy: {dp: {epsilon: 3}}\n"
+                "nodes: {count: 5, select: {names: [a, b]}}\n"
+            ),
             ["3 model", "4 data.scale", "6 nodes.count"],
         ),
     ],
@@ -77,7 +80,10 @@ def test_all_problems_are_named_in_the_order_of_their_lines(text, expected):
         BUILT_IN + "evaluation: {were: federated, holdout: 0.3}\n",
         BUILT_IN + "evaluation: {where: nodes, holdout: 0.3}\n",
         BUILT_IN + "privacy: {dp: {epsilom: 3}}\n",
-        "name: a\nmethod: {name: fedavg}\nmodel: {name: mlp, input_shape: [3], classes: 2}\ndata: {nane: mine, local: true}\n",
+        (
+            "name: a\nmethod: {name: fedavg}\nmodel: {name: mlp, input_shape: [3], classes: 2}\n"
+            "data: {nane: mine, local: true}\n"
+        ),
     ],
 )
 def test_one_mistake_gives_one_line(text):

@@ -24,7 +24,10 @@ from foglearn import submission
 from foglearn.jobfile import checked_spec
 from support.ineffective_keys import CASES, IneffectiveKeysCase
 
-FILE = "name: idle\nmodel: {name: mlp}\nmethod:\n  name: fog\n  uplink: diversity\n  mode: vertical\n  objective: latency\n"
+FILE = (
+    "name: idle\nmodel: {name: mlp}\nmethod:\n  name: fog\n  uplink: diversity\n  mode: vertical\n"
+    "  objective: latency\n"
+)
 PERIOD = IneffectiveKeysCase("fog", ("method.period=2",), ())
 
 
@@ -84,8 +87,8 @@ def test_validate_passes_with_a_warning_that_gives_key_reason_and_remedy(
     (file := tmp_path / "job.yaml").write_text(FILE)
     expected = [
         (
-            f"{file}:5: method.uplink: this key has no effect: with mode: vertical the members of a cluster do not average among themselves; "
-            "remove it, or set mode: d2d or auto"
+            f"{file}:5: method.uplink: this key has no effect: with mode: "
+            "vertical the members of a cluster do not average among themselves; remove it, or set mode: d2d or auto"
         ),
         f"{file}:7: method.objective: this key has no effect: only mode: auto reads it, this is vertical; remove it",
     ]

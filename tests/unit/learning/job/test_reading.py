@@ -102,26 +102,40 @@ BAD = [
     ("momentum", {"train": "train: {momentum: 1}"}, 4, "train.momentum: expected a number ≥ 0 and < 1, got 1"),
     ("quorum", {"stragglers": "stragglers: {quorum: 1.5}"}, 4, "stragglers.quorum: expected a number > 0 and ≤ 1, got 1.5"),
     ("no quorum", {"stragglers": "stragglers: {quorum: 0}"}, 4, "stragglers.quorum: expected a number > 0 and ≤ 1, got 0"),
-    ("deadline", {"stragglers": "stragglers: {deadline_s: -1}"}, 4, "stragglers.deadline_s: expected a number > 0 or null, got -1"),
+    ("deadline", {"stragglers": "stragglers: {deadline_s: -1}"}, 4, (
+"stragglers.deadline_s: expected a number > 0 or null, got -1"
+)),
     ("alpha", {"data": "data: {partition: {kind: dirichlet, alpha: 0}}"}, 4, "data.partition.alpha: expected a number > 0, got 0"),
     ("partition", {"data": "data: {partition: {kind: halves}}"}, 4, (
 "data.partition.kind: expected one of dirichlet, iid, labels, shards, got 'halves'"
 )),
     ("data set's name", {"data": "data: {name: ../etc}"}, 4, "data.name: expected 1 to 32 of a-z, 0-9 and '-'"),
-    ("tier", {"nodes": "nodes: {select: {tier: [edge, moon]}}"}, 4, "nodes.select.tier[1]: expected one of cloud, edge, fog, thing, got 'moon'"),
-    ("node's name", {"nodes": "nodes: {select: {names: [pi.3]}}"}, 4, "nodes.select.names[0]: expected 1 to 32 of a-z, 0-9 and '-'"),
+    ("tier", {"nodes": "nodes: {select: {tier: [edge, moon]}}"}, 4, (
+"nodes.select.tier[1]: expected one of cloud, edge, fog, thing, got 'moon'"
+)),
+    ("node's name", {"nodes": "nodes: {select: {names: [pi.3]}}"}, 4, (
+"nodes.select.names[0]: expected 1 to 32 of a-z, 0-9 and '-'"
+)),
     ("job's name", {"name": "name: My Job"}, 1, "name: expected 1 to 32 of a-z, 0-9 and '-'"),
     ("no name", {"name": None}, 1, "key 'name' is missing"),
     ("no method", {"method": None}, 1, "key 'method' is missing"),
-    ("method without name", {"method": "method: {local_steps: 3}"}, 2, "method: key 'name' is missing; `fogctl methods` lists what there is"),
+    ("method without name", {"method": "method: {local_steps: 3}"}, 2, (
+"method: key 'name' is missing; `fogctl methods` lists what there is"
+)),
     ("unknown method", {"method": "method: {name: fedavgg}"}, 2, "method.name: 'fedavgg'"),
-    ("unknown key of the method", {"method": "method: {name: fedavg, local_step: 3}"}, 2, "method.local_step: unknown key, did you mean 'local_steps'?"),
+    ("unknown key of the method", {"method": "method: {name: fedavg, local_step: 3}"}, 2, (
+"method.local_step: unknown key, did you mean 'local_steps'?"
+)),
     ("wrong value for the method", {"method": "method: {name: fedavg, local_steps: 0}"}, 2, "method.local_steps: expected an integer ≥ 1 or auto, got 0"),
     ("unknown model", {"model": "model: {name: mpl}"}, 3, "model.name"),
     ("unknown key of the model", {"model": "model: {name: mlp, depth: 3}"}, 3, "model.depth"),
     ("wrong value for the model", {"model": "model: {name: mlp, hidden: [0]}"}, 3, "model.hidden"),
-    ("more nodes than examples", {"data": "data: {train_limit: 3}", "nodes": "nodes: {count: 4}"}, 4, "data.train_limit: 3 examples cannot be divided over 4 nodes"),
-    ("more nodes than are named", {"nodes": "nodes: {select: {names: [a]}, count: 2}"}, 4, "nodes.count: 2 nodes wanted, but nodes.select.names lists 1"),
+    ("more nodes than examples", {"data": "data: {train_limit: 3}", "nodes": "nodes: {count: 4}"}, 4, (
+"data.train_limit: 3 examples cannot be divided over 4 nodes"
+)),
+    ("more nodes than are named", {"nodes": "nodes: {select: {names: [a]}, count: 2}"}, 4, (
+"nodes.count: 2 nodes wanted, but nodes.select.names lists 1"
+)),
     ("a node named twice", {"nodes": "nodes: {select: {names: [a, b, a]}}"}, 4, "nodes.select.names: a node is listed twice"),
     ("a partition of what nodes own", {"data": "data: {local: true, partition: {kind: shards}}"}, 4, "data.partition: nodes that own their data"),
     ("a scale per node of one data set", {"data": "data: {scale: per_node}"}, 4, "data.scale: per_node needs nodes that own their data"),
@@ -131,16 +145,25 @@ BAD = [
     ("a node of a common data set", {"data": "data: {views: {a: {node: pi-1}}}"}, 4, (
 "data.views.a.node: this key needs nodes that have their own data; set data.local: true"
 )),
-    ("a model for one node", {"data": "data: {views: {a: {model: {name: mlp}}}}"}, 4, "data.views.a.model: method fedavg trains one model for all nodes"),
-    ("a partition beside views", {"data": "data: {views: {a: none}, partition: {kind: shards}}"}, 4, "data.partition: with data.views every node has all examples"),
+    ("a model for one node", {"data": "data: {views: {a: {model: {name: mlp}}}}"}, 4, (
+"data.views.a.model: method fedavg trains one model for all nodes"
+)),
+    ("a partition beside views", {"data": "data: {views: {a: none}, partition: {kind: shards}}"}, 4, (
+"data.partition: with data.views every node has all examples"
+)),
     ("fewer nodes than views", {"data": "data: {views: {a: none, b: none}}", "nodes": "nodes: {count: 3}"}, 5, "nodes.count: 3 nodes wanted, but data.views has 2"),
-    ("fewer names than views", {"data": "data: {views: {a: none, b: none}}", "nodes": "nodes: {select: {names: [x]}}"}, 5, "nodes.count: 2 nodes wanted, but nodes.select.names lists 1"),
+    ("fewer names than views", {"data": "data: {views: {a: none, b: none}}", "nodes": "nodes: {select: {names: [x]}}"}, 5, (
+"nodes.count: 2 nodes wanted, but nodes.select.names lists 1"
+)),
     ("an unknown view", {"data": "data: {views: {a: blurred}}"}, 4, "data.views.a"),
     ("a channel too many", {"data": "data: {name: uci-har, views: {a: {channels: [8, 9]}}}"}, 4, "data.views.a: uci-har has no view with channel 9"),
     ("a channel twice", {"data": "data: {views: {a: {channels: [0, 0]}}}"}, 4, "data.views.a.channels: one is listed twice"),
-    ("a transform of what is no image", {"data": "data: {name: uci-har, views: {a: random_crop}}"}, 4, "data.views.a: uci-har has no view with random_crop, which needs images"),
+    ("a transform of what is no image", {"data": "data: {name: uci-har, views: {a: random_crop}}"}, 4, (
+"data.views.a: uci-har has no view with random_crop, which needs images"
+)),
     ("views of several shapes", {"data": "data: {name: uci-har, views: {a: none, b: {channels: [0]}}}"}, 4, (
-"data.views: method fedavg trains one model for all nodes, so their examples need one shape (a: 9, b: 1 channels or columns)"
+"data.views: method fedavg trains one model for all nodes, so their examples need one shape (a: 9, b: "
+"1 channels or columns)"
 )),
     ("held out beside views", {"data": "data: {views: {a: none}}", "evaluation": "evaluation: {where: federated, holdout: 0.1}"}, 5, "evaluation.holdout: with data.views"),
     ("alpha of a partition without", {"data": "data: {partition: {kind: iid, alpha: 0.1}}"}, 4, (
@@ -151,7 +174,9 @@ BAD = [
 )),
     ("shards of a partition without", {"data": "data:\n  partition: {kind: dirichlet, shards_per_node: 3}"}, 5, "data.partition.shards_per_node: only kind: shards reads it"),
     ("momentum with adam", {"train": "train: {optimizer: adam, momentum: 0.9}"}, 4, "train.momentum: adam has built-in momentum"),
-    ("held out for nothing", {"evaluation": "evaluation: {holdout: 0.3}"}, 4, "evaluation.holdout: only where: federated reads it, this is central"),
+    ("held out for nothing", {"evaluation": "evaluation: {holdout: 0.3}"}, 4, (
+"evaluation.holdout: only where: federated reads it, this is central"
+)),
     ("how often of nothing", {"evaluation": "evaluation: {where: none, every: 3}"}, 4, "evaluation.every: nothing is evaluated with where: none"),
     ("kept without a rating", {"evaluation": "evaluation: {every: 4, keep_every: 6}"}, 4, (
 "evaluation.keep_every: only evaluated rounds are kept: expected a multiple of evaluation.every (4), got 6"
@@ -161,12 +186,22 @@ BAD = [
 )),
     ("staleness of what is dropped", {"stragglers": "stragglers: {staleness: 0.7}"}, 4, "stragglers.staleness: late updates are dropped"),
     ("rounds of what is dropped", {"stragglers": "stragglers: {late_rounds: 7}"}, 4, "stragglers.late_rounds: late updates are dropped"),
-    ("grace without a quorum", {"stragglers": "stragglers: {deadline_s: 9, grace_s: 3}"}, 4, "stragglers.grace_s: the adaptive deadline needs a quorum below 1"),
-    ("mad factor without a quorum", {"stragglers": "stragglers: {mad_factor: 3}"}, 4, "stragglers.mad_factor: the adaptive deadline needs a quorum"),
-    ("server's rate without optimizer", {"method": "method: {name: fedavg, server_lr: 0.5}"}, 2, "method.server_lr: only server_optimizer: momentum, adam or yogi reads it"),
+    ("grace without a quorum", {"stragglers": "stragglers: {deadline_s: 9, grace_s: 3}"}, 4, (
+"stragglers.grace_s: the adaptive deadline needs a quorum below 1"
+)),
+    ("mad factor without a quorum", {"stragglers": "stragglers: {mad_factor: 3}"}, 4, (
+"stragglers.mad_factor: the adaptive deadline needs a quorum"
+)),
+    ("server's rate without optimizer", {"method": "method: {name: fedavg, server_lr: 0.5}"}, 2, (
+"method.server_lr: only server_optimizer: momentum, adam or yogi reads it"
+)),
     ("beta2 of momentum", {"method": "method: {name: fedavg, server_optimizer: momentum, beta2: 0.5}"}, 2, "method.beta2: only server_optimizer: adam or yogi reads it"),
-    ("stragglers of gossip", {"method": "method: {name: gossip}", "stragglers": "stragglers: {deadline_s: 9}"}, 4, "stragglers: method gossip does not read this section; remove it"),
-    ("stragglers of fcddt", {"method": "method: {name: fcddt}", "stragglers": "stragglers: {deadline_s: 9}"}, 4, "stragglers: method fcddt does not read this section; remove it"),
+    ("stragglers of gossip", {"method": "method: {name: gossip}", "stragglers": "stragglers: {deadline_s: 9}"}, 4, (
+"stragglers: method gossip does not read this section; remove it"
+)),
+    ("stragglers of fcddt", {"method": "method: {name: fcddt}", "stragglers": "stragglers: {deadline_s: 9}"}, 4, (
+"stragglers: method fcddt does not read this section; remove it"
+)),
     ("section twice", {"model2": "model: {name: cnn}"}, 4, "model: key given twice, first on line 3"),
     ("a key that an optional section needs", {"rounds": "rounds: {mode: async}"}, 4, "rounds: key 'buffer' is missing"),
     ("a section that is none", {"train": "train: 3"}, 4, "train: expected a mapping (key: value), got 3"),

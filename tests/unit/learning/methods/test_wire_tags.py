@@ -13,8 +13,10 @@ from fog_learning.validation.job_reader import job_from
 
 TAGS = {
     "fedavg": "Round Update Trouble RateModel ModelRated C U Behind CatchUp Given Shared AskFirstWeights FirstWeights",
-    "fog": "Call Lacking Pass Passed Unserved Ready Update Trouble Links Settled More Pull Stuck Share LeanCall Lagging ModelWay "
-    "Parcel Used Report Flows Given Shared RateModel ModelRated AskFirstWeights FirstWeights",
+    "fog": (
+        "Call Lacking Pass Passed Unserved Ready Update Trouble Links Settled More Pull Stuck Share LeanCall Lagging "
+        "ModelWay Parcel Used Report Flows Given Shared RateModel ModelRated AskFirstWeights FirstWeights"
+    ),
     **dict.fromkeys(("per_fedavg", "ditto", "fedper"), "Round Update Trouble RateModel ModelRated C U Behind CatchUp"),
     "distill": "Round Update Trouble",
     "network_aware": "Round Update Trouble RateModel ModelRated Parcel Used Report Flows C U Behind CatchUp",
@@ -23,7 +25,10 @@ TAGS = {
     "centralized": "Ask Samples Trouble RateModel ModelRated",
     "fpl": "Return Here Begin Forward Backward Parameters MeanBranch Trouble",
     "split": "Return Here Begin Forward Backward Parameters MeanBranch Trouble",
-    "marl": "Muster Mustered Uncalled Draw QValues QSlopes Practised SharedNetwork Play Sight Moves EpisodesOver RoundKept CannotGoOn",
+    "marl": (
+        "Muster Mustered Uncalled Draw QValues QSlopes Practised SharedNetwork Play Sight Moves EpisodesOver "
+        "RoundKept CannotGoOn"
+    ),
 }
 
 

@@ -136,9 +136,8 @@ def test_a_job_file_may_set_input_shape_and_classes():
 
 def test_a_users_module_needs_the_allow_list(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "theirs.py").write_text(
-        "import torch\n"
-        "def Net(input_shape, classes, width=4):\n"
-        "    return torch.nn.Sequential(torch.nn.Flatten(), torch.nn.LazyLinear(width) if width < 0 else torch.nn.Linear(64, classes))\n"
+        "import torch\ndef Net(input_shape, classes, width=4):\n    return torch.nn.Sequential(torch.nn.Flatten(), "
+        "torch.nn.LazyLinear(width) if width < 0 else torch.nn.Linear(64, classes))\n"
         "def Text(input_shape, classes):\n    return 'net'\n"
     )
     monkeypatch.syspath_prepend(str(tmp_path))

@@ -151,7 +151,8 @@ def test_weights_of_another_model_are_refused():
 
 def test_dropout_of_a_users_module_is_a_function_of_seed_slot_and_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "dropping.py").write_text(
-        "import torch\ndef Net(input_shape, classes):\n    return torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Dropout(0.5), torch.nn.Linear(64, classes))\n"
+        "import torch\ndef Net(input_shape, classes):\n"
+        "    return torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Dropout(0.5), torch.nn.Linear(64, classes))\n"
     )
     monkeypatch.syspath_prepend(str(tmp_path))
     backend = backend_for(msgspec.structs.replace(JOB, model={"import": "dropping:Net"}), allow_models=["dropping"])

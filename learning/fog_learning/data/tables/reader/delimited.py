@@ -167,7 +167,8 @@ class DelimitedSource(TableSource):
             quoted := next((name for name in layout.header if name.startswith('"') and name.count('"') == 1), None)
         ):
             raise DataError(
-                f"{file}, line {layout.first_data_line - 1}: the quote before {quoted[1:41]!r} is never closed; close or remove it",
+                f"{file}, line {layout.first_data_line - 1}: "
+                f"the quote before {quoted[1:41]!r} is never closed; close or remove it",
                 _OPEN_QUOTE_MESSAGE,
             )
         self.notes = (*notes, *layout.notes)
@@ -319,7 +320,8 @@ class DelimitedSource(TableSource):
             lines = [each.strip("\0\x1a") for each in lines]
             if nul_lines := [number for number, each in enumerate(lines, line) if "\0" in each]:
                 raise DataError(
-                    f"{self.file}, line {nul_lines[0]}: NUL bytes stand inside the row, as after a power loss; correct or remove the row",
+                    f"{self.file}, line {nul_lines[0]}: NUL bytes stand inside the row, as after a power loss; "
+                    "correct or remove the row",
                     "a row holds NUL bytes, as after a power loss; correct or remove the row",
                 )
             if "\0" in text:

@@ -89,7 +89,8 @@ def open_table(
             notes.append(f"{file} is empty, and is left out")
         except ModuleNotFoundError as error:
             raise DataError(
-                f"reading {file} needs the package {error.name}; install foglearn with the extra `tables` (see `fogctl docs tables`)",
+                f"reading {file} needs the package {error.name}; "
+                "install foglearn with the extra `tables` (see `fogctl docs tables`)",
                 f"reading it needs the package {error.name}; install foglearn with the extra `tables`",
             ) from None
     first = sources[0]
@@ -125,7 +126,8 @@ def _match_column_positions(first: TableSource, other: TableSource) -> Sequence[
     if first.has_header != other.has_header:
         with_header, without_header = (first, other) if first.has_header else (other, first)
         raise DataError(
-            f"{without_header.location} has no header, but {with_header.location} has; give all files of a table the same header",
+            f"{without_header.location} has no header, but {with_header.location} has; "
+            "give all files of a table the same header",
             "only some of its files have a header; give all of them the same",
         )
     if missing := [name for name in first.names if name not in positions]:
@@ -133,7 +135,10 @@ def _match_column_positions(first: TableSource, other: TableSource) -> Sequence[
     elif extra := [name for name in other.names if name not in set(first.names)]:
         difference = f"has a column {extra[0][:40]!r}, which {first.location} has not"
     else:
-        difference = f"has {len(other.names)} columns that cannot be matched by name with the {len(first.names)} of {first.location}"
+        difference = (
+            f"has {len(other.names)} columns that cannot be matched by name with the {len(first.names)} "
+            f"of {first.location}"
+        )
     raise DataError(
         f"{other.location} {difference}; give all files of a table the same columns, or move the file away",
         "its files have different columns; give all of them the same",

@@ -75,13 +75,15 @@ class Layout:
                 return True
             if sorted(row_fields) == sorted(self.header[:count]) and not all(map(is_number, row_fields)):
                 raise DataError(
-                    f"{location}, line {row.line}: the header is repeated with its columns in another order; split the file there",
+                    f"{location}, line {row.line}: the header is repeated with its columns in another order; "
+                    "split the file there",
                     "the header is repeated with its columns in another order; split the file there",
                 )
         if len(fields) < count or (len(fields) > count and "".join(fields[max(count, len(self.header)) :]).strip()):
             first_row = "the header" if self.header else "the table"
             raise DataError(
-                f"{location}, line {row.line}: {len(fields)} fields, {first_row} has {count}; correct or remove the row",
+                f"{location}, line {row.line}: {len(fields)} fields, {first_row} has {count}; "
+                "correct or remove the row",
                 "a row has too few or too many fields; correct or remove the row",
             )
         return False
@@ -199,7 +201,8 @@ def find_layout(
     if format.skip_rows is None and any(row.line < top_line for row in non_empty_rows(first_rows)):
         notes.insert(
             0,
-            f"the table begins in line {top_line}, and what stands above is left out (data.format.skip_rows overrides this)",
+            f"the table begins in line {top_line}, "
+            "and what stands above is left out (data.format.skip_rows overrides this)",
         )
 
     body = [row for row in body if len(row.fields) >= len(names) and row.fields != header]
@@ -382,11 +385,13 @@ def _find_header_row(
         below = [field for row in rows[first_data_row + 1 :] for field in row.fields]
         if not all(field.isdigit() for field in below) or len(non_empty_fields) > 2:
             notes.append(
-                f"line {rows[first_data_row].line} is taken as a header that numbers the columns (data.format.header overrides this)"
+                f"line {rows[first_data_row].line} is taken as a header that numbers the columns "
+                "(data.format.header overrides this)"
             )
             return first_data_row
         notes.append(
-            f"line {rows[first_data_row].line} is taken as values, though it may be a header that numbers the columns (data.format.header)"
+            f"line {rows[first_data_row].line} is taken as values, "
+            "though it may be a header that numbers the columns (data.format.header)"
         )
     return None
 

@@ -100,7 +100,8 @@ class ParquetSource(TableSource):
             return compute.coalesce(column.cast(pa.string()), to_arrow_strings([""])[0])
         except (pa.ArrowNotImplementedError, pa.ArrowInvalid):
             raise DataError(
-                f"{self.file}, column {self.names[position]}: values of type {column.type} cannot be used; leave it out with data.ignore",
+                f"{self.file}, column {self.names[position]}: values of type {column.type} cannot be used; "
+                "leave it out with data.ignore",
                 f"column {self.names[position]} has a type that cannot be used; leave it out with data.ignore",
             ) from None
 
@@ -133,7 +134,8 @@ class JsonLinesSource(TableSource):
                     fields = dict(_flatten_record(record, "")) if isinstance(record, dict) else None
                 except (ValueError, RecursionError) as error:
                     raise DataError(
-                        f"{self.file}, line {line}: not JSON ({getattr(error, 'msg', 'too deep')}); correct or remove the line",
+                        f"{self.file}, line {line}: not JSON ({getattr(error, 'msg', 'too deep')}); "
+                        "correct or remove the line",
                         "a line is not JSON; correct or remove it",
                     ) from None
                 if fields is None:
@@ -155,7 +157,8 @@ class JsonLinesSource(TableSource):
                     known_keys |= new_keys
                     if len(report.notes) < 5:
                         report.notes.append(
-                            f"the key {min(new_keys)[:40]!r} first stands in line {line}, too late to be a column, and is left out"
+                            f"the key {min(new_keys)[:40]!r} first stands in line {line}, "
+                            "too late to be a column, and is left out"
                         )
             yield Batch(
                 [line for line, _ in rows],
@@ -248,7 +251,8 @@ def _read_sheet(file: Path, sheet_name: str | None) -> tuple[str, list[list[Any]
             workbook = CalamineWorkbook.from_filelike(stream)
         if sheet_name is not None and sheet_name not in workbook.sheet_names:
             raise DataError(
-                f"{file} has no sheet {sheet_name}, which data.format.sheet names (found: {', '.join(workbook.sheet_names)})",
+                f"{file} has no sheet {sheet_name}, which data.format.sheet names (found: "
+                f"{', '.join(workbook.sheet_names)})",
                 f"the workbook has no sheet {sheet_name}, which data.format.sheet names",
             )
         names = (

@@ -71,7 +71,8 @@ def read_text_blocks(
     except UnicodeError as error:
         reason = getattr(error, "reason", error)
         raise DataError(
-            f"{file} is not {codec} text in or after line {line} ({reason}); set data.format.encoding, or save it as UTF-8",
+            f"{file} is not {codec} text in or after line {line} ({reason}); "
+            "set data.format.encoding, or save it as UTF-8",
             "a file has another encoding than expected; set data.format.encoding, or save it as UTF-8",
         ) from None
     except (OSError, EOFError, zlib.error) as error:

@@ -191,7 +191,10 @@ def parse_numbers(
     if not configured_decimal and any(thousands_mark in text and not is_missing(text) for text in texts.distinct):
         return (
             values,
-            f"the decimal mark is a {_DECIMAL_MARK_NAMES[mark]}, and {_DECIMAL_MARK_NAMES[thousands_mark]}s group digits (data.format.decimal overrides this)",
+            (
+                f"the decimal mark is a {_DECIMAL_MARK_NAMES[mark]}, "
+                f"and {_DECIMAL_MARK_NAMES[thousands_mark]}s group digits (data.format.decimal overrides this)"
+            ),
         )
     return values, DECIMAL_COMMA_NOTE if mark == "," and not configured_decimal else ""
 
@@ -201,7 +204,10 @@ def parse_times(chunks: Sequence[ArrowArray], format: TableFormat) -> tuple[Arra
     if format.time_format is None and (values := _parse_iso_8601(chunks)) is not None:
         return values, ""
     texts, time_format = DistinctTexts.from_chunks(chunks), format.time_format
-    reason = f"is not a time{f' of the form {time_format}' if time_format else ''}; correct or remove the row, or set data.format.time_format"
+    reason = (
+        f"is not a time{f' of the form {time_format}' if time_format else ''}; "
+        "correct or remove the row, or set data.format.time_format"
+    )
     present = [text for text in texts.distinct if not is_missing(text)]
     if time_format and any(parse_timestamp_as(text, time_format) is not None for text in present[:_SAMPLE_ROWS]):
         return texts.parse_all(lambda text: parse_timestamp_as(text, time_format), reason), ""

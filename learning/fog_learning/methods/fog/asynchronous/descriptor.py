@@ -100,14 +100,14 @@ def check(synchronous: Method, job: JobFile, plan: Plan) -> None:
     )
     if job.participation is not None:
         raise ConfigError(
-            f"participation: it chooses among all nodes for one round, and {ASYNC_MODE_PHRASE} the clusters have no common round; remove the section, "
-            "or let each cluster close its rounds early with stragglers.quorum"
+            f"participation: it chooses among all nodes for one round, and {ASYNC_MODE_PHRASE} the clusters have no "
+            "common round; remove the section, or let each cluster close its rounds early with stragglers.quorum"
         )
     if job.compression is not None:
         if plan.compressed != "root" and job.given_topology.layers != []:
             raise ConfigError(
-                f"method.compressed: links inside a cluster carry changes of one model that all clusters share, and {ASYNC_MODE_PHRASE} each has another; "
-                "set compressed: root"
+                "method.compressed: links inside a cluster carry changes of one model that all clusters share, "
+                f"and {ASYNC_MODE_PHRASE} each has another; set compressed: root"
             )
         plan = replace(plan, compressed="all")
     check_buffer(job, plan)

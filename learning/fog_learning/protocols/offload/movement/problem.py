@@ -141,7 +141,8 @@ def movement_problem(
         or counts.sum() > MAX_POINTS
     ):
         raise ConfigError(
-            f"arrivals: expected whole numbers [intervals, nodes] with a sum of at most {MAX_POINTS}, got shape {counts.shape}"
+            f"arrivals: expected whole numbers [intervals, nodes] with a sum of at most {MAX_POINTS}, "
+            f"got shape {counts.shape}"
         )
     if error not in ("linear", "sqrt"):
         raise ConfigError(f"error: {error!r} is unknown; allowed: linear, sqrt")
@@ -161,7 +162,8 @@ def movement_problem(
     carried_points = _floor_capacity(_broadcast("carried", carried, 1, nodes)[0])
     if (carried_points[np.isinf(compute[0])] > 0).any():
         raise ConfigError(
-            f"carried: points wait at node {np.flatnonzero(np.isinf(compute[0]) & (carried_points > 0))[0]}, which is away in interval 0"
+            f"carried: points wait at node {np.flatnonzero(np.isinf(compute[0]) & (carried_points > 0))[0]}, "
+            "which is away in interval 0"
         )
     int_node_capacity, int_link_capacity = (
         _floor_capacity(np.where(np.isinf(compute), 0, node_capacity)),

@@ -116,5 +116,6 @@ def solve_with_highs(network: FlowNetwork) -> Integers:
 
 def _infeasible_error(network: FlowNetwork) -> ConfigError:
     return ConfigError(
-        f"no plan for {-network.supplies[-1]} datapoints: capacities are too small, and some points may not be discarded"
+        f"no plan for {-network.supplies[-1]} datapoints: "
+        "capacities are too small, and some points may not be discarded"
     )

@@ -38,5 +38,6 @@ def check_sharing(job: JobFile) -> None:
         )
     if job.data.shared is not None and job.data.arrive is not None:
         raise ConfigError(
-            "data.shared: examples that arrive during the job (data.arrive) are moved by the method; remove one of the two"
+            "data.shared: examples that arrive during the job (data.arrive) are moved by the method; "
+            "remove one of the two"
         )

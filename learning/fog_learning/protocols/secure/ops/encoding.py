@@ -149,7 +149,8 @@ class FixedPointEncoding:
             packed = (packed - digits[name]) >> bits
         if digits[MEMBERS] != members:
             raise OpError(
-                "the masks do not cancel: a node has sent a wrong update or share, and secure aggregation hides which one"
+                "the masks do not cancel: a node has sent a wrong update or share, "
+                "and secure aggregation hides which one"
             )
         return _metrics_from_digits(digits)
 

@@ -268,7 +268,8 @@ def _check_row_share(state: MemberState, request: MaskRequest, examples: int, li
     assert state.offer is not None
     if request.examples.keys() != request.shares.keys():
         raise OpError(
-            "its policy.secure_aggregation.max_row_share needs the rows of its group, and its head does not tell them; upgrade the head's agent"
+            "its policy.secure_aggregation.max_row_share needs the rows of its group, "
+            "and its head does not tell them; upgrade the head's agent"
         )
     other_rows = [rows for slot, rows in request.examples.items() if slot != state.offer.keys.slot]
     if reason := row_share_refusal(max_row_share(examples, other_rows, share_threshold(len(state.group))), limit):

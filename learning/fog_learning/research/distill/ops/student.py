@@ -121,7 +121,8 @@ def revisit(backend: TensorBackend, task: str, inputs: dict[str, Any], params: A
         outputs = _label_means(module, examples, classes, batch_size)
     if not bool(outputs.isfinite().all()):
         raise OpError(
-            f"training diverged: the outputs are not finite after {steps} steps; lower train.lr ({backend.job.train.lr:g})"
+            f"training diverged: the outputs are not finite after {steps} steps; "
+            f"lower train.lr ({backend.job.train.lr:g})"
         )
     update = Weights({OUTPUTS: outputs.to("cpu", backend.dtype)})
     round_to_grid(as_arrays(update))

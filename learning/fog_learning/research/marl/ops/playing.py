@@ -56,9 +56,9 @@ def open_world(backend: JobBackend, round_number: int = 1) -> WorldState:
     spaces = environment.spaces
     if (spaces.observation, spaces.actions) != (tuple(model["input_shape"]), model["classes"]):
         raise ConfigError(
-            f"{plan.environment.title} has observations of shape {list(spaces.observation)} and {spaces.actions} actions, the model takes "
-            f"{list(model['input_shape'])} and has {model['classes']} outputs; set model.input_shape: {list(spaces.observation)} and model.classes: "
-            f"{spaces.actions}"
+            f"{plan.environment.title} has observations of shape {list(spaces.observation)} and {spaces.actions} "
+            f"actions, the model takes {list(model['input_shape'])} and has {model['classes']} outputs; "
+            f"set model.input_shape: {list(spaces.observation)} and model.classes: {spaces.actions}"
         )
     return WorldState(plan, settings, environment)
 
@@ -99,7 +99,8 @@ def step_episodes(backend: JobBackend, task: str, inputs: dict[str, Any], params
     actions = np.stack(actions_by_slot, axis=1, dtype=np.int64)
     if actions.max() >= action_count:
         raise OpError(
-            f"agent-{actions.max(axis=0).argmax()} chose action {actions.max()}, the environment has 0 to {action_count - 1}"
+            f"agent-{actions.max(axis=0).argmax()} chose action {actions.max()}, "
+            f"the environment has 0 to {action_count - 1}"
         )
     world_state.steps.append(step := world_state.environment.step(actions))
     if not (step.terminated | step.truncated).all():

@@ -41,7 +41,8 @@ class UpdateSession:
         first_id, end_id = int(params["first"]), self._replay.end_id
         if not self._replay.first_id <= first_id < end_id:
             raise OpError(
-                f"the mixer draws transitions from {first_id} on, this replay has {self._replay.first_id} to {end_id - 1}"
+                f"the mixer draws transitions from {first_id} on, "
+                f"this replay has {self._replay.first_id} to {end_id - 1}"
             )
         self._batch_ids = sample_batch_ids(
             backend.job.seed, int(params["round"]), first_id, end_id, self.plan.updates, self.train.batch_size

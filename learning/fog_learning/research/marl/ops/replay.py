@@ -91,7 +91,8 @@ class ReplayBuffer:
         transitions, cursor = transitions_of(entry), _cursors_of(entry)[1]
         if self.end_id + len(transitions.observations) != cursor[_END]:
             raise OpError(
-                f"the episodes of round {cursor[_ROUND]} have {len(transitions.observations)} transitions, the world has reported {cursor[_END] - self.end_id}"
+                f"the episodes of round {cursor[_ROUND]} have {len(transitions.observations)} transitions, "
+                f"the world has reported {cursor[_END] - self.end_id}"
             )
         self._columns = self._columns or [
             np.empty((self.capacity, *column.shape[1:]), column.dtype) for column in transitions

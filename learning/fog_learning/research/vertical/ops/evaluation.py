@@ -120,7 +120,8 @@ def _batches_from_sources(backend: TensorBackend, inputs: dict[str, Any], slots:
     }
     if mismatched_slots := [slot for slot, z in held_out_features.items() if len(z) != len(labels)]:
         raise OpError(
-            f"slot {mismatched_slots[0]} sent features of {len(held_out_features[mismatched_slots[0]])} examples, the model is evaluated on {len(labels)}"
+            f"slot {mismatched_slots[0]} sent features of {len(held_out_features[mismatched_slots[0]])} examples, "
+            f"the model is evaluated on {len(labels)}"
         )
     batch_size = evaluation_batch_size(backend)
     features = zip(*(z.split(batch_size) for z in held_out_features.values()), strict=True)

@@ -274,14 +274,16 @@ def align(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
     if bool(conflicts.any()):
         first_conflict_id = int(ids[int(conflicts.nonzero()[0])])
         raise OpError(
-            f"{int(conflicts.sum())} examples have other labels on one source than on another; the first has id {first_conflict_id}"
+            f"{int(conflicts.sum())} examples have other labels on one source than on another; "
+            f"the first has id {first_conflict_id}"
         )
     presence_by_slot = {slot: torch.isin(all_ids, rows["ids"]) for slot, rows in rows_by_slot.items()}
     source_counts = torch.stack(list(presence_by_slot.values())).sum(0) + int(bool(params.get("own")))
     for slot, is_present in presence_by_slot.items():
         if not bool(is_present.any()) or (len(slots) > 1 and int(source_counts[is_present].max()) < 2):
             raise OpError(
-                f"the source of slot {slot} has no example in common with any other; are the ids those of the same events?"
+                f"the source of slot {slot} has no example in common with any other; "
+                "are the ids those of the same events?"
             )
     holdout_fraction = float(params.get("holdout", 0.0))
     if not holdout_fraction:

@@ -39,7 +39,10 @@ def function(name: str, nodes: str, domain: str = "own") -> str:
 
 
 def branches(nodes: str) -> str:
-    return f"If<then_branch = t () => (float[N,4] u) {{ {nodes} }}, else_branch = e () => (float[N,4] v) {{ v = Identity(x) }}>"
+    return (
+        f"If<then_branch = t () => (float[N,4] u) {{ {nodes} }}, "
+        "else_branch = e () => (float[N,4] v) { v = Identity(x) }>"
+    )
 
 
 def loop(count: int) -> str:
@@ -169,7 +172,10 @@ def test_a_valid_file_is_kept_unchanged_and_its_signature_is_derived():
     assert files.export.signature.outputs == (TensorSpec("y", "FP16", (-1, 2)), TensorSpec("z", "BOOL", (-1,)))
 
 
-GROWING = "s = Shape(x) k = Constant<value = int64[2] {40000, 10000}>() u = Mul(s, k) t = Abs(u) z = ConstantOfShape(t) m = ReduceSum(z) y = Add(x, m)"
+GROWING = (
+    "s = Shape(x) k = Constant<value = int64[2] {40000, 10000}>() u = Mul(s, "
+    "k) t = Abs(u) z = ConstantOfShape(t) m = ReduceSum(z) y = Add(x, m)"
+)
 NESTED = loop(10_000).replace(
     "w = Sin(v)",
     "w = Loop<body = k (int64 j, bool e, float[N,4] p) => (bool f, float[N,4] q) {f = Identity(e) q = Sin(p)}>(n, , v)",

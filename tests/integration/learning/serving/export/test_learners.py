@@ -72,7 +72,10 @@ def fleet(monkeypatch: pytest.MonkeyPatch) -> ExportFleet:
 def test_loading_the_arrays_needs_neither_torch_nor_the_learners_code(project: Path):
     path = result("my_learners:Offset", project=str(project))
     assert str(project).encode() not in path.read_bytes()
-    code = "import foglearn, sys; print(foglearn.load('m.safetensors')['w'], 'torch' in sys.modules, 'my_learners' in sys.modules)"
+    code = (
+        "import foglearn, sys; print(foglearn.load('m.safetensors')['w'], 'torch' in sys.modules, "
+        "'my_learners' in sys.modules)"
+    )
     assert (
         subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
         == "[1. 2.] False False\n"

@@ -10,7 +10,10 @@ from fog_learning.training.backends.learner import LearnerBackend
 from fog_learning.validation.job_reader import job_from
 from support.learner_jobs import PROJECT, learner_spec
 
-AS_3_8 = "-c 'import runpy, sys; sys.argv.pop(0); sys.version_info = (3, 8, 10); runpy.run_path(sys.argv[0], run_name=\"__main__\")'"
+AS_3_8 = (
+    "-c 'import runpy, sys; sys.argv.pop(0); sys.version_info = (3, 8, 10); "
+    'runpy.run_path(sys.argv[0], run_name="__main__")\''
+)
 
 
 @pytest.mark.parametrize(

@@ -149,9 +149,9 @@ def test_a_lasting_fallback_to_modelled_energy_warns_until_the_sensor_recovers(t
     assert meter.sample(1.0, 0.0) == {"modelled": 2.0} and (meter.source, meter.warning) == ("measured ina3221", None)
     meter.sample(20.0, 0.0)
     assert meter.source == "modelled"
-    assert (
-        meter.warning
-        == "energy is modelled, because the sensor ina3221 cannot be read (its readings are implausible); see `fogctl docs energy`"
+    assert meter.warning == (
+        "energy is modelled, because the sensor ina3221 cannot be read (its readings are implausible); "
+        "see `fogctl docs energy`"
     )
     jetson_tree(tmp_path)
     meter.sample(21.0, 0.0)

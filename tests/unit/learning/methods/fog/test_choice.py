@@ -99,9 +99,9 @@ def test_auto_knows_the_size_of_the_first_weights():
     server = method.build(spec, plan, star(4)[0])
     server.step(Started(star(4)), 0.0)
     server.step(OpCompleted(("init",), {"weights": Handle("w")}, {"bytes": 4e6}), 0.0)
-    assert (
-        server.status_note()
-        == f"d2d: uplink: d2d {2 * 4e6:.3g} B over the uplink (1 turn on 6 links), vertical {2 * 4 * 4e6:.3g} B over the uplink"
+    assert server.status_note() == (
+        f"d2d: uplink: d2d {2 * 4e6:.3g} B over the uplink (1 turn on 6 links), "
+        f"vertical {2 * 4 * 4e6:.3g} B over the uplink"
     )  # type: ignore[attr-defined]
 
 

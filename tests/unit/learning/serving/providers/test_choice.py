@@ -148,5 +148,8 @@ def test_each_version_has_its_own_state_until_it_is_dropped():
 
 
 def test_the_runtimes_message_is_cut_to_its_cause():
-    logged = "\x1b[1;31m[E:onnxruntime:Default, bridge.cc:2310 Create] /src/factory.cc:141 [ERROR] [OpenVINO] Device GPU is not available\n\x1b[m\n"
+    logged = (
+        "\x1b[1;31m[E:onnxruntime:Default, "
+        "bridge.cc:2310 Create] /src/factory.cc:141 [ERROR] [OpenVINO] Device GPU is not available\n\x1b[m\n"
+    )
     assert clean_error_message(logged) == "[OpenVINO] Device GPU is not available"

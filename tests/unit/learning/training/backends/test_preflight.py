@@ -77,8 +77,8 @@ def test_preflight_needs_the_device_that_the_job_names():
 
 def test_a_users_module_whose_output_does_not_fit_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "narrow.py").write_text(
-        "import torch\ndef Net(input_shape, classes):\n    return torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Dropout(0.5), torch.nn.Linear(64, "
-        "7))\n"
+        "import torch\ndef Net(input_shape, classes):\n"
+        "    return torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Dropout(0.5), torch.nn.Linear(64, 7))\n"
     )
     monkeypatch.syspath_prepend(str(tmp_path))
     job = msgspec.structs.replace(JOB, model={"import": "narrow:Net"})
