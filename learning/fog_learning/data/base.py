@@ -1,4 +1,10 @@
-"""The `Dataset` that every loader returns, and the `LoadOptions` that tell a loader how to read the files."""
+"""The `Dataset` that every loader returns, and the `LoadOptions` that tell a loader how to read the files.
+
+A loader reads one file format, such as CSV, npz or folders of images, on the node that holds the data. Names such as
+`data.image` are keys of the job's YAML file. "Format version 1" is the layout of the trained models that foglearn saved
+before release 0.1.0. The second argument of a `DataError` is the message that a node with private data reports instead
+of the first.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +64,7 @@ class LoadOptions:
     windows: Windowing | None = field(default=None, kw_only=True)
     """How the rows of a time series are cut into windows. If None, each row is one example."""
     image: ImageSection = field(default=ImageSection(), kw_only=True)
-    """The job's `data.image`."""
+    """The job's `data.image`, which says how image files are resized, augmented and cached."""
     image_input: ImageInput | None = field(default=None, kw_only=True)
     """The image format that the model requires. It overrides the size and the fit in `image`."""
     input_shape: tuple[int, ...] = field(default=(), kw_only=True)
@@ -95,7 +101,7 @@ class Dataset:
     classes: int
     """The number of model outputs: one per class, or one per regression target."""
     scale: Scale | None = None
-    """The fixed input scale of a well-known data set in its standard form. If None, the scale is measured."""
+    """The fixed normalisation of a well-known data set, such as MNIST. If None, it is measured on the rows."""
     class_names: tuple[str, ...] = ()
     """The name of each class index. Empty if the labels are plain integers, which mean the same on every node."""
     ids: Array | None = None
@@ -111,7 +117,7 @@ class Dataset:
     notes: tuple[str, ...] = ()
     """Notes for the user about anything surprising in the files, such as an ignored or constant column."""
     public_x: Array | None = None
-    """The unlabelled public rows of a job with `data.public`, as stored."""
+    """The unlabelled rows that all nodes of a job with `data.public` have in common, unscaled."""
     columns: tuple[InputColumn, ...] = ()
     """A description of each of `features`, with all the words (categorical values) found in the files.
 
@@ -129,9 +135,9 @@ class Dataset:
     hold some out.
     """
     image: ImageInput | None = None
-    """How image files became the examples."""
+    """How the image files were resized and cropped, or None for other data."""
     text: TextInput | None = None
-    """How texts became the examples."""
+    """How the texts were tokenised, or None for other data."""
     input_shape: tuple[int, ...] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -172,7 +178,7 @@ class Dataset:
 
     @property
     def has_class_names(self) -> bool:
-        """Whether the labels stand for names, which each node numbers by itself."""
+        """Whether the files name the classes. Each node then numbers the names that it has found."""
         return bool(self.class_names)
 
     def with_row_ids(self) -> Dataset:
@@ -214,7 +220,7 @@ def stratified_split(
     Args:
         labels: The class of each row.
         fraction: The share of each class to hold out, rounded to whole rows.
-        stream_key: The key of the random stream that chooses the rows.
+        stream_key: The values that seed the random choice of rows.
         order: A sort key for each row. If given, the rows with the lowest keys are held out instead of random ones.
 
     Returns:

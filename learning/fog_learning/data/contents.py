@@ -1,6 +1,7 @@
 """Print a JSON summary of a data set: `python -m fog_learning.data.contents NAME PATH [headers]`.
 
-The agent passes `headers` to get a summary for its announcement, which is not encrypted.
+A node's agent passes `headers` when it summarises its data sets for the message in which it announces itself to the
+coordinator. That message is not encrypted, so the summary then quotes no data values.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ MAX_NAMES_SHOWN: Final = 10
 def describe_dataset(name: str, path: str, headers_only: bool = False) -> DatasetContents:
     """Summarise the files at `path`, reading them as a job with default settings would.
 
-    With `headers_only`, images and large arrays are not read, and errors quote no data values.
+    With `headers_only`, images and large arrays are not read, and an error is given in its `unsealed` form, which may
+    travel unencrypted. The result is marked `open` if the only error is an ambiguity that a job's settings can resolve.
     """
     try:
         dataset = load_dataset(
@@ -92,6 +94,7 @@ def _describe_table(path: Path, for_announcement: bool) -> tuple[str, ...]:
         table = source.read(dict.fromkeys(index for index, name in enumerate(source.names) if name))
     except (DataError, OSError):
         return ()
+    # Unless the names are certain, the header may really be a row of data, which must not be announced.
     names = (
         source.names
         if source.names_certain or not for_announcement

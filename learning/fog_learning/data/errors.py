@@ -1,4 +1,9 @@
-"""The errors raised for unusable data sets, both by `fog_learning.data` and by its table reader."""
+"""The errors raised for unusable data sets, both by `fog_learning.data` and by its table reader.
+
+A message may quote private data, so each error carries a `Problem`: a string with two redacted forms attached. Its
+`unsealed` form quotes no values and may travel unencrypted. Its `public` form also omits file names and positions, and
+is all that a node with private data reports.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""Reconstruct the model inputs of a job of format version 1 by measuring its data set again.
+"""Recover the input scaling, columns and classes of an old trained model by measuring its data set again.
 
-That version took the columns of a table in file order, and ignored ids when it chose the held-out rows.
+Models that foglearn saved before release 0.1.0 (format version 1) do not store these facts. That version took the
+columns of a table in file order, and ignored row ids when it chose the rows to hold out for testing, so the same is
+done here.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ def measure_v1_inputs(name: str, path: Path) -> tuple[Inputs, int]:
         path: The file or folder of the data set.
 
     Returns:
-        The inputs of the model, and the number of classes.
+        The shape, normalisation, feature names and class names of the model, and the number of classes.
 
     Raises:
         DataError: The path holds no data set.

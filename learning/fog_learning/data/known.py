@@ -1,6 +1,7 @@
 """Shapes and sizes of well-known data sets, available without their files.
 
-The coordinator uses this module, so it imports neither numpy nor torch.
+The coordinator, which holds no data, uses them to check a job before it starts. To keep that process light, this module
+imports neither numpy nor torch.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ class DatasetEntry(Struct, frozen=True):
     classes: int
     """The number of classes, or 0 for a regression data set (`loss: mse`)."""
     scale: tuple[tuple[float, ...], tuple[float, ...]] | None = None
-    """The `shift` and `divide` of a `Scale` for the standard uint8 files. If None, the scale is measured."""
+    """The mean and the standard deviation of each channel in the standard uint8 files. If None, they are measured."""
     test_examples: int = 0
     """The size of the published test part, or 0 if it is unknown."""
     train_examples: int = 0
@@ -87,9 +88,9 @@ def known_shape(name: str, regression: bool = False, view: View = FULL_VIEW) -> 
     """Return the input shape and the number of outputs of a known data set, or None if the name is unknown.
 
     Args:
-        name: The name of the data set, optionally followed by `-subset`.
+        name: The name of the data set, optionally followed by `-subset` for a copy with fewer rows.
         regression: Whether the model predicts one number instead of a class.
-        view: The view through which the model sees the examples.
+        view: The selection of channels and the image transform that are applied before the model sees an example.
     """
     entry = find_known_dataset(name)
     return None if entry is None else (view.shape(entry.input_shape), 1 if regression else entry.classes)
@@ -102,7 +103,10 @@ def known_test_examples(name: str) -> int:
 
 
 def known_value_bytes(name: str) -> int | None:
-    """Return the size in bytes of one stored value of a known data set, or None if it is unknown."""
+    """Return the size in bytes of one stored value of a known data set, or None if it is unknown.
+
+    Only the data sets with a fixed `scale` are known to be uint8.
+    """
     entry = find_known_dataset(name)
     return 1 if entry is not None and entry.scale is not None else None
 

@@ -2,6 +2,9 @@
 
 Small non-negative integers are used as class indices directly, since a node may lack some classes. All other labels are
 class names, which each node sorts and numbers by itself. Nodes compare their class names before they train.
+
+`location` names the file or array in error messages. Each error also has a second message without data values, which a
+node with private data reports.
 """
 
 from __future__ import annotations
@@ -66,7 +69,7 @@ def class_names(location: object, label_names: Iterable[str]) -> tuple[tuple[str
     """Return the ordered class names and the number of classes. The names are empty if the labels are class indices.
 
     Raises:
-        Unclear: The labels are numbers but not all integers, which suggests a regression.
+        Unclear: The labels are numbers but not all integers, so the job may have been meant as a regression.
     """
     names = set(label_names)
     if all(_INTEGER_PATTERN.fullmatch(name) for name in names):
@@ -114,7 +117,7 @@ def class_labels_from_array(location: object, y: Array) -> Labels:
         label_names = tuple(
             normalise_label(value.decode() if isinstance(value, bytes) else str(value)) for value in values.tolist()
         )
-        "".join(label_names).encode()
+        "".join(label_names).encode()  # raises for text that is not valid Unicode
     except (UnicodeError, ValueError) as error:
         raise DataError(f"{location} holds a word that is not text: {error}", "a label is not text") from None
     if "" in label_names:
@@ -156,7 +159,7 @@ def labels_as_targets(location: object, labels: Labels) -> Array:
 
 
 def encode_labels(location: object, parts: Sequence[Labels]) -> tuple[list[Array], int, tuple[str, ...]]:
-    """Number the classes of all parts consistently.
+    """Number the classes consistently across the parts of a data set, which are its training and its test rows.
 
     Returns:
         The int64 class indices of each part, the number of classes, and the class names (empty for plain indices).

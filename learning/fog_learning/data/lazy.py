@@ -1,4 +1,7 @@
-"""Array-like rows that are read only when a batch needs them. Selecting rows copies just their indices."""
+"""Array-like rows that are read only when a batch needs them. Selecting rows copies just their indices.
+
+They let a node train on image folders and arrays that are too large for its memory. A row is one example.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,7 @@ if TYPE_CHECKING:
 LARGE_BYTES: Final = 64 << 20
 """Data sets up to this size are kept as plain arrays, from which batches are taken faster."""
 BLOCK_VALUES: Final = 1 << 20
+"""The number of array elements that a pass over all rows reads at a time."""
 
 
 class RowReader(Protocol):

@@ -4,8 +4,11 @@ A name is looked up in the agent's `datasets:` mapping, then in $FOGLEARN_DATA/N
 scikit-learn. A path may hold idx files (MNIST and its relatives), npz files, tables, or one folder of images per class.
 The file names decide which loader is used.
 
-Rows are returned unscaled, because the input scale is part of the model (see `scaling`). It is fixed for the data sets
-in `known`, and is measured on the training rows of all nodes for the others.
+Rows are returned unscaled, because the normalisation is part of the model (see the module `scaling`). It is fixed for
+well-known data sets such as MNIST, and is measured on the training rows of all nodes for the others.
+
+An error may quote private data, so it also has a `public` message that a node can always report. That is the second
+argument of `DataError`, or the text itself if it is marked with `disclosure.public`.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ _BUILT_IN_LOADERS: Final[dict[str, Callable[[LoadOptions], Dataset]]] = {
 
 
 def _known_scale(dataset: Dataset) -> Scale | None:
+    """Return the fixed normalisation of a well-known data set, provided that its files have the standard form."""
     entry = find_known_dataset(dataset.name)
     if (
         entry is None
@@ -135,6 +139,7 @@ def _read_dataset(name: str, path: Path, options: LoadOptions) -> Dataset:
 
 
 def _refuse_image_section(name: str, options: LoadOptions) -> None:
+    """Raise `DataError` if the job has `data.image` settings. Call it for data that are not image files."""
     if options.image != LoadOptions().image:
         raise DataError(
             disclosure.public(f"data set {name} is no folder of image files; remove data.image from the job file")

@@ -1,6 +1,8 @@
-"""Measure the moments of a node's rows, from which the job's input scale is derived.
+"""Measure the moments of a node's training rows, from which the normalisation of a job's inputs is derived.
 
-The moments are the count, the mean and the sum of squared deviations (`m2`). They are always computed in float64.
+The moments are the count, the mean and the sum of squared deviations (`m2`). They are always computed in float64. The
+job's `data.scale` says whether inputs are standardised with the moments of all nodes (`shared`) or with each node's own
+(`per_node`). A value is normalised as (value - shift) / divide.
 """
 
 from __future__ import annotations
@@ -47,7 +49,11 @@ def describe_examples(dataset: Dataset, data: Data) -> ExampleSummary:
 
 
 def _describe_raw_examples(dataset: Dataset, data: Data, needs_moments: bool) -> ExampleSummary:
-    """Summarise a data set that has raw `columns`. Columns of words and times get no moments."""
+    """Summarise a table that still needs encoding, because it has non-numeric columns or missing values (NaN).
+
+    Columns of words (categorical values) and of times get no moments. Rare words are not reported. With `data.local`,
+    each node has its own private files, so a column with too few values gets no moments either.
+    """
     columns, means, m2_values = [], [], []
     for index, column in enumerate(dataset.columns):
         values = dataset.train_x[:, index].astype(np.float64)
@@ -56,9 +62,8 @@ def _describe_raw_examples(dataset: Dataset, data: Data, needs_moments: bool) ->
         present = values[~np.isnan(values)]
         counts = np.bincount(present.astype(np.int64)) if column.kind == "word" else np.empty(0)
         words = tuple(sorted(column.words[code] for code in np.flatnonzero(counts >= MIN_ROWS_PER_WORD)))
-        too_few_values = data.local and len(present) < min(
-            len(values), data.min_rows
-        )  # their mean would say much of single rows
+        # The mean of a few values would reveal too much about single rows.
+        too_few_values = data.local and len(present) < min(len(values), data.min_rows)
         rows = len(present) if needs_moments and column.kind not in UNSCALED_KINDS and not too_few_values else 0
         (mean,), (m2,) = _channel_moments(present[:, None]) if rows else ((0.0,), (0.0,))
         columns.append(NodeColumn(column.kind, rows, words))

@@ -1,7 +1,7 @@
-"""Partition a training set among a job's slots. A slot is one node's numbered share of the data.
+"""Partition a training set among a job's slots. A slot is one node's numbered part of the data.
 
-The result depends only on the labels, the number of slots, the settings and the seed, so every node computes the same
-one.
+This is for jobs in which all nodes have the same data set, and each trains on a part of it. The result depends only on
+the labels, the number of slots, the settings and the seed, so every node computes the same one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Load a node's local data set under differential privacy, where no row may influence what happens to another."""
+"""Load a node's own data set under differential privacy, where no row may influence what happens to another.
+
+The `load_` functions wrap `read`, a function with the signature of `load_dataset`. Errors have a `public` message,
+which reveals nothing about the rows: it is the second argument of `DataError`, or is marked with `public`.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,10 @@ from fog_learning.data.lazy import iter_row_blocks
 def load_without_holdout(
     read: Callable[..., Dataset], name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions
 ) -> Dataset:
-    """Read a data set without holding out test rows. A stratified split would let one row move others."""
+    """Read a data set without holding out test rows. A stratified split would let one row move others.
+
+    `paths` and `env` say where the node keeps its data sets, and `columns` says how to read the files.
+    """
     return read(name, paths, env, replace(columns, hold_out_test=False))
 
 
@@ -43,7 +50,7 @@ def load_in_hash_order(seed: int, read: Callable[..., Dataset], *arguments: Any)
 
 
 def with_declared_classes(dataset: Dataset, classes: Sequence[str | int]) -> Dataset:
-    """Number the labels as if all of `privacy.dp.classes` occurred here."""
+    """Number the labels by the job's list `privacy.dp.classes`, so as not to reveal which classes occur on this node."""
     if not classes:
         if dataset.has_class_names:
             raise DataError(

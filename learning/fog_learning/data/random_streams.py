@@ -1,4 +1,7 @@
-"""Keyed random streams. The same key, such as (purpose, seed, slot), gives the same numbers on every node."""
+"""Create random generators that are seeded by a key, so that all nodes of a job can draw the same numbers.
+
+A key is a few strings and integers, typically a purpose such as "partition" followed by the job's seed.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
-"""Derive how a model's inputs and regression targets are scaled. This module does no I/O.
+"""Derive how a model's inputs and regression targets are normalised. This module does no I/O.
 
-A value is scaled as (value - shift) / divide. The two numbers are constants of a known data set, are given by the job,
-or are computed from the moments that the nodes report.
+Before a job trains, each node reports an `ExampleSummary` of its data, and these are combined into the `Inputs` that
+all nodes use. A value is scaled as (value - shift) / divide. The two numbers are constants of a well-known data set,
+are given in the job's `data.scale`, or are computed from the moments that the nodes report: the count, the mean and the
+sum of squared deviations (`m2`).
 """
 
 from __future__ import annotations
@@ -26,8 +28,8 @@ FLOAT32_EPSILON: Final = 2.0**-23
 def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary]) -> Inputs:
     """Derive a job's model inputs from the summaries of its nodes, of which there must be at least one.
 
-    If the summaries have `columns`, the result describes raw rows, and
-    `fog_learning.data.tables.columns.with_encoded_columns` completes it.
+    Summaries have `columns` if the data is a table with non-numeric or missing values. The result then describes the
+    rows before their encoding, and `fog_learning.data.tables.columns.with_encoded_columns` completes it.
 
     Raises:
         ConfigError: The scale needs moments, but no node has enough rows to be allowed to share them.
@@ -53,16 +55,19 @@ def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary]) -> Input
                 )
             scale = scale_from_moments(total)
     targets = target_scale(total) if total is not None else Scale((), ())
-    classes = max(
-        (each.classes for each in example_sets), key=len
-    )  # take the longest list, since a node may lack the highest numbered classes
+    # Take the longest list, since a node may lack the highest numbered classes.
+    classes = max((each.classes for each in example_sets), key=len)
     inputs = Inputs(first.shape, scale.shift, scale.divide, targets.shift, targets.divide, first.features, classes)
     inputs = replace(inputs, windows=first.windows, image=first.image, text=first.text)
     return _with_columns(inputs, data, example_sets) if any(each.columns for each in example_sets) else inputs
 
 
 def _with_columns(inputs: Inputs, data: Data, example_sets: list[ExampleSummary]) -> Inputs:
-    """Add the columns and their fill values. Each column has its own value count, so each is merged separately."""
+    """Add the table's columns, each with the value that fills in for a missing one.
+
+    Missing values give each column its own count, so the moments are merged column by column. Categorical and time
+    columns (`UNSCALED_KINDS`) need no moments.
+    """
     width = len(inputs.features)
     if any(
         (len(each.columns or ()), *each.shape) != (width, width)

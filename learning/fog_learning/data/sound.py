@@ -1,4 +1,8 @@
-"""Decode one WAV file and fit it to a model's input, with numpy alone."""
+"""Decode one WAV file and fit it to a model's input, with numpy alone.
+
+The audio is mixed to mono, resampled to the model's rate, and cut or padded to the model's length. A frame is one
+sample of every channel.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +20,9 @@ from fog_learning.data.errors import DataError
 Array = np.ndarray[Any, Any]
 
 PCM, FLOAT, EXTENSIBLE = 1, 3, 0xFFFE
-"""Tags of WAV formats."""
+"""The format tags in a WAV header."""
 MAX_CHUNKS: Final = 1000
+"""The number of RIFF chunks that are searched for the samples."""
 MAX_RATE_RATIO: Final = 64
 """The maximum ratio of a file's sample rate to the model's. The low-pass filter grows with it."""
 UNKNOWN_SIZE: Final = 0x7FFF0000
@@ -25,12 +30,15 @@ UNKNOWN_SIZE: Final = 0x7FFF0000
 MAX_PEAK: Final = 16.0
 """The largest accepted float sample. Samples normally lie in -1..1, but may overshoot where they would clip."""
 ZERO_CROSSINGS, ROLLOFF, KAISER_BETA = 32, 0.94, 9.0
-"""Of the resampling filter. It is flat up to 85 % of the lower Nyquist frequency, and damps by 80 dB from 103 %."""
+"""The parameters of the resampling filter, a Kaiser-windowed sinc. It is flat up to 85 % of the lower Nyquist
+frequency, and damps by 80 dB from 103 %.
+"""
 MAX_PHASES: Final = 1024
 """The maximum number of positions between two samples for which the filter is computed. Common pairs of rates need
 fewer, and others use the nearest position.
 """
 BLOCK_VALUES: Final = 1 << 18
+"""The number of filter weights that are applied at a time, which bounds the memory of resampling."""
 
 _OTHER_FORMATS: Final = {
     b"fLaC": "FLAC",
@@ -94,7 +102,7 @@ def decode_sound(content: bytes, sound_input: SoundInput) -> Array:
 
 
 def read_wav(content: bytes) -> Recording:
-    """Read the header, and find the samples. Raises BadSound."""
+    """Read the header, and find the samples. Raise `BadSound` if the file is not a usable WAV file."""
     if not content.startswith((b"RIFF", b"RF64")) or not b"WAVE".startswith(content[8:12]):
         raise BadSound(_describe_non_wav(content))
     offset, header, rf64_size = 12, None, None
@@ -161,13 +169,13 @@ def _mix_to_mono(recording: Recording, frames: int) -> Array:
     width, count = recording.sample_bytes, frames * recording.channels
     if recording.is_float:
         values = np.frombuffer(recording.data, f"<f{width}", count)
-        if not np.abs(values).max() <= MAX_PEAK:  # also true of NaN
+        if not np.abs(values).max() <= MAX_PEAK:  # negated, so that NaN is refused too
             raise BadSound(
                 "holds floats that are not finite, or far outside -1 to 1; save it with 16 bits, or scale it"
             )
     elif width == 1:
         values = (np.frombuffer(recording.data, np.uint8, count) - np.float32(128)) / 128
-    else:  # as the upper bytes of 32 bits, which keeps the sign
+    else:  # place each sample in the upper bytes of an int32, which keeps its sign
         padded_bytes = np.zeros((count, 4), np.uint8)
         padded_bytes[:, 4 - width :] = np.frombuffer(recording.data, np.uint8, count * width).reshape(count, width)
         values = padded_bytes.view("<i4").astype(np.float32) / 2**31

@@ -1,4 +1,8 @@
-"""Assemble a data set from its training and test files, holding out test rows if there is no test file."""
+"""Assemble a data set from its training and test files, holding out test rows if there is no test file.
+
+The loaders of all file formats share this code. A "part" is the training or the test part of a data set. The second
+argument of a `DataError` is the message that a node with private data reports instead of the first.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ Array = np.ndarray[Any, Any]
 
 HOLDOUT_FRACTION: Final = 0.2
 UCI_HAR_TEST_SUBJECTS: Final = (2, 4, 9, 10, 12, 13, 18, 20, 24)
-"""Subjects of the official test part of UCI HAR."""
+"""The persons, out of 30, in the official test part of the UCI Human Activity Recognition (HAR) data set."""
 SYSTEM_FOLDER_NAMES: Final = {"lost+found", "@eadir", "$recycle.bin", "system volume information"}
 """Folders that operating systems put beside people's files."""
 
@@ -45,7 +49,7 @@ def group_by_train_test(entries: list[Path]) -> tuple[list[Path], list[Path], li
 
     A word that appears in every name, such as `test` in `test-rig-1` and `test-rig-2`, is ignored.
     """
-    stems = [entry.stem.lower().replace("latest", "") for entry in entries]
+    stems = [entry.stem.lower().replace("latest", "") for entry in entries]  # "latest" contains "test"
     if len(entries) == 2:  # also names that run their words together, such as mytrain and mytest
         train, test = (
             [entry for entry, stem in zip(entries, stems, strict=True) if part in stem] for part in ("train", "test")
@@ -121,7 +125,9 @@ class LabelledRows:
     no_ids_reason: str | None = None
     """An explanation for the user of why the rows have no ids."""
     columns: tuple[InputColumn, ...] = ()
-    """See `Dataset.columns`. The columns of a test part also include the words of the training part."""
+    """The columns of a table with non-numeric or missing values, as in `Dataset.columns`. Those of a test part also
+    list the categorical values of the training part.
+    """
 
     def __post_init__(self) -> None:
         if self.x.ndim < 2 or 0 in self.x.shape[1:]:
@@ -152,7 +158,7 @@ def assemble_dataset(
     """Build a `Dataset` from a training part and an optional test part.
 
     Without a test part, rows are held out if `hold_out_test` is set. If the rows have groups, entire groups are held
-    out, because the windows of one person overlap. Otherwise a fifth of each class is held out. It is chosen by id
+    out, because one person's sliding windows overlap. Otherwise a fifth of each class is held out. It is chosen by id
     where possible, so that nodes with the same examples hold out the same ones.
     """
     part_labels = [part.y for part in (train, test) if part is not None and part.y is not None]

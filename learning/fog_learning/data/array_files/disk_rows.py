@@ -1,7 +1,8 @@
-"""Read the rows of a large array from its npz file on demand.
+"""Read the rows of a large array from its npz file on demand, so that training need not hold it in memory.
 
-Rows are read by offset instead of being memory-mapped, because mapped pages count against the agent's `memory_mb`, and
-rewriting a mapped file kills the process.
+Rows are read by offset instead of being memory-mapped, because mapped pages count against the memory limit that the
+node's agent enforces, and rewriting a mapped file kills the process. The second argument of a `DataError` is the
+message that a node with private data reports instead of the first.
 """
 
 from __future__ import annotations
@@ -53,20 +54,23 @@ class DiskRowReader:
     def open(self, archive: zipfile.ZipFile, member: zipfile.ZipInfo, header_bytes: int) -> None:
         """Verify the member's checksum and values. A compressed member is unpacked into an anonymous temporary file.
 
+        `header_bytes` is the size of the npy header, which precedes the values in the member.
+
         Raise `DataError` for bad values or a full disk. Errors of `zipfile` are passed on.
         """
         assert archive.fp is not None
         with archive.open(member) as content:
             if member.compress_type == zipfile.ZIP_STORED:
-                while content.read(CHUNK_BYTES):
+                while content.read(CHUNK_BYTES):  # zipfile verifies the checksum on reaching the end
                     pass
                 self._fd = os.dup(archive.fp.fileno())
                 field_lengths = LOCAL_HEADER.unpack(os.pread(self._fd, LOCAL_HEADER.size, member.header_offset))
                 self._data_offset = member.header_offset + LOCAL_HEADER.size + sum(field_lengths) + header_bytes
             else:
+                # Prefer /var/tmp, since /tmp may be held in memory.
                 folder = os.environ.get("TMPDIR") or (
                     "/var/tmp" if os.access("/var/tmp", os.W_OK) else tempfile.gettempdir()
-                )  # /tmp may be memory
+                )
                 if reason := disk_space_error(FolderFileStore(Path(folder)), member.file_size):
                     raise DataError(
                         f"{self._location} cannot be unpacked into {folder} ({reason}); "
@@ -83,6 +87,7 @@ class DiskRowReader:
             checked_rows += len(block)
 
     def read(self, rows: Array, seeds: Array | None = None) -> Array:
+        """Read the rows with these indices. `seeds` is ignored, since this reader does not augment."""
         x = np.empty((len(rows), *self._shape[1:]), self._stored_dtype)
         row_bytes, buffer, bytes_read = x[:1].nbytes, x.reshape(-1).view(np.uint8).data, 0
         for first, end in pairwise(

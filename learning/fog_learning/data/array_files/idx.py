@@ -1,4 +1,8 @@
-"""The idx format of MNIST and its relatives (plain or gzip)."""
+"""Load a data set from the idx files of MNIST and its relatives, plain or gzipped.
+
+A "part" is the training or the test part of the data set. Each error has a second message without file names or values,
+which a node with private data reports instead of the first.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ def read_idx(path: Path, axes: int) -> Array:
     try:
         with open_maybe_gzip(path) as file:
             header = file.read(header_bytes)
-            if len(header) < header_bytes or header[:4] != bytes((0, 0, 8, axes)):
+            if len(header) < header_bytes or header[:4] != bytes((0, 0, 8, axes)):  # type code 8 is uint8
                 raise DataError(
                     Problem(
                         f"{path} is not an idx file of bytes with {axes} axes; "

@@ -1,4 +1,8 @@
-"""Data sets from numpy's npz files."""
+"""Load a data set, or the rows to predict, from numpy's npz files.
+
+A "part" is the training or the test part of the data set. The second argument of a `DataError` is the message that a
+node with private data reports instead of the first.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +25,7 @@ from fog_learning.data.train_test import LabelledRows, assemble_dataset, find_tr
 Array = np.ndarray[Any, Any]
 
 GROUP_KEYS: Final = ("subject", "group", "writer")
+"""The names of an array that says from which person each row comes. Test rows are then held out by person."""
 
 
 def load_npz(name: str, path: Path, options: LoadOptions) -> Dataset | None:
@@ -177,7 +182,11 @@ def _with_archive(file: Path, read: Callable[[zipfile.ZipFile], Any]) -> Any:
 
 
 def _read_array(file: Path, name: str, require_numeric: bool = False, read_mode: str = "whole") -> Array:
-    """Read one array, validating its header before anything is unpacked. See `LoadOptions.read_mode`."""
+    """Read one array, validating its header before anything is unpacked.
+
+    With `read_mode` "whole", it is loaded into memory. With "lazy", a large array comes as `LazyRows`, which stay on
+    disk until they are needed. "headers" is like "lazy", but only the shape of those rows is usable.
+    """
     location = f"{file}, array {name}"
 
     def read(archive: zipfile.ZipFile) -> Array:
@@ -204,7 +213,7 @@ def _read_array(file: Path, name: str, require_numeric: bool = False, read_mode:
             reader = DiskRowReader(
                 location, shape, dtype, lambda rows: channels_first(to_torch_compatible(location, rows))
             )
-            check_fits_in_memory(location, 8 * shape[0])
+            check_fits_in_memory(location, 8 * shape[0])  # `LazyRows` keeps an int64 index per row
             if read_mode == "lazy":
                 reader.open(archive, member, header_bytes)
             return lazy_rows(reader, shape[0])

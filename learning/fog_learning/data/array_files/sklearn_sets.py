@@ -1,6 +1,7 @@
-"""The data sets that come with scikit-learn.
+"""Load the built-in data sets `digits` and `diabetes`, which come with scikit-learn and need no download.
 
-Their files are read without importing scikit-learn, which saves each worker a second and 60 MB.
+Their files are read without importing scikit-learn, which saves each worker a second and 60 MB. They have no test part,
+so `assemble_dataset` holds one out.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from fog_learning.data.train_test import LabelledRows, assemble_dataset, refuse_
 Array = np.ndarray[Any, Any]
 
 ORIGIN: Final = Path("scikit-learn")
+"""Stands in for the file path in messages."""
 DIABETES_FEATURES: Final = ("age", "sex", "bmi", "bp", "s1", "s2", "s3", "s4", "s5", "s6")
 """The columns of `diabetes`: age, sex, body mass index, blood pressure and six blood values."""
 
@@ -82,7 +84,7 @@ def _load_table(name: str, files: tuple[str, ...], separator: bytes | None, **lo
 
 @cache
 def _parse_file(path: Path, separator: bytes | None) -> Array:
-    """Parse a file of numbers. The result is cached, since a simulator opens it for each job, so callers copy it."""
+    """Parse a file of numbers. The result is cached, since a simulation loads it for each job, so do not modify it."""
     return np.array(
         [line.split(separator) for line in gzip.decompress(path.read_bytes()).splitlines()], dtype=np.float64
     )

@@ -10,11 +10,16 @@ import numpy as np
 
 Array = np.ndarray[Any, Any]
 MIN_CROP_FRACTION: Final = 0.7
+"""A random crop keeps at least this fraction of the height and of the width."""
 COLOUR_JITTER: Final = 0.2
+"""The largest relative change of brightness, contrast and saturation."""
 
 
 def augment_image(pixels: Array, kinds: Collection[str], seed: int) -> Array:
-    """Apply the `kinds` of `data.image.augment` to a (channels, height, width) image, keeping its shape and dtype."""
+    """Augment a (channels, height, width) image, keeping its shape and dtype.
+
+    `kinds` is the job's `data.image.augment`, and holds any of "flip", "crop" and "color".
+    """
     from PIL import Image
 
     uniform, x = Random(seed).random, pixels.astype(np.float32)

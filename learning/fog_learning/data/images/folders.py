@@ -1,4 +1,9 @@
-"""Data sets from folders of images, one folder per class."""
+"""Load a data set, or the images to predict, from folders of images with one folder per class.
+
+A "part" is the training or the test part of the data set, and its root is the folder that holds its class folders. Each
+image becomes one row. Notes are warnings for the user. The second argument of a `DataError` is the message that a node
+with private data reports instead of the first.
+"""
 
 from __future__ import annotations
 
@@ -140,7 +145,8 @@ def _walk_files(folder: Path, max_depth: int = MAX_FOLDER_DEPTH) -> Iterator[Pat
 def _find_part_roots(path: Path) -> list[Path]:
     """Return the folder that holds the training classes, followed by the test folder if there is one.
 
-    Exact names win over names such as `seg_train`, which are ignored if a sibling folder can only be a class.
+    Exact names such as `train` win over names such as `seg_train`. The latter are ignored if a sibling folder holds
+    images directly and is not named for training or testing, since all of these folders are then classes.
     """
     folders = [(set(re.findall("[a-z]+", entry.name.lower())), entry) for entry in list_visible(path) if entry.is_dir()]
     folders.sort(key=lambda each: len(each[1].name))
@@ -217,8 +223,9 @@ def _skipped_file_notes(
 
 
 def _folder_labels(root: Path, classes: dict[str, list[Path]], readable: Container[Path]) -> Labels:
+    """Label each readable image with the name of its class folder."""
     for folder in classes:
-        if not folder.isprintable():  # bytes that are not UTF-8 are such characters, too
+        if not folder.isprintable():  # this also catches names that are not valid UTF-8
             raise DataError(
                 f"{root / folder}: the name of the folder, which is a class, is not readable text; rename it",
                 "the name of a folder, which is a class, is not readable text; rename it",

@@ -1,6 +1,9 @@
 """Decode one image and fit it to a model's input, using only Pillow.
 
-Training and serving both use this module, so they see the same pixels.
+Training and serving both use this module, so they see the same pixels. An `ImageInput` gives the model's `size` and
+channels, and optionally a larger size `resize` from which the centre is cropped. Its `fit` handles another aspect
+ratio: `crop` keeps the centre, `pad` adds black bars, and `stretch` distorts. A `DeclaredImage` is an `ImageInput` that
+also states the pixel normalisation that a model expects.
 """
 
 from __future__ import annotations
@@ -64,9 +67,8 @@ def request_reduced_decode(image: Image, image_input: ImageInput, max_pixels: in
     side = OVERSAMPLING * max(image_input.resize or image_input.size)
     if not isinstance(image_input, DeclaredImage) or width * height > MAX_EXACT_PIXELS:
         image.draft(None, (side, side))
-    decoded_pixels = (
-        width * height if image.info.get("progressive") else image.width * image.height
-    )  # a progressive JPEG keeps all its coefficients in memory
+    # A progressive JPEG keeps all its coefficients in memory, even when it is decoded at a smaller size.
+    decoded_pixels = width * height if image.info.get("progressive") else image.width * image.height
     if decoded_pixels > max_pixels or max(width, height) > MAX_SIDE_PIXELS:
         raise BadImage(
             f"has {width} x {height} pixels, and the limit is {max_pixels // 10**6} million, "
@@ -105,9 +107,8 @@ def _import_pillow() -> Any:
     except ImportError:
         raise DataError(public("images need the package pillow; pip install pillow")) from None
     warnings.filterwarnings("ignore", category=Image.DecompressionBombWarning)  # MAX_PIXELS takes its place
-    warnings.filterwarnings(
-        "ignore", category=UserWarning, module="PIL.TiffImagePlugin"
-    )  # warnings about odd EXIF tags, which do not name the file
+    # Warnings about odd EXIF tags do not name the file, so they are of no use.
+    warnings.filterwarnings("ignore", category=UserWarning, module="PIL.TiffImagePlugin")
     with suppress(ImportError):
         __import__("pillow_heif").register_heif_opener()
     return Image
@@ -138,7 +139,10 @@ def ignore_exif_errors() -> Iterator[None]:
 
 
 def orient_and_flatten(image: Image) -> tuple[Image, bool]:
-    """Decode an image, apply its EXIF orientation and make it opaque. Also return whether it had transparency."""
+    """Decode an image, apply its EXIF orientation and make it opaque. Also return whether it had transparency.
+
+    Transparent parts become white, or black if the whole image would otherwise be white.
+    """
     from PIL import Image, ImageOps
 
     image.load()
@@ -183,9 +187,9 @@ def fit_image(image: Image, image_input: ImageInput, high_bit_depth: bool = Fals
         resized, image = image.resize((resized_width, resized_height), resample), Image.new(mode, (width, height))
         image.paste(resized, ((width - resized_width) // 2, (height - resized_height) // 2))
     else:
-        round_offset = (
-            round if isinstance(image_input, DeclaredImage) else int
-        )  # torchvision's CenterCrop rounds, and transformers' does not
+        # A model with a `DeclaredImage` is cropped as by torchvision's CenterCrop, which rounds the offset. Others are
+        # cropped as by the transformers library, which truncates it.
+        round_offset = round if isinstance(image_input, DeclaredImage) else int
         left, top = round_offset((resized_width - width) / 2), round_offset((resized_height - height) / 2)
         box = (
             left * image.width / resized_width,

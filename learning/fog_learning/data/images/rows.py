@@ -1,4 +1,10 @@
-"""Present image files as rows of one shape, which are decoded on demand and kept in a bounded cache."""
+"""Present image files as rows of one shape, which are decoded on demand and kept in a bounded cache.
+
+A row is one example of a data set, here an array of shape (channels, height, width). `options.read_mode` decides how
+much is decoded in advance: "whole" keeps all images in memory, "lazy" keeps as many as the cache holds, and "headers"
+only finds their shape. The second argument of a `DataError` is the message that a node with private data reports
+instead of the first.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +37,7 @@ log = logging.getLogger(__name__)
 Array = np.ndarray[Any, Any]
 DEFAULT_SIZE: Final = (224, 224)
 LARGE_IMAGE_PIXELS: Final = 1_000_000
-"""Hardly any model is meant for larger images."""
+"""For larger images the user is advised to set a size, since hardly any model is meant for them."""
 HIGH_BIT_DEPTH_MODES: Final = frozenset(GREY_MODES) - {"1", "L"}
 EXIF_ORIENTATION_TAG: Final = 0x0112
 """For orientations of 5 and above, width and height are swapped."""
@@ -65,7 +71,7 @@ class ImageRowReader:
         if modes & HIGH_BIT_DEPTH_MODES and not high_bit_depth:
             self._notes.append(f"{folder}: images of 16 bits are read with their upper 8")
         self.image = None if high_bit_depth else self._image_input
-        """How a file becomes a row; None for rows of more than 8 bits."""
+        """The size, channels and cropping with which files become rows, or None for rows of more than 8 bits."""
         self.row_shape: tuple[int, ...] = self._image_input.shape
         self.dtype: np.dtype[Any] = np.dtype(
             np.uint8 if not high_bit_depth else np.float32 if "F" in modes else np.int32
@@ -78,6 +84,7 @@ class ImageRowReader:
         """Notes for the user, including one for each kind of broken file."""
         rows_by_problem: dict[str, list[int]] = {}
         for row, reason in sorted(self.broken_rows.items()):
+            # Reasons that differ only in their numbers count as one kind.
             rows_by_problem.setdefault("".join(filter(str.isalpha, reason)), []).append(row)
         broken = [
             f"{self._folder}: "
@@ -106,6 +113,7 @@ class ImageRowReader:
         return self._cache[first : first + len(row_indices)]
 
     def read(self, rows: Array, seeds: Array | None = None) -> Array:
+        """Return these rows as a batch. With `seeds`, one for each row, the images are augmented."""
         x = np.empty((len(rows), *self.row_shape), self.dtype)
         for index, row in enumerate(rows.tolist()):
             pixels = self._substitute_pixels(row) if (loaded := self._load_pixels(row)) is None else loaded
@@ -124,22 +132,18 @@ class ImageRowReader:
                 request_reduced_decode(image, ImageInput(DEFAULT_SIZE))
                 is_rotated = False
                 with ignore_exif_errors():
-                    is_rotated = Image.getexif(image).get(EXIF_ORIENTATION_TAG) in (
-                        5,
-                        6,
-                        7,
-                        8,
-                    )  # the base class's getexif, since the PNG override would decode the image
+                    # Call the base class's getexif, since the PNG override would decode the image.
+                    is_rotated = Image.getexif(image).get(EXIF_ORIENTATION_TAG) in (5, 6, 7, 8)
                 if is_rotated:
-                    width, height = (
-                        orient_and_flatten(image)[0].size if image.format == "TIFF" else (height, width)
-                    )  # some releases turn a TIFF themselves
+                    # Some releases of Pillow rotate a TIFF themselves, so its size is only known after decoding.
+                    width, height = orient_and_flatten(image)[0].size if image.format == "TIFF" else (height, width)
                 return (height, width), image.mode
         except BadImage as error:
             self._record_broken(row, error)
             return None
 
     def _choose_image_input(self, sizes: set[tuple[int, int]], channels: int) -> ImageInput:
+        """Choose the size and channels of the rows from the job's settings, the model's shape, or the files' `sizes`."""
         section, shape = self._options.image, self._options.input_shape
         size = section.height_and_width
         if len(shape) == 3 and shape[0] in (1, 3):
@@ -234,7 +238,7 @@ class ImageRowReader:
             )
 
     def _substitute_pixels(self, row: int) -> Array:
-        """Replace a file that vanished or broke during the job by the nearest in its folder, which has the same label."""
+        """Replace a file that vanished or broke during the job by the nearest one in its folder (same label)."""
         file = self._files[row]
         for other in sorted(
             (index for index, each in enumerate(self._files) if each.parent == file.parent),

@@ -1,4 +1,9 @@
-"""Encode the raw rows that a program passes to a model, as a DataFrame or a mapping from names to columns."""
+"""Encode the rows that a program passes to a trained model, as a DataFrame or a mapping from names to columns.
+
+Each `InputColumn` describes one column on which the model was trained. Its kind is `number`, `boolean`, `time` or
+`word` (a categorical value), and its `fill`, if any, replaces a missing value. A `Column` holds parsed values, with
+words stored as indices and -1 for a missing word.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,7 @@ Array = np.ndarray[Any, Any]
 
 
 def encode_dataframe(inputs: Sequence[InputColumn], frame: Any) -> Array:
-    """Encode the columns of `frame` that `inputs` names, as `encode_columns` does.
+    """Encode the columns of `frame` that `inputs` names as an unscaled float64 matrix, with words one-hot.
 
     Raises:
         ValueError: A column is missing, or a value does not fit its column.
@@ -109,7 +114,7 @@ def _parse_timestamp(value: Any) -> float:
     if isinstance(value, np.datetime64):
         value = value.astype("datetime64[us]").item()
     if isinstance(value, str):
-        if value.strip().isdecimal() and len(value.strip()) == len("YYYYMMDD"):  # a date, or seconds
+        if value.strip().isdecimal() and len(value.strip()) == len("YYYYMMDD"):  # ambiguous: a date, or seconds
             raise ValueError
         (unambiguous_seconds,) = {parse_timestamp(value.strip(), day_first) for day_first in (True, False)} - {
             None

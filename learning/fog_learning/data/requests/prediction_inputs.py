@@ -1,6 +1,8 @@
 """Load the rows for which a trained model makes predictions.
 
 The files have the same formats as data sets, but they need no labels and are not split into training and test rows.
+Throughout, `shape` is the shape of one example. `inputs` describes the model's columns if its training table had
+categorical, time or missing values, and is empty if the model takes plain numbers.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ Array = np.ndarray[Any, Any]
 def read_npy_rows(file: Path) -> Array:
     """Read the array of an npy file. Raise `DataError` if it is malformed, and `OSError` if it cannot be opened."""
     try:
-        return np.array(np.lib.format.open_memmap(file, mode="r"))  # a header cannot claim more than the file holds
+        return np.array(np.lib.format.open_memmap(file, mode="r"))  # mapping fails if the header overstates the size
     except (ValueError, EOFError) as error:
         raise _no_rows_error(file, error) from None
 
@@ -138,7 +140,7 @@ def load_prediction_inputs(
         path: The file or folder.
         options: The model's features and label, and how the files are read.
         shape: The shape of one row, as for `reshape_to_rows`.
-        inputs: The model's raw columns, if it encodes them itself.
+        inputs: The model's columns if they need encoding, or () for plain numbers.
 
     Raises:
         DataError: The path cannot be read, or its content does not suit the model.
@@ -152,9 +154,8 @@ def load_prediction_inputs(
             return inputs_from_values(path, *read_json_rows(path, options.features), options, shape, inputs)
         if not is_image_input and table_suffix(path):
             loaded = read_prediction_table(path, options, inputs)
-            loaded = (
-                loaded if inputs else replace(loaded, x=reshape_to_rows(path, loaded.x, shape))
-            )  # without a vocabulary, words give no numbers
+            # Encoded columns are not reshaped. They may be empty: a categorical one is, if its vocabulary is unknown.
+            loaded = loaded if inputs else replace(loaded, x=reshape_to_rows(path, loaded.x, shape))
         elif inputs:
             raise DataError(
                 f"{path}: the model takes the columns {format_column_names(options.features)}, not an array; "
@@ -188,9 +189,8 @@ def inputs_from_values(
     rows = rows if isinstance(rows, list) and rows and isinstance(rows[0], list) else [rows]
     if not all(isinstance(row, list) and len(row) == len(inputs) for row in rows):
         raise DataError(f"{path}: each row needs {len(inputs)} values ({format_column_names(options.features)})")
-    with (
-        tempfile.TemporaryDirectory() as folder
-    ):  # the reader of tables knows the spellings of times, booleans and missing values
+    # Go through a temporary file, since the table reader knows the spellings of times, booleans and missing values.
+    with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "rows.jsonl")
         file.write_text("".join(json.dumps(dict(zip(options.features, row, strict=True))) + "\n" for row in rows))
 
@@ -235,9 +235,10 @@ def _read_array_inputs(
 
 
 def align_sources(files: Mapping[str, PredictionInputs]) -> tuple[PredictionInputs, list[Array]]:
-    """Match the rows of several files that describe the same examples, one file per data source.
+    """Match the rows of several files that hold different features of the same examples.
 
-    Rows are matched by id, or by position if any file has no ids.
+    This is for a model that combines several data sources, with one file for each. Rows are matched by id, or by
+    position if any file has no ids.
 
     Returns:
         The names and labels of all examples, without x, and for each file the row that holds each example, or -1.

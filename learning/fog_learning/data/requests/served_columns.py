@@ -1,4 +1,9 @@
-"""The named columns of a served model: which input holds each, and which values a client may send. Does no I/O."""
+"""Map the named table columns in a prediction request to a served model's input tensors. Does no I/O.
+
+A `Signature` describes the model: `inputs` are its tensors, and `features` are the names of its columns. Unless all
+columns are plain numbers, `columns` gives the kind of each: `number`, `boolean`, `time` or `word` (a categorical
+value). Words travel in a tensor of datatype BYTES, and all other kinds in a numeric one.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +33,10 @@ _ISO_8601_PATTERN: Final = re.compile(
 
 
 def served_columns(columns: Sequence[InputColumn]) -> tuple[ServedColumn, ...]:
-    """Return the part of a model's column descriptions that may be shown to anyone who reads the broker."""
+    """Return the part of a model's column descriptions that may be shown to anyone who reads the broker.
+
+    That is each column's name, its kind and whether its value may be missing, but no vocabulary or fill value.
+    """
     return tuple(
         ServedColumn(column.name, column.kind, column.kind == "word" or column.fill is not None) for column in columns
     )
@@ -151,7 +159,7 @@ def _to_timestamp(value: object) -> float:
             return nan
         if text[4:5] == "-" or "T" in text:
             return _parse_iso_8601(text)
-        if len(text) == len("YYYYMMDD"):  # a date, or seconds
+        if len(text) == len("YYYYMMDD"):  # ambiguous: a date, or seconds
             raise ValueError
     return _to_number(value)
 
@@ -159,7 +167,7 @@ def _to_timestamp(value: object) -> float:
 def _parse_iso_8601(text: str) -> float:
     """Parse an ISO 8601 time to seconds since 1970, or raise `ValueError`.
 
-    The worker's I/O-free core imports this module, so it must not import `datetime`.
+    `datetime` is not used, because this module is imported by code that is forbidden to import any access to a clock.
     """
     if not (match := _ISO_8601_PATTERN.fullmatch(text)):
         raise ValueError
@@ -173,7 +181,7 @@ def _parse_iso_8601(text: str) -> float:
         and max(minute, second, zone_minute) < 60
     ):
         raise ValueError
-    leap_days = (year - 1) // 4 - (year - 1) // 100 + (year - 1) // 400 - 477  # 477 lie before 1970
+    leap_days = (year - 1) // 4 - (year - 1) // 100 + (year - 1) // 400 - 477  # 477 leap days precede 1970
     days = (year - 1970) * 365 + leap_days + sum(month_lengths[: month - 1]) + day - 1
     offset = (zone_hour * 60 + zone_minute) * (-1 if match[7] == "-" else 1)
     return ((days * 24 + hour) * 60 + minute - offset) * 60 + second

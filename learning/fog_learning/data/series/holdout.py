@@ -1,4 +1,9 @@
-"""Hold out the latest windows of a time series, so that no row is used for both training and testing."""
+"""Hold out the latest windows of a time series, so that no row is used for both training and testing.
+
+A window is one example, made of consecutive table rows, and neighbouring windows may share rows. A group is one series,
+such as one sensor's. The second argument of a `DataError` is the message that a node with private data reports instead
+of the first.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,7 @@ def split_by_time(spans: Array, y: Array, fraction: float) -> tuple[Array, Array
     entirely.
 
     Args:
-        spans: The rows that each window covers, as in `Dataset.train_spans`.
+        spans: The group, first row and exclusive end row of each window, with shape (windows, 3).
         y: The class or the regression targets of each window.
         fraction: The share of the windows to hold out.
 
@@ -45,6 +50,7 @@ def split_by_time(spans: Array, y: Array, fraction: float) -> tuple[Array, Array
             len(short_groups) - min(len(short_groups) - 1, round(fraction * len(short_groups))) :
         ]:
             held_out[group_windows] = True
+    # If that holds out nothing, or leaves nothing to train on, hold out only the very last window.
     for candidate_mask in (held_out, first == first.max()):
         if candidate_mask.any() and len(train := _non_overlapping_windows(first, end, candidate_mask)):
             return train, np.flatnonzero(candidate_mask)
@@ -52,7 +58,7 @@ def split_by_time(spans: Array, y: Array, fraction: float) -> tuple[Array, Array
 
 
 def split_slot_by_time(dataset: Dataset, slot_windows: Array, fraction: float) -> tuple[Array, Array]:
-    """Split one slot's share of the training windows into training and held-out ones.
+    """Split the windows of one slot (one node's part of the training data) into training and held-out ones.
 
     The split is that of the full data set, so that no slot trains on rows that another holds out.
 
@@ -74,7 +80,10 @@ def split_slot_by_time(dataset: Dataset, slot_windows: Array, fraction: float) -
 
 
 def _non_overlapping_windows(first: Array, end: Array, held_out: Array) -> Array:
-    """Find the windows that share no row with a held-out one."""
+    """Find the windows that share no row with a held-out one.
+
+    That is so if all held-out windows that start before a window's end have also ended by its first row.
+    """
     started_count, ended_count = (
         np.searchsorted(np.sort(first[held_out]), end),
         np.searchsorted(np.sort(end[held_out]), first, "right"),

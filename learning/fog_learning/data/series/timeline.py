@@ -1,4 +1,10 @@
-"""Order the rows of a table as time series, and find their gaps and the positions of windows."""
+"""Order the rows of a table as time series, and find their gaps and the positions of windows.
+
+A window is one example for the model, made of consecutive rows without a gap. `Windowing` holds the job's
+`data.windows` settings: the `length` of a window, the names of the `time` and `group` columns, and optionally `gap`,
+the longest allowed time between two rows. The period is the usual time between two rows. Where an error has a second
+message, a node with private data reports that one instead.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +42,7 @@ class Series:
     runs: Array
     """The first position and the exclusive end of each run, with shape (runs, 2)."""
     period: float
-    """The time between consecutive rows, as in `Windowing.period`."""
+    """The usual time between consecutive rows, or 0 if it was not measured."""
     notes: tuple[str, ...]
 
     def window_starts(self, width: int, step: int, include_last: bool = False) -> tuple[Array, Array]:
@@ -147,9 +153,8 @@ def _without_summer_time(table: Table, rows: Array, groups: Array, time: Column)
     is_clock_change = (
         contiguous & (steps > -HOUR_S) & ((steps < 0) | (abs(steps + HOUR_S - median_step) <= HOUR_S / 12))
     )
-    is_clock_change &= (times[1:] - 3 * 24 * HOUR_S) % (
-        7 * 24 * HOUR_S
-    ) < 4 * HOUR_S  # a Sunday before 04:00; 1970 began on a Thursday
+    # Clocks go back on a Sunday before 04:00, and only in certain months. 1970 began on a Thursday.
+    is_clock_change &= (times[1:] - 3 * 24 * HOUR_S) % (7 * 24 * HOUR_S) < 4 * HOUR_S
     is_clock_change[is_clock_change] = np.isin(
         times[1:][is_clock_change].astype("datetime64[s]").astype("datetime64[M]").astype(int) % 12 + 1, (4, 9, 10, 11)
     )
@@ -160,7 +165,7 @@ def _without_summer_time(table: Table, rows: Array, groups: Array, time: Column)
         while first and contiguous[first - 1] and steps[first - 1] >= 0 and times[first - 1] >= times[index]:
             first -= 1
         repeated = rows[index : 2 * index - first]
-        if not _rows_differ(table, rows[first : first + len(repeated)], repeated).any():  # rows that were saved twice
+        if not _rows_differ(table, rows[first : first + len(repeated)], repeated).any():  # duplicates, not a new hour
             return time, []
         shifts[index] = HOUR_S
     if not shifts.any():

@@ -1,4 +1,14 @@
-"""Cut the rows of a time series into windows (`data.windows`), both for training and for prediction."""
+"""Cut the rows of a time series into sliding windows, both for training and for prediction.
+
+Each window is one example of shape (columns, length). `Windowing` holds the job's `data.windows` settings: the `length`
+of a window and the `step` between windows, the `time` column, the `group` column that separates several series, and
+`forecast`, the number of future values of the label to predict. A window never spans a gap in time. It lies within one
+run, a stretch of rows without a gap, which `Series.runs` gives as (first, end).
+
+A column of kind `word` is categorical: its `values` are indices into its `words`, with -1 if missing. A "part" is the
+training or the test part. The second argument of an error is the message that a node with private data reports instead
+of the first.
+"""
 
 from __future__ import annotations
 
@@ -143,6 +153,7 @@ def series_files(path: Path) -> tuple[Path, ...]:
     """Return the tables at `path` to cut into windows for prediction, or () if it holds ready-made arrays."""
     if path.is_file() and path.suffix.lower() == ".json":
         with path.open("rb") as file:
+            # A JSON table begins with an object or a list of objects, whereas an array holds lists or numbers.
             return (path,) if re.match(rb"[^\[{]*\[?[\s\0]*\{", file.read(4096)) else ()
     files = find_table_files(path)
     return () if files is None else (*files.train, *files.test)
@@ -423,6 +434,7 @@ def _window_targets(
     changes = np.concatenate([[0], np.cumsum(np.diff(values) != 0)])
     window_labels = values[last]
     for index in np.flatnonzero(changes[starts] != changes[last]).tolist():
+        # The label changes within this window. Take the most frequent one, and the latest on a tie.
         latest_first = values[starts[index] : last[index] + 1][::-1]
         window_labels[index] = latest_first[np.bincount(latest_first)[latest_first].argmax()]
     present = np.unique(values)
@@ -433,7 +445,7 @@ def _window_targets(
 def _encode_targets(
     location: Path, part_targets: list[Labels | Array | None], counts: list[int], windowing: Windowing
 ) -> tuple[list[Array], int, tuple[str, ...]]:
-    """Do what `encode_labels` does, for any kind of target. Without labels all windows have class 0."""
+    """Return the y of each part, the number of model outputs, and the class names. Unlabelled windows get class 0."""
     if classes := [each for each in part_targets if isinstance(each, Labels)]:
         return encode_labels(location, classes)
     return (
@@ -447,4 +459,5 @@ def _encode_targets(
 
 
 def _window_spans(series: Series, starts: Array, windowing: Windowing) -> Array:
+    """Return the group, first row and exclusive end row of each window, including the rows that it forecasts."""
     return np.stack([series.groups[starts], starts, starts + windowing.length + windowing.forecast], axis=1)

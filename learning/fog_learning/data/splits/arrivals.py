@@ -1,4 +1,9 @@
-"""Decide in which interval each of a slot's training rows arrives. The result is the same on every run of a job."""
+"""Simulate training data that arrives over time, by deciding in which interval each row arrives.
+
+This is done for each slot (one node's numbered part of the training data), and the result is the same on every run of a
+job. In the job's `Arrivals` settings, `intervals` is the number of time steps, `part` is the fraction of the rows that
+arrives over all of them on average, and `rate` is the distribution of the count per interval.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,7 @@ def arrival_counts(rows: int, arrivals: Arrivals, seed: int, slot: int) -> Rows:
         counts = np.floor(rng.random_sample(arrivals.intervals) * (2.0 * mean + 1.0))
     elif arrivals.rate == "poisson":
         counts = rng.poisson(mean, arrivals.intervals)
-    else:
+    else:  # a steady rate
         counts = np.diff(np.floor(np.arange(arrivals.intervals + 1) * mean + 1e-9))
     return np.diff(np.minimum(np.cumsum(counts), rows), prepend=0).astype(np.int64)
 

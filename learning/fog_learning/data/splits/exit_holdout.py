@@ -1,8 +1,9 @@
-"""Choose the training rows that an early-exit job holds out to calibrate its side heads.
+"""Choose the training rows that are held out to calibrate a model's early exits (classifiers on its inner layers).
 
-The choice depends only on a row's values. Every node, and an export long after the job, therefore finds the same rows,
-whatever the seed, the limits and the order are, and even after the files have grown. Equal rows fall on the same side.
-The windows of a time series overlap, so the latest of them are held out instead.
+The choice depends only on a row's values. Every node therefore finds the same rows, and so does the export of the model
+to ONNX long after the job, whatever the seed and the number and order of the rows, and even after the files have grown.
+Equal rows fall on the same side. The sliding windows of a time series (a data set with `train_spans`) overlap, so the
+latest of them are held out instead.
 """
 
 from __future__ import annotations

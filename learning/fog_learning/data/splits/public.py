@@ -1,6 +1,7 @@
-"""The unlabelled rows that a job's nodes have in common (`data.public`).
+"""Provide the unlabelled rows that all nodes of a job have in common (`data.public`), as for distillation.
 
-They are either set aside from the job's data set or read from separate files.
+They are either set aside from the job's data set or read from separate files. `paths` and `env` say where the node
+keeps its data sets, and `stream` returns a random generator that is the same on every node.
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ Array = np.ndarray[Any, Any]
 def set_aside_public_rows(dataset: Dataset, rows: int, train_limit: int | None, seed: int) -> Dataset:
     """Move `rows` training rows to `public_x`, and keep at most `train_limit` of the others.
 
-    The public rows are the last of the shuffle from whose start `Dataset.limit_rows` takes its rows, so that a job
-    without public rows trains on the same ones.
+    `Dataset.limit_rows` takes the training rows from the start of a seeded shuffle, and the public rows come from the
+    end of the same shuffle. A job without public rows but with the same limit therefore trains on the same rows.
 
     Raises:
         DataError: No training rows would be left.
@@ -65,7 +66,7 @@ def with_public_dataset(
 
 
 def public_digest(rows: Array) -> str:
-    """Return 16 hex digits that depend on the values and their order, but not on their dtype."""
+    """Hash the values and their order, but not their dtype, so that nodes can check that their public rows agree."""
     digest = hashlib.sha256()
     for first in range(0, len(rows), 256):
         digest.update(np.asarray(rows[first : first + 256], "<f8").tobytes())

@@ -1,8 +1,11 @@
 """The child process in which an agent answers a query for statistics.
 
 It runs as `python -m fog_learning.data.stats.answer`, reads a `StatsWorkItem` from standard input and writes a
-`StatsAnswer`, both as msgpack. The statistics are sealed (encrypted for the operator) here, before the daemon sees
-them.
+`StatsAnswer`, both as msgpack. The operator is the person who asked, with `fogctl data stats`. The statistics are sealed
+(encrypted for the operator) here, before the agent's main process sees them.
+
+A request has a random id, its `ticket`. The operator's first request asks for counts and moments. The second adds
+`limits`, the range of each column's histogram.
 """
 
 from __future__ import annotations
@@ -70,6 +73,7 @@ def _decode_bin_limits(request: StatsRequest, user: str, keys: IdentityKeys | No
 
 
 def _summarise_dataset(order: StatsWorkItem, limits: dict[str, tuple[float, float]]) -> DatasetSummary:
+    """Measure the data set. An error becomes a summary with only a `problem`, whose text quotes no data values."""
     from fog_learning.data.stats.measure import measure_dataset
     from fog_learning.data.stats.source import read_dataset_columns
 

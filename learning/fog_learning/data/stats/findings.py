@@ -1,4 +1,12 @@
-"""Build the report on a data set, with findings that describe in plain sentences what stands out. Does no I/O."""
+"""Build the report that `fogctl data stats` prints on a data set that many nodes hold. Does no I/O.
+
+The report has findings, which are plain sentences on what stands out, such as a missing column or a different unit on
+one node. Each `PooledColumn` has the statistics `overall` and those of each of its `nodes`. A word is a categorical
+value, and `deviation` is a standard deviation.
+
+For privacy, a node reports no count below `MIN_REPORTED_COUNT`. Rare words are therefore absent from a column's
+`counts`, and `few_missing` says that some values are missing, but too few to report their number.
+"""
 
 from __future__ import annotations
 
@@ -145,6 +153,7 @@ def _shape_findings(summaries: SummariesByNode) -> Iterator[NodeFinding]:
 
 
 def _schema_findings(column: PooledColumn, summaries: SummariesByNode) -> Iterator[NodeFinding]:
+    """Find the nodes on which the column is absent, unusual, empty, of another kind or incomplete."""
     name, kind = column.overall.name, column.overall.kind
     for node, summary in summaries.items():
         node_column = column.nodes.get(node)

@@ -1,4 +1,10 @@
-"""Compute the statistics that a node reports about its columns. All rules on what may leave the node are here."""
+"""Compute the statistics that a node reports about its columns. All rules on what may leave the node are here.
+
+They answer an operator's `fogctl data stats`. To protect single rows, no count below `MIN_REPORTED_COUNT` is reported,
+and None stands for such a count. A column of kind `word` is categorical: its `values` are indices into its `words`,
+with -1 if missing. A channel of images counts as one column, with many values per row. `MAX_ITEMS` is the limit on the
+length of a list in a message.
+"""
 
 from __future__ import annotations
 
@@ -129,15 +135,16 @@ def _chunks(values: Array) -> Iterator[Array]:
 
 
 def _moments(values: Array) -> tuple[float, float]:
+    """Return the mean and the standard deviation."""
     origin = float(values.flat[0])  # so that a constant column has a deviation of exactly 0
     mean = origin + sum(float((chunk - origin).sum()) for chunk in _chunks(values)) / values.size
     return mean, sqrt(sum(float(np.square(chunk - mean).sum()) for chunk in _chunks(values)) / values.size)
 
 
 def _histogram(values: Array, low: float, high: float) -> tuple[BinRun, ...]:
+    """Count the values in equal bins from `low` to `high`, with one more bin below and one above."""
     edges, counts = np.linspace(low, max(low, high), HISTOGRAM_BINS + 1), np.zeros(HISTOGRAM_BINS + 2, np.int64)
     for chunk in _chunks(values):
         counts += np.bincount(np.searchsorted(edges, chunk, side="right"), minlength=HISTOGRAM_BINS + 2)
-    return merge_small_bins(
-        counts.tolist(), MIN_REPORTED_COUNT * values[0].size
-    )  # that many pixels come from at least MIN_REPORTED_COUNT images
+    # For images the minimum count is in pixels, so that they come from at least MIN_REPORTED_COUNT images.
+    return merge_small_bins(counts.tolist(), MIN_REPORTED_COUNT * values[0].size)

@@ -1,4 +1,12 @@
-"""Combine the statistics of all nodes, and measure how far each node is from the others. Does no I/O."""
+"""Combine the statistics of all nodes, and measure how far each node is from the others. Does no I/O.
+
+This runs on the operator's machine, for `fogctl data stats`. A first query to the nodes returns each column's `moments`
+(mean and standard deviation), or the counts of its words (categorical values). `bin_limits` derives histogram ranges
+from these, and a second query returns histograms, which have one extra bin below the range and one above.
+
+For privacy, nodes report no small counts. They omit rare words, and merge sparse bins into `bin_runs` of (first bin,
+exclusive end, count). `few_missing` counts the nodes that have missing values, but too few to report their number.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Present a node's data set as columns, whatever its format. Tables need no label and may have missing values."""
+"""Present a node's data set as columns, whatever its format, so that `fogctl data stats` can measure them.
+
+Tables need no label and may have missing values. A column of kind `word` is categorical. Column names are sent to the
+operator, so care is taken that a row of data is never reported as a header. `MAX_ITEMS` is the limit on the number of
+columns in an answer.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +29,8 @@ MAX_NAME_CHARS: Final = 100
 
 @dataclass(frozen=True, slots=True)
 class DatasetColumns:
+    """All rows of a data set, by column. `shape` is that of one example, and is empty for a table."""
+
     rows: int
     columns: dict[str, Column]
     """The columns by name. A channel of an array counts as a column, with values of shape (rows, …)."""
@@ -52,10 +59,9 @@ def read_dataset_columns(name: str, path: Path, label: str, format: TableFormat)
 
 
 def _read_table_columns(parts: TrainTestFiles, label: str, format: TableFormat) -> DatasetColumns:
-    table_source, notes = (
-        open_table(parts.train, format),
-        parts.notes,
-    )  # the label is no hint for the header, since it could name a value
+    # The label is not passed as a hint for finding the header. A query could name a data value as the label, and so
+    # make the row that holds it count as the header.
+    table_source, notes = open_table(parts.train, format), parts.notes
     if parts.test and {*open_table(parts.test, format).names} == {*table_source.names}:
         table_source = open_table((*parts.train, *parts.test), format)
     elif parts.test:
@@ -100,7 +106,7 @@ def _read_array_columns(name: str, path: Path, label: str) -> DatasetColumns:
         dataset = load_dataset(
             name, {name: str(path)}, {}, with_default_image_size(name, str(path), LoadOptions(label or None))
         )
-    except Unclear:
+    except Unclear:  # the labels may be regression targets instead of classes
         dataset = load_dataset(name, {name: str(path)}, {}, LoadOptions(label or None, regression=True))
     x, y = np.concatenate([dataset.train_x, dataset.test_x]), np.concatenate([dataset.train_y, dataset.test_y])
     columns = {

@@ -1,4 +1,9 @@
-"""Choose by name which columns of a table are the label, the features and the ids."""
+"""Choose by name which columns of a table are the label, the features and the ids.
+
+The choice follows the job file's keys `data.label`, `data.features`, `data.ignore` and `data.id`, which arrive as
+`LoadOptions`. Without them, conventional names decide. Notes are warnings for the user. An error's second message, or
+one that is marked `public`, is what a node with private data may report.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +38,7 @@ class ColumnSelection:
 
 
 def all_column_positions(header: tuple[str, ...]) -> dict[str, int]:
-    """Map names to positions, including unnamed columns, which jobs of format version 1 used as features."""
+    """Map names to positions, including unnamed columns, which models from before release 0.1.0 used as features."""
     return {column or f"column {index + 1}": index for index, column in enumerate(header)}
 
 
@@ -53,7 +58,7 @@ def select_columns(file: Path, header: tuple[str, ...], options: LoadOptions) ->
 
     Raises:
         DataError: A column is missing.
-        Unclear: The job must name the label.
+        Unclear: The label column cannot be inferred, so the job must name it.
     """
     if not any(header):
         raise DataError(

@@ -1,7 +1,9 @@
-"""Agree across nodes on how a table's non-numeric columns are encoded (ADR 60). Does no I/O.
+"""Agree across nodes on how a table's non-numeric columns are encoded. Does no I/O.
 
-A word is a categorical value. The nodes' words are merged into one vocabulary, which decides how many inputs the model
-has.
+A column's kind is `number`, `boolean`, `time` or `word`. A word is a categorical value. Each node reports its words in
+an `ExampleSummary`, and they are merged into one vocabulary, which is a tuple of words for each column. Words are
+one-hot encoded and times become sines and cosines, so one raw column may become several model inputs. `Inputs`
+describes the model's inputs for the whole job, with their normalisation (value - shift) / divide.
 """
 
 from __future__ import annotations
@@ -69,6 +71,7 @@ def with_encoded_columns(raw_inputs: Inputs, vocabulary: Vocabulary) -> Inputs:
 
 
 def _expand_scale(columns: Sequence[InputColumn], scale: tuple[float, ...], neutral: float) -> tuple[float, ...]:
+    """Repeat the shift or divisor of each raw column for all its encoded values. Unscaled kinds get `neutral`."""
     if len(scale) not in (1, len(columns)):
         raise ConfigError(f"data.scale does not fit the {len(columns)} columns; set data.scale: shared")
     return tuple(

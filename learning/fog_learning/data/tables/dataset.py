@@ -1,8 +1,14 @@
-"""Load data sets from tables. Columns are identified by name, except by models of format version 1.
+"""Load a data set from tables, such as CSV or Parquet files.
 
-`find_table_files` finds the files of each part, `select_columns` decides what each column is for,
-`read_selected_columns` reads them, and `to_labelled_rows` turns them into rows. The feature columns become x in
-`feature_matrix`, or in `raw_matrix` if they need encoding.
+`find_table_files` finds the files of each part (training and test), `select_columns` decides by name what each column
+is for, `read_selected_columns` reads them, and `to_labelled_rows` turns them into rows. Plain numbers become x in
+`feature_matrix`. Other tables go through `raw_matrix`, and their "raw" values are encoded later, once all nodes have
+agreed on a vocabulary.
+
+A column's kind is `number`, `boolean`, `time` or `word`. A word is a categorical value, which a `Column` stores as an
+index into its `words`, with -1 if missing. "Format version 1" is the layout of the models that foglearn saved before
+release 0.1.0. The second argument of an error is the message that a node with private data reports instead of the
+first.
 """
 
 from __future__ import annotations
@@ -98,7 +104,7 @@ def describe_raw_columns(
 def raw_matrix(
     table: Table, features: dict[str, int], raw_columns: Sequence[InputColumn], options: LoadOptions, dtype: str = ""
 ) -> Array:
-    """Build x as `feature_matrix` does, but with the raw values that `Dataset.columns` describes.
+    """Build x as `feature_matrix` does, but with each word as its index in `raw_columns`, and NaN for missing values.
 
     Raises:
         DataError: A value is too large, or is missing where that is not allowed.
@@ -131,6 +137,7 @@ def _checked_dtype(table: Table, position: int, name: str, allow_missing: bool) 
     if column.kind == "time" or not allow_missing:
         check_no_missing(table, position, name)
     if column.kind != "number":
+        # float32 is too coarse for timestamps, and for the indices of very many words.
         return "float64" if column.kind == "time" or len(column.words) > 1 << 23 else "float32"
     if (too_large := abs(column.values) > FLOAT32_MAX).any():
         value = column.values[row := int(too_large.argmax())]
@@ -200,7 +207,7 @@ def _open_with_header(files: Sequence[Path], options: LoadOptions) -> tuple[Tabl
     """
     source = open_table_part(files, options)
     if not source.has_header and options.format.header is None:
-        with suppress(DataError):  # the lack of a header is the better message
+        with suppress(DataError):  # on failure, the caller reports the missing header instead
             source_with_header = open_table_part(files, replace(options, format=changed(options.format, header=True)))
             if "y" in map(str.lower, source_with_header.names):
                 return source_with_header, (
@@ -230,7 +237,7 @@ def _read_part(
 
 
 def open_table_part(files: Sequence[Path], options: LoadOptions) -> TableFiles:
-    """Find the columns of the files of one part."""
+    """Open the files of one part and find their columns. For private data, refuse a header that may be a data row."""
     source = open_table(files, options.format, (*options.features, *filter(None, (options.label, options.id))))
     if (
         options.private
@@ -394,7 +401,7 @@ def read_table_by_position(file: Path) -> tuple[LabelledRows, tuple[str, ...], t
         The rows, the names of their columns, and each row's label as it is written (() without a label column).
     """
     source = open_table([file], _V1_TABLE_FORMAT)
-    named_column_positions(file, source.names)
+    named_column_positions(file, source.names)  # raises for duplicate names
     label = next(
         (position for name in LABEL_COLUMNS for position, column in enumerate(source.names) if column.lower() == name),
         None,

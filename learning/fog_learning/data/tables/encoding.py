@@ -1,6 +1,9 @@
-"""Encode a table's raw columns as numbers, before they are scaled. An exported model's graph does the same.
+"""Encode a table's raw columns as numbers, before they are scaled. A model's exported ONNX graph does the same.
 
-Words are one-hot encoded, times become sines and cosines, and missing numbers are filled in.
+Words (categorical values) are one-hot encoded, times become sines and cosines of their phase in the day and the week,
+and missing numbers are filled in. An `InputColumn` describes a column as the model expects it, with the vocabulary of
+all nodes. A `Column` holds the values from one file, with each word as an index into that file's own `words`, and -1 if
+missing.
 """
 
 from __future__ import annotations
@@ -67,5 +70,8 @@ def encode_raw_rows(
 
 
 def dry_run_rows(raw_columns: Sequence[InputColumn], x: Array) -> Array:
-    """Replace words, times and missing values by zeros, so that the preflight can try a model on the raw width."""
+    """Replace words, times and missing values by zeros, so that a model can be tried on rows that are not encoded.
+
+    A node does this in its check before a job starts, when the nodes have not yet agreed on a vocabulary.
+    """
     return np.where(np.isnan(x) | np.array([column.kind in UNSCALED_KINDS for column in raw_columns]), 0, x)

@@ -1,4 +1,9 @@
-"""Find the files in a folder that hold a data set's table, and divide them into training and test files."""
+"""Find the files in a folder that hold a data set's table, and divide them into training and test files.
+
+One table may be spread over several files. A "part" is the training or the test part, and an entry is a file or a
+subfolder. Notes are warnings for the user. The second argument of a `DataError` is the message that a node with private
+data reports instead of the first.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Warn about labels that are probably mistakes, although they may be intended."""
+"""Warn about labels that are probably mistakes, although they may be intended.
+
+The warnings are shown to the user when a node loads a data set for classification.
+"""
 
 from __future__ import annotations
 

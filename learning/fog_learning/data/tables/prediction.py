@@ -1,4 +1,9 @@
-"""Read a table for prediction. Columns are matched by name, or taken in the model's order if there is no header."""
+"""Read a table for prediction. Columns are matched by name, or taken in the model's order if there is no header.
+
+A column's kind is `number`, `boolean`, `time` or `word`. A word is a categorical value, which a `Column` stores as an
+index into its `words`. A model has "raw columns" if its training table had anything but plain, complete numbers. An
+`InputColumn` then says how to encode each of them, with its vocabulary and the `fill` for a missing value.
+"""
 
 from __future__ import annotations
 
@@ -66,6 +71,7 @@ def read_prediction_table(file: Path, options: LoadOptions, inputs: Sequence[Inp
     Raises:
         DataError: A column of the model is missing, or a value is not of its column's kind.
     """
+    # A word that the model knows, such as `NA`, must not be read as a missing value.
     not_missing = (
         *options.format.not_missing,
         *(each for column in inputs for each in column.words if is_missing_word(each)),
@@ -93,7 +99,7 @@ def read_prediction_table(file: Path, options: LoadOptions, inputs: Sequence[Inp
     ):
         if (kind := table.columns[position].kind) in ("word", "time") and not inputs:
             raise DataError(f"{table.locate_row(0)}, column {name}: it holds {kind}s, but the model takes numbers")
-        if by_name or options.features:  # a model of arrays may take NaN
+        if by_name or options.features:  # a model that was trained on unnamed arrays may take NaN
             notes += _check_input_column(table, position, input_column)
     x = encode_columns(inputs, raw_columns) if inputs else np.stack([column.values for column in raw_columns], axis=1)
     names = () if selection.id is None else column_texts(table.columns[selection.id])
@@ -148,7 +154,7 @@ def _select_by_position(file: Path, positions: range, features: tuple[str, ...])
 
 
 def _select_by_name(file: Path, header: tuple[str, ...], options: LoadOptions) -> ColumnSelection:
-    named_column_positions(file, header)
+    named_column_positions(file, header)  # raises for duplicate names
     positions = all_column_positions(header)
     if not options.features:
         if not options.by_position:

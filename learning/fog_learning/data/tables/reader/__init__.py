@@ -1,4 +1,4 @@
-"""The table reader that training, `predict`, `infer` and `check` share. Read `table.py` first.
+"""The table reader that training shares with the commands `predict`, `infer` and `check`. Read `table.py` first.
 
 `open_table` finds the columns of some files, and `TableFiles.read` returns the requested columns with typed values.
 Which column is a feature or a label is decided in `fog_learning.data.tables`.

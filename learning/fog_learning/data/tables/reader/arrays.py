@@ -1,4 +1,4 @@
-"""Convert between Python, Arrow and numpy values.
+"""Convert between Python, Arrow and numpy values for the table reader, which parses files with pyarrow.
 
 Arrow's own conversions import pandas if it is installed, which takes longer than reading most tables.
 """
@@ -54,7 +54,10 @@ def cast_with_nulls(texts: ArrowArray, arrow_type: ArrowArray) -> ArrowArray | N
 
 
 def parse_plain_numbers(array: ArrowArray, decimal: str) -> Array | None:
-    """Convert numbers, or numeric strings without thousands separators, to float64. Return None for other strings."""
+    """Convert numbers, or numeric strings without thousands separators, to float64. Return None for other strings.
+
+    `decimal` is the decimal mark, a point or a comma.
+    """
     if array.type == pa.string():
         if decimal == ",":
             if compute.match_substring(array, ".").true_count:

@@ -1,6 +1,9 @@
-"""Read CSV and similar formats.
+"""Read CSV and similar formats, detecting the separator and the decimal mark unless the job sets them.
 
-A file is read in blocks. Arrow parses blocks of regular rows, and any other block is parsed line by line in Python.
+A file is read in blocks of whole lines. Arrow parses blocks of regular rows, and any other block is parsed line by line
+in Python. A row spans several lines if a quoted field holds a line break. The layout is what the first rows reveal: the
+header, the width (the number of fields in a row), and the positions (indices) of the numeric columns. The second
+argument of an error is the message that a node with private data reports instead of the first.
 """
 
 from __future__ import annotations
@@ -97,7 +100,11 @@ def sample_rows(lines: list[str], first_line: int, separator: str) -> list[Row]:
 
 
 def find_separator(lines: list[str], expected_names: Collection[str]) -> str:
-    """Return the separator that finds the most expected names, then rows of equal width, then typed values."""
+    """Guess the separator from the first lines of a file.
+
+    The best one yields the most of the column names that the job expects, then the most rows of equal width, then the
+    most typed values (numbers, booleans and times). Spaces are tried only if no other separator fits.
+    """
     scores: dict[str, tuple[int, int, int]] = {}
     for separator in (*SEPARATORS, SPACE):
         if separator == SPACE and scores:
@@ -144,6 +151,7 @@ BLOCK_CHARS: int = source.MAX_LINE_CHARS
 """Characters that are parsed at once."""
 _HEAD_CHARS: Final = 1 << 16
 _SEP_LINE: Final = re.compile(r'"?sep=(.)"?[,;\t]*', re.IGNORECASE)
+"""Matches a first line such as `sep=;`, with which Excel declares the separator."""
 _NAMED_SEPARATORS: Final = {"tab": "\t", "space": SPACE}
 
 
@@ -214,7 +222,10 @@ class DelimitedSource(TableSource):
     def batches(
         self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
     ) -> Iterator[Batch]:
-        """Yield one batch per block. A row whose quote is still open is carried over to the next block."""
+        """Yield the columns at `positions`, in one batch per block. Those in `numeric_positions` may come as float64.
+
+        A row whose quote is still open is carried over to the next block. Notes for the user are added to `report`.
+        """
         start, open_line, open_text = self._layout.first_data_line, 0, ""
         for block in read_text_blocks(self.file, self._encoding, BLOCK_CHARS, report.notes):
             line, text = block
@@ -254,15 +265,16 @@ class DelimitedSource(TableSource):
             return None
         if any(prefix[0] in text and (text.startswith(prefix) or "\n" + prefix in text) for prefix in ("#", "//")):
             return None
+        # A block may repeat the header. Arrow itself rejects that if a name in a numeric column is not a number.
         header_fails_to_parse = any(
             position in numeric_positions
             and not is_number(self.names[position])
             and not is_missing(self.names[position])
             for position in positions
-        )  # then Arrow itself rejects a block with a repeated header
+        )
         if layout.header and not header_fails_to_parse and all(name in text for name in layout.header):
             return None
-        if '"' in text:
+        if '"' in text:  # Arrow is trusted only if all quotes enclose whole fields within one line
             field = rf'(?:"(?:[^"\n]|"")*"|[^"\n\x{ord(separator):02x}]*)'
             if compute.match_substring_regex(
                 to_arrow_strings([text]), rf"\A{field}(?:[\n\x{ord(separator):02x}]{field})*\z"
@@ -296,6 +308,7 @@ class DelimitedSource(TableSource):
             column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
             for column in table.columns[: len(positions)]
         ]
+        # A row of nothing but separators must be skipped, which only the line-by-line parser does.
         may_be_empty = all(column.null_count for column in columns if column.type != pa.string())
         if (
             may_be_empty

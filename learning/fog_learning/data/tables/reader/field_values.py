@@ -1,4 +1,8 @@
-"""Interpret the text of one field as a missing value, a boolean or a number."""
+"""Interpret the text of one field of a table, such as a CSV cell, as a missing value, a boolean or a number.
+
+Files come from many tools and locales, so many spellings are accepted. A "word" is a categorical value, which is what a
+field is taken for if it is nothing else.
+"""
 
 from __future__ import annotations
 
@@ -42,12 +46,13 @@ NUMERIC_MISSING_MARKERS: Final = MISSING_MARKERS | {
 BOOLEANS: Final = {"true": 1.0, "false": 0.0, "yes": 1.0, "no": 0.0, "on": 1.0, "off": 0.0}
 
 _UNICODE_SIGNS: Final = str.maketrans("\u2212\uff0d\uff0b\uff0e", "--+.")
-"""The minus sign, and full-width signs; `float` knows the digits."""
+"""Maps the Unicode minus and the full-width minus, plus and point to ASCII. `float` reads full-width digits itself."""
 _SPACE_GROUPED_NUMBER: Final = re.compile(r"[+-]?\d{1,3}(?:[ \u00a0\u202f\u2009'\u2019]\d{3})+(?:[.,]\d*)?")
 _GROUPED_NUMBER: Final = {
     ".": re.compile(r"[+-]?[1-9]\d{0,2}(?:,\d{2,3})*,\d{3}(?:\.\d*)?"),
     ",": re.compile(r"[+-]?[1-9]\d{0,2}(?:\.\d{3})+(?:,\d*)?"),
 }
+"""For each decimal mark, the pattern of a number with thousands separators."""
 _WITH_UNIT: Final = re.compile(
     r"[+-]?(?:[$€£¥] ?-?\d[\d.,]*|\d[\d.,]*\s?(?:[%$€£¥]|°.?)|\d+[.,]\d+\s?[^\W\d][\w/]{0,5})"
 )
