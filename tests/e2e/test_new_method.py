@@ -1,17 +1,23 @@
-"""A method from outside the product, all of it in this one file: darts thrown at a square estimate pi. The pattern for
-a new method.
+"""A complete plug-in method in one file, to copy as a pattern: nodes throw darts at a square to estimate pi.
 
-Two free roles beside the one that owns slots, ops of its own, a primary metric that is not an accuracy. The product
-finds it by its entry point; the tests below run it live and simulated, place it, drain and kill its nodes, and look at
-it as people do.
+Each thrower has a slot, its fixed number in the job, and stays on its node. The tally and the judge are free roles,
+which the coordinator may place on any node and move. A round has four messages:
 
-| op       | runs on | inputs                | numbers in         | outputs      | numbers out |
-|----------|---------|-----------------------|--------------------|--------------|-------------|
-| throw    | thrower |                       | round, slot, darts | hits         | thrown      |
-| estimate | tally   | total?, hits{slot} …  |                    | total, value |             |
-| judge    | judge   | value                 |                    |              | error       |
+1. The tally broadcasts `Throw`.
+2. Each thrower sends its `Hits` to the tally.
+3. The tally sends the new `Estimate` to the judge.
+4. The judge answers with a `Verdict`, the estimate's error. That is the job's primary metric.
 
-A round: tally -> throwers Throw; thrower -> tally Hits; tally -> judge Estimate; judge -> tally Verdict.
+The state machines compute nothing themselves. They request named computations (ops), and get references to the results:
+
+| op       | runs on | inputs                | params             | outputs      | metrics |
+|----------|---------|-----------------------|--------------------|--------------|---------|
+| throw    | thrower |                       | round, slot, darts | hits         | thrown  |
+| estimate | tally   | total?, hits{slot} …  |                    | total, value |         |
+| judge    | judge   | value                 |                    |              | error   |
+
+foglearn finds the method by its entry point. The tests at the end run it in the simulator and on a live fleet, drain
+and kill its nodes, and check what fogctl and Prometheus show.
 """
 
 from __future__ import annotations
@@ -26,45 +32,52 @@ from typing import Annotated, Any, Final
 import pytest
 from msgspec import Meta, Struct, field
 
-from fog_common.runtime.machine import (
-    Cast,
+from foglearn.methods import (
+    Broadcast,
     Command,
     Delivered,
+    Evaluation,
     Event,
-    Failed,
+    JobFile,
     Joined,
     Left,
     Machine,
-    Measure,
-    Numbers,
+    Method,
+    Metrics,
+    ModelSpec,
+    Op,
+    OpCompleted,
+    OpFailed,
+    OpResult,
     Peer,
-    Ran,
+    Phase,
+    PrimaryMetric,
     Ref,
-    Rewound,
+    ReportMetric,
+    Requirements,
+    Restored,
+    Role,
+    RoundLog,
     RoundRecord,
-    Run,
-    Save,
+    RunOp,
+    SaveCheckpoint,
     Send,
     Started,
     Waiting,
+    Workload,
 )
-from fog_learning.backend.base import OpResult
-from fog_learning.costs.demands import Demands, Phase
-from fog_learning.job.sections import Evaluation, JobFile
-from fog_learning.methods.base import Headline, Method, Role
-from fog_learning.models import ModelSpec
-from fog_learning.ops.row import Op, Work
-from fog_learning.rounds.ledger import Ledger
-from support.extension import install_method
+from support.extension import allow_method, install_method
 from support.few import tiered_cases
 
 # -- the method ----------------------------------------------------------------------------
 
 
 class Plan(Struct, frozen=True, forbid_unknown_fields=True):
+    """The `method` section of a job file."""
+
     rounds: Annotated[int, Meta(ge=1)] = 10
     darts: Annotated[int, Meta(ge=1)] = 1000
-    """Of each thrower in a round."""
+    """How many darts each thrower throws in a round."""
 
 
 class Throw(Struct, frozen=True, tag="Throw"):
@@ -74,7 +87,7 @@ class Throw(Struct, frozen=True, tag="Throw"):
 
 
 class Hits(Struct, frozen=True, tag="Hits"):
-    """Thrower -> tally. Counts once per round and slot."""
+    """Thrower -> tally. The tally counts it once per round and slot."""
 
     round: int
     slot: int
@@ -97,140 +110,156 @@ class Verdict(Struct, frozen=True, tag="Verdict"):
 
 
 class Thrower(Machine):
+    """Throws darts whenever it is asked to. The throws are seeded, so it needs no checkpoint."""
+
     slot: int
     darts: int
     tally: str = ""
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
-            case Delivered(sender, Throw(number)):
+            case Delivered(sender, Throw(round_number)):
                 self.tally = sender
-                return [Run("throw", {}, ("thrown", number), {"round": number, "slot": self.slot, "darts": self.darts})]
-            case Ran(("thrown", int(number)), refs, numbers):
-                return [Send(self.tally, Hits(number, self.slot, refs["hits"], int(numbers["thrown"])), keep=number)]
+                params = {"round": round_number, "slot": self.slot, "darts": self.darts}
+                return [RunOp("throw", {}, ("thrown", round_number), params)]
+            case OpCompleted(("thrown", int(round_number)), outputs, metrics):
+                hits = Hits(round_number, self.slot, outputs["hits"], int(metrics["thrown"]))
+                return [Send(self.tally, hits, keep=round_number)]
         return []
 
 
 class Tally(Machine):
-    ledger: Ledger
+    """Opens each round, sums the hits of all live throwers, and closes the round with the judge's verdict."""
+
+    round_log: RoundLog
     throwers: dict[str, int] = field(default_factory=dict)
-    """Live throwers: task -> slot."""
+    """The slot of each live thrower, by its task's name."""
     judge: str = ""
-    """The live judge; '' if there is none."""
-    heard: dict[int, Hits] = field(default_factory=dict)
-    """By slot, in the open round."""
+    """The live judge's task name, or '' if there is none."""
+    received: dict[int, Hits] = field(default_factory=dict)
+    """The hits of the open round, by slot."""
     total: Ref | None = None
-    """Hits and darts of all closed rounds."""
-    weights: Ref | None = None
-    """The newest estimate."""
-    counting: bool = False
-    since: float = 0.0
+    """The hits and darts of all rounds that have been summed."""
+    estimate: Ref | None = None
+    collected: bool = False
+    """Whether the open round accepts no more hits."""
+    opened_at: float = 0.0
 
     def step(self, event: Event, now: float) -> list[Command]:
-        if self.ledger.over:
+        if self.round_log.over:
             return []
         match event:
             case Started(roster):
-                self._meet(roster)
-                return self._open(now)
-            case Rewound(_, roster):  # the commands after the checkpoint, such as the broadcast, run again
-                self._meet(roster)
+                self._set_peers(roster)
+                return self._open_round(now)
+            case Restored(_, roster):  # the commands after the checkpoint, such as the broadcast, run again
+                self._set_peers(roster)
             case Joined(peer) if peer.role == "judge":
                 self.judge = peer.task
-                return self._ask()
+                return self._request_verdict()
             case Joined(peer) if peer.role == "thrower":
                 self.throwers[peer.task] = peer.slot
-                return [] if peer.slot in self.heard else [Send(peer.task, Throw(self.ledger.round), latest=True)]
+                if peer.slot not in self.received:
+                    return [Send(peer.task, Throw(self.round_log.round), latest=True)]
             case Left(peer, False) if peer.role == "thrower":
                 self.throwers.pop(peer.task, None)
-                return self._count()
-            case Delivered(sender, Hits() as hits) if (
-                hits.round == self.ledger.round and self.throwers.get(sender) == hits.slot
-            ):
-                if hits.slot in self.heard or self.counting:
-                    return []
-                self.heard[hits.slot] = hits
-                return self._count()
-            case Ran(("estimated", number), refs) if number == self.ledger.round:
-                self.total, self.weights = refs["total"], refs["value"]
-                return self._ask()
-            case Delivered(_, Verdict(number, error)) if number == self.ledger.round and self.counting:
-                return self._close(error, now)
-            case Failed((what, *_), why):
-                return self.ledger.fail(f"{what} failed in round {self.ledger.round}: {why}")
+                return self._sum_if_complete()
+            case Delivered(sender, Hits() as hits) if self._accepts(sender, hits):
+                self.received[hits.slot] = hits
+                return self._sum_if_complete()
+            case OpCompleted(("estimated", round_number), outputs) if round_number == self.round_log.round:
+                self.total = outputs["total"]
+                self.estimate = outputs["value"]
+                return self._request_verdict()
+            case Delivered(_, Verdict(round_number, error)) if round_number == self.round_log.round and self.collected:
+                return self._close_round(error, now)
+            case OpFailed((step, *_), reason):
+                return self.round_log.fail(f"{step} failed in round {self.round_log.round}: {reason}")
         return []
 
     def waiting(self, now: float) -> Waiting | None:
-        if self.counting:
-            return Waiting("the judge's verdict", who=(self.judge,) if self.judge else (), since=self.since)
-        missing = tuple(task for task, slot in self.throwers.items() if slot not in self.heard)
-        return Waiting("throws", len(self.heard), len(self.heard) + len(missing), missing, self.since)
+        if self.collected:
+            return Waiting("the judge's verdict", who=(self.judge,) if self.judge else (), since=self.opened_at)
+        missing = self._missing_throwers()
+        return Waiting("throws", len(self.received), len(self.received) + len(missing), missing, self.opened_at)
 
     def progress(self) -> int:
-        return self.ledger.shown
+        return self.round_log.displayed_round
 
-    def figures(self) -> Numbers:
-        return self.ledger.numbers
+    def latest_metrics(self) -> Metrics:
+        return self.round_log.latest_metrics
 
-    def _meet(self, roster: tuple[Peer, ...]) -> None:
+    def _set_peers(self, roster: tuple[Peer, ...]) -> None:
         self.throwers = {peer.task: peer.slot for peer in roster if peer.role == "thrower"}
         self.judge = next((peer.task for peer in roster if peer.role == "judge"), "")
 
-    def _open(self, now: float) -> list[Command]:
-        self.heard, self.counting, self.since = {}, False, now
-        return [Cast("thrower", Throw(self.ledger.open()), latest=True)]
+    def _open_round(self, now: float) -> list[Command]:
+        self.received = {}
+        self.collected = False
+        self.opened_at = now
+        return [Broadcast("thrower", Throw(self.round_log.open()), latest=True)]
 
-    def _count(self) -> list[Command]:
-        if self.counting or not self.heard or any(slot not in self.heard for slot in self.throwers.values()):
+    def _accepts(self, sender: str, hits: Hits) -> bool:
+        """Messages can arrive late or twice, and a sender may speak only for its own slot."""
+        is_in_time = hits.round == self.round_log.round and not self.collected
+        return is_in_time and hits.slot not in self.received and self.throwers.get(sender) == hits.slot
+
+    def _missing_throwers(self) -> tuple[str, ...]:
+        return tuple(task for task, slot in self.throwers.items() if slot not in self.received)
+
+    def _sum_if_complete(self) -> list[Command]:
+        if self.collected or not self.received or self._missing_throwers():
             return []
-        self.counting = True
-        refs = {f"hits{slot}": self.heard[slot].hits for slot in sorted(self.heard)}
-        return [
-            Run(
-                "estimate",
-                refs if self.total is None else {**refs, "total": self.total},
-                ("estimated", self.ledger.round),
-            )
-        ]
+        self.collected = True
+        inputs = {f"hits{slot}": self.received[slot].hits for slot in sorted(self.received)}
+        if self.total is not None:
+            inputs["total"] = self.total
+        return [RunOp("estimate", inputs, ("estimated", self.round_log.round))]
 
-    def _ask(self) -> list[Command]:
-        if not self.counting or not self.judge or self.weights is None:
+    def _request_verdict(self) -> list[Command]:
+        if not self.collected or not self.judge or self.estimate is None:
             return []
-        return [Send(self.judge, Estimate(self.ledger.round, self.weights), latest=True)]
+        return [Send(self.judge, Estimate(self.round_log.round, self.estimate), latest=True)]
 
-    def _close(self, error: float, now: float) -> list[Command]:
-        number, thrown = self.ledger.round, sum(hits.thrown for hits in self.heard.values())
-        who = float(sum(1 << slot for slot in self.heard))
-        closed = self.ledger.close(RoundRecord(number, now, len(self.heard), thrown, {"pi_error": error, "who": who}))
-        assert self.weights is not None
-        following = self.ledger.finish(self.weights) if self.ledger.last else self._open(now)
-        return [Measure("pi_error", error), *closed, Save(number), *following]
+    def _close_round(self, error: float, now: float) -> list[Command]:
+        assert self.estimate is not None
+        round_number = self.round_log.round
+        thrown = sum(hits.thrown for hits in self.received.values())
+        slot_mask = sum(1 << slot for slot in self.received)  # lets the tests see whose darts were counted
+        metrics = {"pi_error": error, "slot_mask": float(slot_mask)}
+        closing = self.round_log.close(RoundRecord(round_number, now, len(self.received), thrown, metrics))
+        following = self.round_log.finish(self.estimate) if self.round_log.is_last_round else self._open_round(now)
+        return [ReportMetric("pi_error", error), *closing, SaveCheckpoint(round_number), *following]
 
 
 class Judge(Machine):
+    """Compares each estimate with pi."""
+
     tally: str = ""
-    judged: int = 0
+    last_round: int = 0
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
-            case Delivered(sender, Estimate(number, value)):
+            case Delivered(sender, Estimate(round_number, value)):
                 self.tally = sender
-                return [Run("judge", {"value": value}, ("judged", number))]
-            case Ran(("judged", int(number)), _, numbers):
-                saved: list[Command] = [Save(number)] if number > self.judged else []
-                self.judged = max(self.judged, number)
-                return [*saved, Send(self.tally, Verdict(number, numbers["error"]), latest=True)]
+                return [RunOp("judge", {"value": value}, ("judged", round_number))]
+            case OpCompleted(("judged", int(round_number)), _, metrics):
+                verdict = Send(self.tally, Verdict(round_number, metrics["error"]), latest=True)
+                if round_number <= self.last_round:
+                    return [verdict]
+                self.last_round = round_number
+                return [SaveCheckpoint(round_number), verdict]
         return []
 
     def progress(self) -> int:
-        return self.judged
+        return self.last_round
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, Plan)
     match peer.role:
         case "tally":
-            return Tally(ledger=Ledger(plan.rounds, Evaluation(where="none")))
+            return Tally(round_log=RoundLog(plan.rounds, Evaluation(where="none")))
         case "judge":
             return Judge()
     return Thrower(slot=peer.slot, darts=plan.darts)
@@ -241,50 +270,55 @@ def rounds(job: JobFile, plan: Struct) -> int:
     return plan.rounds
 
 
-def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
+def requirements(
+    job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int
+) -> tuple[Requirements, ...]:
+    """Return the flops, bytes and memory of one round, by which the coordinator places the free roles."""
     assert isinstance(plan, Plan)
-    cycle = (
+    phases = (
         Phase("thrower", 10.0 * plan.darts, to="tally", bytes=8),
         Phase("tally", 10.0 * slots, to="judge", bytes=16),
         Phase("judge", 10.0, to="tally", bytes=8),
         Phase("tally", 0.0, to="thrower", bytes=8, cast=True),
     )
-    return (Demands(title="darts", cycle=cycle, memory=dict.fromkeys(("thrower", "tally", "judge"), 300_000_000)),)
+    memory = dict.fromkeys(("thrower", "tally", "judge"), 300_000_000)
+    return (Requirements(title="darts", cycle=phases, memory=memory),)
 
 
-def throw(backend: Any, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-    return {"hits": _tensors(hits=thrown(int(numbers["round"]), int(numbers["slot"]), int(numbers["darts"])))}, {
-        "thrown": float(numbers["darts"])
-    }
+def throw(backend: Any, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+    counts = throw_darts(int(params["round"]), int(params["slot"]), int(params["darts"]))
+    return {"hits": _tensors(hits=counts)}, {"thrown": float(params["darts"])}
 
 
-def estimate(backend: Any, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-    hits = sum(inputs[name]["hits"] for name in sorted(inputs))
-    return {"total": _tensors(hits=hits), "value": _tensors(pi=4.0 * hits[0].item() / hits[1].item())}, {}
+def estimate(backend: Any, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+    counts = sum(inputs[name]["hits"] for name in sorted(inputs))
+    hits, darts = counts.tolist()
+    return {"total": _tensors(hits=counts), "value": _tensors(pi=4.0 * hits / darts)}, {}
 
 
-def judge(backend: Any, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+def judge(backend: Any, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
     return {}, {"error": abs(float(inputs["value"]["pi"]) - math.pi)}
 
 
-def thrown(number: int, slot: int, darts: int) -> list[int]:
-    """[darts in the quarter circle, all darts] of a slot in a round."""
-    from fog_learning.data.random_streams import stream
+def throw_darts(round_number: int, slot: int, darts: int) -> tuple[int, int]:
+    """Return how many of a slot's darts land in the quarter circle, and how many it throws."""
+    from foglearn.methods import stream
 
-    points = stream("darts", slot, number).rand(darts, 2)
-    return [int(((points**2).sum(axis=1) <= 1.0).sum()), darts]
+    points = stream("darts", slot, round_number).rand(darts, 2)
+    is_inside = (points**2).sum(axis=1) <= 1.0
+    return int(is_inside.sum()), darts
 
 
 def _tensors(**values: Any) -> Any:
     import torch
 
-    from fog_learning.ops.values import Weights
+    from foglearn.methods import Weights
 
     return Weights({name: torch.as_tensor(value, dtype=torch.float64) for name, value in values.items()})
 
 
-def _flops(work: Work, numbers: Mapping[str, float | int | str]) -> float:
-    return 10.0 * float(numbers["darts"])
+def _throw_flops(workload: Workload, params: Mapping[str, float | int | str]) -> float:
+    return 10.0 * float(params["darts"])
 
 
 DARTS = Method(
@@ -299,14 +333,14 @@ DARTS = Method(
     ),
     messages=(Throw, Hits, Estimate, Verdict),
     ops=(
-        Op(name="throw", function=f"{__name__}:throw", family="darts", flops=_flops),
+        Op(name="throw", function=f"{__name__}:throw", family="darts", flops=_throw_flops),
         Op(name="estimate", function=f"{__name__}:estimate", family="darts"),
         Op(name="judge", function=f"{__name__}:judge", family="darts"),
     ),
     root="tally",
     build=build,
-    headline=(Headline("pi_error", "distance from pi", better="less"),),
-    demands=demands,
+    headline=(PrimaryMetric("pi_error", "distance from pi", better="less"),),
+    demands=requirements,
     rounds=rounds,
     gives_model=False,
 )
@@ -320,7 +354,7 @@ POLL_S: Final = 0.05
 """Pause between two status requests."""
 
 
-def spec(rounds: int, darts: int, nodes: list[str]) -> dict[str, Any]:
+def job_spec(rounds: int, darts: int, nodes: list[str]) -> dict[str, Any]:
     return {
         "name": "pi",
         "method": {"name": "darts", "rounds": rounds, "darts": darts},
@@ -329,15 +363,15 @@ def spec(rounds: int, darts: int, nodes: list[str]) -> dict[str, Any]:
     }
 
 
-def expected(history: list[dict[str, Any]], darts: int) -> float:
-    """The estimate of a run in which the throws of each round's slots count once."""
+def expected_estimate(history: list[dict[str, Any]], darts: int) -> float:
+    """Return the estimate if each slot that a round names is counted exactly once. A busy node may miss a round."""
     throws = [
-        thrown(record["round"], slot, darts)
+        throw_darts(record["round"], slot, darts)
         for record in history
         for slot in range(3)
-        if int(record["who"]) >> slot & 1
+        if int(record["slot_mask"]) >> slot & 1
     ]
-    return 4.0 * sum(inside for inside, _ in throws) / sum(every for _, every in throws)
+    return 4.0 * sum(hits for hits, _ in throws) / sum(thrown for _, thrown in throws)
 
 
 @pytest.fixture
@@ -348,10 +382,7 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def allowed(installed: None) -> Iterator[None]:
-    """This process may load the method, as a configuration with `methods: [darts]` says."""
-    from fog_learning.methods import METHODS
-
-    with METHODS.allowed(["darts"]):
+    with allow_method("darts"):
         yield
 
 
@@ -369,16 +400,16 @@ def test_the_simulated_estimate_is_unchanged_by_faults_of_the_free_tasks(kind: s
 
     world = Simulation(5, PRESETS["lan"], torch_backend, seed=5)
     nodes = ["node-1", "node-2", "node-3"]
-    world.submit(spec(60, 200, nodes))
-    moves = [] if kind == "none" else [Fault(0.3, kind, "cloud-1", 60.0), Fault(9.0, kind, "cloud-1", 60.0)]  # type: ignore[arg-type]
-    world.inject(Schedule(moves))
+    world.submit(job_spec(60, 200, nodes))
+    faults = [] if kind == "none" else [Fault(0.3, kind, "cloud-1", 60.0), Fault(9.0, kind, "cloud-1", 60.0)]  # type: ignore[arg-type]
+    world.inject(Schedule(faults))
     status = world.run("pi", 600.0)
     assert status["state"] == "finished", status["line"]
     assert status["round"] == status["rounds"] == 60
     assert [record["round"] for record in status["history"]] == list(range(1, 61))
-    assert all(record["who"] == 7 for record in status["history"])  # no thrower was disturbed
-    assert status["metrics"]["pi_error"] == abs(expected(status["history"], 200) - math.pi)
-    assert {figure["name"] for figure in status["headline"]} == {"pi_error"}
+    assert all(record["slot_mask"] == 0b111 for record in status["history"])  # no thrower was disturbed
+    assert status["metrics"]["pi_error"] == abs(expected_estimate(status["history"], 200) - math.pi)
+    assert {metric["name"] for metric in status["headline"]} == {"pi_error"}
     assert set(free_task_nodes(status)) == {"tally", "judge"}
     if kind in ("power_loss", "drain"):
         assert "cloud-1" not in free_task_nodes(status).values()
@@ -403,7 +434,7 @@ def test_a_plug_in_method_survives_a_drain_and_a_kill_and_shows_its_primary_metr
         fleet.start_agent("spare-1")
         fleet.start_agent("spare-2")
         fleet.wait_for_nodes(client, 6)
-        client.request("job.submit", spec=spec(ROUNDS, DARTS_EACH, fleet.agents))
+        client.request("job.submit", spec=job_spec(ROUNDS, DARTS_EACH, fleet.agents))
 
         def until(what: str, condition: Any) -> dict[str, Any]:
             end = time.monotonic() + TIMEOUT_S
@@ -421,19 +452,17 @@ def test_a_plug_in_method_survives_a_drain_and_a_kill_and_shows_its_primary_metr
         assert set(free_task_nodes(placed).values()) == {CLOUD_NODE}
         client.request("node.drain", node=CLOUD_NODE)
         drained = until("both off the drained node", lambda status: CLOUD_NODE not in free_task_nodes(status).values())
-        home = free_task_nodes(drained)["tally"]
-        begun = drained["round"]
-        until("a round at the new place", lambda status: status["round"] > begun + 3)
-        fleet.kill(home)
-        until("the root at another node", lambda status: free_task_nodes(status)["tally"] != home)
+        tally_node = free_task_nodes(drained)["tally"]
+        round_after_drain = drained["round"]
+        until("a round at the new place", lambda status: status["round"] > round_after_drain + 3)
+        fleet.kill(tally_node)
+        until("the root at another node", lambda status: free_task_nodes(status)["tally"] != tally_node)
         screen = fogctl_output(fleet.broker_config.port, "top", "--once")
         assert "pi_error" in screen or "distance from pi" in screen
         final = until("the end", lambda status: status["state"] == "finished")
         assert final["state"] == "finished", final["why"]
         assert [record["round"] for record in final["history"]] == list(range(1, ROUNDS + 1))
-        assert final["metrics"]["pi_error"] == abs(
-            expected(final["history"], DARTS_EACH) - math.pi
-        )  # a busy node may have missed a round
+        assert final["metrics"]["pi_error"] == abs(expected_estimate(final["history"], DARTS_EACH) - math.pi)
         assert "distance from pi" in fogctl_output(fleet.broker_config.port, "job", "status", "pi")
         fogctl_output(fleet.broker_config.port, "job", "plot", "pi", "--out", str(tmp_path / "pi.svg"))
         assert "distance from pi" in (tmp_path / "pi.svg").read_text()

@@ -7,7 +7,6 @@ import re
 import subprocess
 import sys
 import warnings
-from importlib import import_module
 
 import pytest
 
@@ -38,22 +37,10 @@ OLD_NAMES = {
 }
 
 
-@pytest.mark.thorough
-def test_the_module_exports_all_that_the_example_method_imports():
-    method = (ROOT / "tests/e2e/test_new_method.py").read_text().partition("\n# -- the tests")[0]
-    found = [
-        node
-        for node in ast.walk(ast.parse(method))
-        if isinstance(node, ast.ImportFrom) and str(node.module).startswith("fog")
-    ]
-    imported = [(str(node.module), alias.name) for node in found for alias in node.names]
-    assert {"Method", "Machine", "Weights"} <= {name for _, name in imported}
-    with warnings.catch_warnings(action="ignore"):  # the pattern uses the paths of an earlier release
-        assert [
-            name
-            for module, name in imported
-            if getattr(methods, name, None) is not getattr(import_module(module), name)
-        ] == []
+def test_the_example_method_imports_from_this_module_alone():
+    source = (ROOT / "tests/e2e/test_new_method.py").read_text().partition("\n# -- the tests")[0]
+    modules = {str(node.module) for node in ast.walk(ast.parse(source)) if isinstance(node, ast.ImportFrom)}
+    assert {module for module in modules if module.startswith("fog")} == {"foglearn.methods"}
 
 
 def test_the_guide_lists_every_exported_name():
