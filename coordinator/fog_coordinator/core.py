@@ -1,8 +1,10 @@
 """The coordinator as a pure state machine: events go in, effects come out, and the time is an argument.
 
-The package `shell` runs it against a real broker and disk, and the simulator runs it in virtual time. Either one calls
-a handler, and then performs the effects that `take_effects()` returns, in order. A `JournalRecord` must be durable
-before the messages that follow it are sent. `on_timer(now)` must be called when the time `next_timer()` is reached.
+The coordinator tracks a fleet's nodes, jobs and models, and decides where each job runs. The package `shell` runs this
+module against a real broker and disk, and the simulator runs it in virtual time. Either one calls a handler, and then
+performs the *effects* (journal writes, messages to send) that `take_effects()` returns, in order. A `JournalRecord`
+must be durable before the messages that follow it are sent. `on_timer(now)` must be called when the time `next_timer()`
+is reached.
 
 `now` is in seconds of a clock that never goes back, not even across restarts. Dates come from `Core.wall_clock`.
 Operators' requests are answered one layer up, by `fog_coordinator.messaging.request_dispatch`.
@@ -74,8 +76,10 @@ class Core:
     changes that `api/` has already validated.
 
     **State.** `FleetState` holds all nodes, jobs and models, and the queue of effects. The *journal* is their durable
-    copy. A job's *table* (its placement) says which task runs on which node, and its *view* is a number that rises
-    whenever the table changes. Each node is sent a `Desired` message with everything that it should run.
+    copy, and a *row* is one record in it. A job consists of *tasks*, such as one server and several trainers. Its
+    *table* (its placement) says which task runs on which node, and its *view* is a number that rises whenever the table
+    changes. Its *roster* lists the nodes that hold its data. An `entry` is a job together with its round history and
+    its log. Each node is sent a `Desired` message with everything that it should run.
 
     **Phases of a job.**
 
@@ -117,12 +121,12 @@ class Core:
 
         Args:
             nonce: A value that identifies this process of the coordinator.
-            tables: The rows of the journal.
+            tables: The rows of the journal, by the name of their database table.
             rules: Timeouts and limits.
             check: Parses and validates a job's spec. The default is `admission.parse_job_spec`.
             version: The version of this program.
-            secret: The secret with which `TableMac` authenticates the tables that nodes are sent.
-            nodes: The node records of the configuration file.
+            secret: The key for the MACs that authenticate the job tables that nodes are sent.
+            nodes: Each node's tier (edge, cloud …), site and rights, as the configuration file sets them.
             operators: The operators of the configuration file, with their roles.
             files: The store of models and code. By default files are kept in memory.
             credentials: The coordinator's keys and security settings.
@@ -135,6 +139,7 @@ class Core:
         self.wall_clock = wall or WallClock()
         self.disk_status = DiskStatus()
         self.term = LeaderTerm()
+        """A counter that rises with each start or takeover of a coordinator, so that agents can ignore a former one."""
         self.check_job = check or admission.parse_job_spec
         self.started_at: float | None = None
         self.denied_subscriptions: tuple[str, ...] = ()
@@ -151,10 +156,12 @@ class Core:
         self.node_table = fleet_state.node_table
         self.job_table = fleet_state.job_table
         self.ending_jobs = fleet_state.ending_jobs
+        """The jobs whose result has arrived, but whose workers have yet to send their final reports."""
         self.audit = AuditTrail((body for _, body in readable_tables.get("audit", [])), fleet_state.effects)
         self.files = StoredFiles(
             files or MemoryFileStore(), fleet_state.desired_state.files_of, fleet_state.effects, credentials
         )
+        # A claim is a function that lists stored files which must not be deleted.
         # An unreadable row might need any file, so keep them all.
         if self.unreadable_rows:
             self.files.claims.append(self.files.store.names)
@@ -181,6 +188,7 @@ class Core:
         )
         self.files.claims.append(lambda: project_digests(self.job_table, self.models))
         self.loops = LoopTable(readable_tables, fleet_state.effects)
+        """The retraining loops, each of which retrains a served model as labels arrive."""
         self.files.claims.append(self.loops.digests)
         self._reconciler = Reconciler(fleet_state)
         self._watchdog = Watchdog(fleet_state)
@@ -191,11 +199,13 @@ class Core:
         self.log_relay = LogRelay(nonce, fleet_state.effects)
         self.stats_relay = StatsRelay(fleet_state.effects)
         self.ingress = InferenceAccess(fleet_state, self.operators)
+        """Lets operators send inference requests to serving jobs."""
         self.enrolments = Enrolments(
             fleet_state, readable_tables, self.audit, self.operators, self.admit_node, self.wall_clock
         )
         self._trace = DebugTrace()
         self._payload_limits_due_at: float | None = None
+        """When to recompute the largest message size of each job, after a node has announced a new limit."""
 
     @property
     def storage_problems(self) -> tuple[str, ...]:
@@ -289,7 +299,10 @@ class Core:
         self._fleet_state.send_changed_desired(now)
 
     def on_delta(self, now: float, name: str, delta: HeartbeatDelta) -> None:
-        """Handle a heartbeat delta that yields no heartbeat, because it is empty or its keyframe is missing."""
+        """Handle a delta-encoded heartbeat that yields no full heartbeat.
+
+        It is either empty, and only shows that the node is alive, or the full heartbeat that it builds on is missing.
+        """
         self.ensure_started(now)
         if not self.node_table.mark_alive(now, name) or delta.data:
             self._request_announcement(now, name, delta.site)
@@ -358,7 +371,7 @@ class Core:
             reason: Why the root task has failed, or '' if it has succeeded.
             history: The round records that came with the result.
             kept_digests: The digests of the weights of earlier rounds that the job keeps, by round.
-            files: The result's files for the model registry.
+            files: The result's other files, for the model registry.
 
         Returns:
             False if the job is unknown or not under way, in which case the result is ignored.
@@ -370,6 +383,7 @@ class Core:
         self._trace.add(now, "result", job=job, text=reason)
         finished_job = entry.job
         self._heartbeat_handler.record_rounds(now, entry, history)
+        # An adopted job was recovered from its nodes, so gaps in its history are expected.
         missing_rounds = 0 if finished_job.adopted else entry.history.newest_round - len(entry.history.rounds)
         if missing_rounds:
             self._fleet_state.log(
@@ -433,7 +447,7 @@ class Core:
         return self._fleet_state.effects.take()
 
     def persist_counters(self) -> None:
-        """Write all counter totals to the journal."""
+        """Write the totals of all telemetry counters, such as bytes sent, to the journal."""
         self._fleet_state.persist_counters()
 
     def persist_some_counters(self, now: float) -> None:
@@ -470,7 +484,7 @@ class Core:
         job.state = WAITING
         job.since = now
         job.reason = "submitted"
-        job.sealed = self.credentials.seals_jobs
+        job.sealed = self.credentials.seals_jobs  # whether its messages are encrypted end to end
         self.job_table.add(job)
         self._fleet_state.reindex_job(now, job)
         self._fleet_state.log(
@@ -528,6 +542,7 @@ class Core:
         self._on_drain_changed(now, node)
 
     def set_metered(self, now: float, node: Node, metered: bool) -> None:
+        """Record whether the node's network link is metered, that is, charged by volume."""
         self._trace.add(now, "record", node.node, text=f"link {'metered' if metered else 'normal'}")
         node.metered = metered
         self._fleet_state.effects.write(node.row())
@@ -555,6 +570,7 @@ class Core:
             self._watchdog.on_node_announced(now, node)
 
     def revoke(self, now: float, name: str, operator: str) -> None:
+        """Ban a node from the fleet for good, at an operator's request."""
         self._trace.add(now, "revoke", name)
         node_revocation.revoke(now, name, operator, self._fleet_state, self._watchdog)
 

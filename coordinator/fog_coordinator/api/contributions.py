@@ -1,6 +1,8 @@
-"""Reports how much each node has contributed to a job's model, from the job's round history.
+"""Reports how much each node has contributed to a federated job's model, for the job's status.
 
-A slot is a numbered share of the job's data, and its gain is the improvement of the metric that is credited to it.
+The round history credits a *gain*, an improvement of the job's metric, to each *slot* (one node's numbered part of the
+training data). The job's `roster` lists the node of each slot. In a *pooled* round only the gain of a whole cluster of
+nodes was measured, and its members share it.
 """
 
 from __future__ import annotations
@@ -15,7 +17,11 @@ from fog_learning.features.contributions import contribution_metric
 
 
 def contribution_report(core: Core, entry: JobEntry) -> ContributionReport | UnsetType:
-    """Return the report, or UNSET unless the job asks for one. A slot's gain goes to the node that holds it now."""
+    """Return the report, or UNSET unless the job asks for one. A slot's gain goes to the node that holds it now.
+
+    `entry` holds the job, its parsed job file and its history. The file's `valuation` has the settings for measuring
+    contributions, of which `by` names the way in which they are measured.
+    """
     job = entry.job
     if "contributions" not in job.spec or (section := entry.file.valuation) is None:
         return UNSET

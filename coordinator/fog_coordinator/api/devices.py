@@ -1,7 +1,8 @@
-"""Handlers for the requests that list, add and revoke devices (ADR 34).
+"""The coordinator's handlers for operators' requests to list, add and revoke devices (ADR 34).
 
-A device is a broker user that runs no agent and only sends inference requests. It has a record, as a node does, with
-the right "infer".
+A device, such as a sensor, is a user of the MQTT broker that runs no agent and only sends inference requests. Like a
+node, it has a *record* of what operators have set for it: the tier "thing" (the smallest kind of machine), its site
+(its local network), and the right "infer".
 """
 
 from __future__ import annotations
@@ -68,6 +69,10 @@ def revoke_devices(core: Core, now: float, request: RevokeDevices) -> DeviceList
 
 
 def _device_list(core: Core, names: Iterable[str]) -> DeviceList:
+    """Describe the named devices. `unreached` lists the offline nodes of serving jobs, which learn of a change later.
+
+    A node belongs to a serving job if it has memory reserved for one (`reserved_bytes`).
+    """
     records = ((name, core.node_table.records.get(name)) for name in sorted(set(names)))
     return DeviceList(
         devices=tuple(

@@ -1,7 +1,8 @@
-"""Handlers for the requests that submit, stop, cancel, pause, resume and remove a job.
+"""The coordinator's handlers for operators' requests to submit, stop, cancel, pause, resume and remove a job.
 
-Each checks whether the request is allowed in the job's state, and raises Refused if not. A repeated request has no
-further effect.
+Each checks whether the request is allowed in the job's state, raises Refused if not, and otherwise has the `Core` (the
+coordinator's state machine) make the change. A repeated request has no further effect. A job either trains a model or
+`serves` one. A job's `digest` is the hash that names the stored file with its final weights.
 """
 
 from __future__ import annotations
@@ -45,18 +46,18 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
     """
     if len(request.token) > 64:
         raise ConfigError(f"token: {len(request.token)} characters, at most 64")
-    token = (
-        f"{user}/{request.token}" if request.token else f"{user}/request/{request_id}"
-    )  # makes a repeated request idempotent
+    token = f"{user}/{request.token}" if request.token else f"{user}/request/{request_id}"
     if len(msgspec.msgpack.encode(request.spec)) > MAX_SPEC_BYTES:
         raise ConfigError(f"spec: larger than {MAX_SPEC_BYTES // 1024} KiB: too large for a job file")
     file, method = core.check_job(request.spec)
     planner.check_plannable(file, method)
     for job in core.job_table.jobs:
         if job.token == token:
+            # Compare what the user wrote, without the model versions and the Flower strategy that were filled in.
             if without_added_strategy(unpinned_spec(job.spec)) != without_added_strategy(unpinned_spec(job_spec(file))):
                 raise ConfigError(f"token: it was used for another job ({job.id}); choose a new one")
             return JobSubmitted(job=job.id, state=job_status.displayed_state(core, job), repeated=True)
+    # Replace references to the model registry, such as tags, by fixed version numbers.
     file, files = pin_versions(file, method, core.models)
     check_files(job_spec(file), core.files)
     if method.serves:
@@ -76,11 +77,14 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
     )
     job.files = files
     job.apply_job_file(file, method)
+    # A job that starts from a registered model inherits its description of the inputs, its base weights, and the
+    # differential privacy budget that was spent on it.
     job.inputs = inherited_inputs(file, core.models)
     job.initial_weights_digest = inherited_base(file, core.models)
     job.inherited_privacy = inherited_account(job.spec, core.models)
     if file.privacy.dp:
-        job.rdp = ZERO_RDP
+        job.rdp = ZERO_RDP  # the job's own spending, in Rényi differential privacy
+    # A job that converts a version to ONNX (an export) adds files to that version, so the user must own it.
     if (
         method.gives_exports
         and job.pinned_model is not None
@@ -92,9 +96,9 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
             and version.card.inputs is not None
             and any(vocabulary_of(inputs := version.card.inputs))
         ):
-            job.inputs = Inputs(
-                inputs.shape, columns=inputs.columns
-            )  # through the job's inputs, the vocabulary reaches the node encrypted
+            # The model card lists the values of categorical columns (the vocabulary). As part of the job's inputs,
+            # they reach the node encrypted.
+            job.inputs = Inputs(inputs.shape, columns=inputs.columns)
     replaced_entry = core.job_table.get(job.id)
     if replaced_entry is not None:
         core.remove_job(now, replaced_entry.job)

@@ -1,6 +1,8 @@
-"""Builds the reply to `fogctl job result`, for a job's final model or for an earlier round that it has kept.
+"""Builds the coordinator's reply to `fogctl job result`, for a job's final model or an earlier round that it has kept.
 
-The reply holds the model's metrics (the field `numbers`), its model card and the digest of its weights.
+The reply holds the model's metrics (the field `numbers`), its model card and the digest that names its weights file.
+Breakdowns, the metrics of single nodes or data sources, are left out. `overlaid` says that the nodes' personalised
+models are partial, and that these weights supply the rest.
 """
 
 from __future__ import annotations
@@ -24,9 +26,8 @@ def job_result(core: Core, now: float, job: Job, requested_round: str) -> JobRes
             f"{job.id} is a serving job and has no result; "
             f"`fogctl model pull {serving.model}:{serving.version}` fetches its model"
         )
-    has_model = job.state in ENDED_STATES and (
-        job.digest or job.personalised_digests
-    )  # a job that was cancelled, or failed at its end, may have one
+    # A job that was cancelled, or that failed at its end, may have a model too.
+    has_model = job.state in ENDED_STATES and (job.digest or job.personalised_digests)
     if job.state != FINISHED and not has_model:
         raise Refused(
             f"{job.id} is {job.state.replace('_', ' ')} and has no result{': ' + job.reason if job.reason else ''}"

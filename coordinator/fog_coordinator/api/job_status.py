@@ -1,9 +1,14 @@
-"""Builds the summary and the full status of a job for operators. It changes nothing.
+"""Builds the summary and the full status of a job, which the coordinator shows to operators. It changes nothing.
 
-A slot is a numbered share of the job's data, and an assignment places one task on one node. Some fields of the replies
-keep older names: `why` is the reason for the state, `headline` the primary metrics, `numbers` a round's metrics,
-`buddies` the holders of checkpoint replicas, `own_models` the personalised models, `watching` the standby nodes, and
-`cast` the broadcast bytes.
+A job consists of tasks, such as one server and several trainers, and an *assignment* places one task on one node. A
+task with data has a *slot*, its numbered part of the training data; other tasks have a negative slot. The job's
+`roster` lists the node of each slot, and its `view` is the version of its placement. A task's `incarnation` numbers the
+worker process that runs it, and is 0 if none does. An `entry` is a job together with its parsed job file, round history
+and counters. A `sealed` job encrypts its messages end to end.
+
+Some fields of the replies keep older names: `why` is the reason for the state, `headline` the primary metrics,
+`numbers` a round's metrics, `buddies` the holders of checkpoint replicas, `own_models` the personalised models, and
+`watching` the standby nodes.
 """
 
 from __future__ import annotations
@@ -112,7 +117,7 @@ def class_metrics(job: Job) -> ClassMetrics | UnsetType:
 MAX_ROUNDS = 2000
 """The most rounds of the history in one reply. A client asks again with `after` for more."""
 MAX_ARRIVALS = 50_000
-"""The most per-update entries (arrivals in asynchronous rounds, and gains) in one reply."""
+"""The most per-update entries (arrivals in asynchronous rounds, and slots' gains in the metric) in one reply."""
 MAX_ABSENT_SLOTS = 30
 """The most absent slots that a reply lists for one round."""
 SHOW_ENDED_FOR_S = 300.0
@@ -155,8 +160,9 @@ def summary(core: Core, now: float, job: Job, with_all_nodes: bool = False) -> J
 
 
 def displayed_state(core: Core, job: Job) -> str:
-    """Return the state to show. A job counts as running until its workers have ended, since its counters are
-    incomplete.
+    """Return the state to show.
+
+    A job whose result has arrived counts as running until its workers have ended, since its counters are incomplete.
     """
     return RUNNING if job.id in core.ending_jobs else job.state
 
@@ -202,9 +208,10 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
             _round_info(closed_round, sums[closed_round.record.round], job_summary.headline, nodes_by_slot)
             for closed_round in _first_page(entry.history.rounds_after(after_round))
         ),
-        metrics=without_breakdowns(job.metrics)
-        if averaged_peers
-        else _latest_metrics(job, records),  # the metrics of one peer's model must not pass for those of the result
+        # If the result is the mean of the peers' models, one peer's metrics must not pass for those of the result.
+        metrics=without_breakdowns(job.metrics) if averaged_peers else _latest_metrics(job, records),
+        # By route: up and down the aggregation tree, device to device, broadcast, and control messages.
+        # `ideal` counts the tensors alone.
         bytes=SentBytes(
             up=sent.up,
             down=sent.down,
@@ -219,6 +226,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         transfers=transfers(core, job),
         warnings=warning_lines(job),
         energy_j=job.energy(),
+        # A slot without data, as in reinforcement learning, can move to another node.
         slots_move=any(assignment.dataless_slot for assignment in job.assignments),
         step_bytes=_step_bytes(entry, records),
         plan=plans.plan_report(job, entry.history, sums),
@@ -227,7 +235,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         slots=slot_infos,
         by_node=node_evaluations(entry, slot_infos),
         own_models=personalised_models(job),
-        pairs=slot_pairs(entry),
+        pairs=slot_pairs(entry),  # a value for each pair of slots, such as their similarity
         class_metrics=class_metrics(job),
         peer_models=averaged_peers,
         spec=job.spec,
@@ -236,13 +244,19 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         digest=job.digest,
         version=version.ref if (version := core.models.get(job.name, job.registered_as)) is not None else "",
         module=job.module,
+        # A warning if cluster heads (intermediate aggregators) train as well.
         heads_with_data=heads_with_data_warning(job) or "",
+        # Why rows of training data may not move between some nodes, and which rows have moved.
         rows_stay=row_move_refusals(job, core.node_table) if job.state in PLACED_STATES else (),
         rows_moved=row_movement_report(job, records),
     )
 
 
 def _bytes_by_use(entry: JobEntry, records: Sequence[RoundRecord]) -> BytesByUse:
+    """Break the job's traffic down by purpose.
+
+    `saved` is the bytes of checkpoints written to disk, and `dense` what the job would have sent without compression.
+    """
     job = entry.job
     parts: dict[str, int] = {
         use: int(entry.worker_counters.sums.get(name, 0.0)) for use, name in SENT_COUNTER_BY_USE.items()
@@ -282,7 +296,7 @@ def _step_bytes(entry: JobEntry, records: Sequence[RoundRecord]) -> StepBytes | 
 
 
 def current_round(core: Core, job: Job) -> int:
-    """Return the round that is open, or else the last one that was closed."""
+    """Return the round that the root task (such as the FedAvg server) has open, or else the last closed one."""
     newest_round = core.job_table[job.id].last_round
     state = root_state(core, job)
     return newest_round if state is None or job.state != RUNNING else max(newest_round, state[0].round)
@@ -436,7 +450,7 @@ def _round_info(
         absent=()
         if record.updates == len(nodes_by_slot)
         else tuple(islice(_absent_slots(record, nodes_by_slot), MAX_ABSENT_SLOTS)),
-        order=record.order,
+        order=record.order,  # the order in which the updates of an asynchronous round arrived
         numbers={
             **dict.fromkeys((metric.name for metric in primary_metrics), None),
             **without_breakdowns(record.numbers),
@@ -447,7 +461,10 @@ def _round_info(
 
 
 def _absent_slots(record: RoundRecord, nodes_by_slot: dict[int, str]) -> Iterator[int]:
-    """Yield the slots that were sampled for the round but did not contribute. Bit masks avoid a loop over all slots."""
+    """Yield the slots that were sampled for the round but did not contribute. Bit masks avoid a loop over all slots.
+
+    `record.slots` is a bitmap of the slots that contributed, and `record.unchosen` of those that were not sampled.
+    """
     width = next(reversed(nodes_by_slot), 0) // 8 + 1 if record.slots else 0
     absent_mask = (
         (1 << 8 * width) - 1
@@ -458,6 +475,7 @@ def _absent_slots(record: RoundRecord, nodes_by_slot: dict[int, str]) -> Iterato
 
 
 def _latest_metrics(job: Job, records: Sequence[RoundRecord]) -> dict[str, float]:
+    """Return the newest value of each metric, without the breakdowns by slot or data source."""
     latest: dict[str, float] = {}
     for record in records:
         latest.update(record.numbers)

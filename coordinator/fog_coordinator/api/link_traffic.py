@@ -1,4 +1,8 @@
-"""Reports the bytes that a job has moved over its nodes' network links, and its transfers in progress."""
+"""Reports the bytes that a job has moved over its nodes' network links, and its transfers in progress.
+
+The coordinator shows both in the job's status. The values come from the nodes' heartbeats, so counts are capped and
+names are made printable. A job is *placed* while it occupies nodes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Handlers for reading a job's event log, and the log of its worker on one node."""
+"""The coordinator's handlers for reading a job's event log, and the log of its worker process on one node.
+
+The coordinator keeps the event log itself. A worker's log stays on its node, and is relayed to the operator in chunks.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +35,9 @@ def job_log(core: Core, now: float, job: Job, request: ReadLog) -> JobLog:
 
 def worker_log(core: Core, now: float, user: str, job: Job, node: Node, request: ReadWorkerLog) -> WorkerLog:
     """Return the next chunk of a worker's log. It is empty until the node has answered, so the client polls.
+
+    In the reply, `end` is where the next request continues, `absent` says why no answer is to be expected soon, and
+    `gap` means that earlier lines were lost to log rotation.
 
     Raises:
         ConfigError: The job has had no worker on that node.

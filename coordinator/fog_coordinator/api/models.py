@@ -1,7 +1,9 @@
-"""Handlers for the requests to the model registry. A repeated request has no further effect.
+"""The coordinator's handlers for requests to the model registry. A repeated request has no further effect.
 
-A reference such as `digits:3` names one version of a model. A file is uploaded first, and then pushed to make it a
-version. It may be a model, a Python module, or base weights.
+A reference (`ref`) such as `digits:3` names one version of a model. A file is uploaded first, and then *pushed* to make
+it a version, whose `source` it is. It may be a model, a Python module, or base (pretrained) weights. A pushed model
+must pass a *check*, in which a child process converts it to ONNX. An *export* is a version as ONNX files of one
+precision.
 """
 
 from __future__ import annotations
@@ -60,6 +62,7 @@ def list_models(core: Core, now: float, name: str) -> ModelList:
 
 
 def model_details(core: Core, now: float, request: ReadModel) -> ModelDetails:
+    """Describe a version. Raise FogError if the request wants an export that is missing and not being made."""
     version = core.models.resolve(request.model)
     if (
         request.wanted is not None

@@ -1,6 +1,8 @@
-"""Handlers for the requests that drain, remove, configure and revoke a node (ADR 35), and for the revocation list.
+"""The coordinator's handlers for requests to drain, remove, configure and revoke a node (ADR 35).
 
-A node's record is what operators have set for it: its tier, its site and its rights.
+A node's *record* is what operators have set for it: its tier (thing, edge, fog or cloud), its site (its local network)
+and its rights, such as the right to aggregate. A request grants the rights in `rights` and withdraws those in
+`without`. An *open fleet* accepts nodes that have no record. This module also builds the certificate revocation list.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from fog_coordinator.core import Core
 
 
 def drain(core: Core, now: float, request: DrainNode) -> NodeDrained:
+    """Begin to move the jobs' tasks off a node or, with `request.undo`, let it take tasks again."""
     node = require_node(core, request.node)
     if node.drain == request.undo:
         core.drain(now, node, request.undo)
@@ -29,7 +32,10 @@ def drain(core: Core, now: float, request: DrainNode) -> NodeDrained:
 
 
 def remove(core: Core, now: float, name: str) -> None:
-    """Forget an offline node. This also works for a name that has only a record or an enrolment token."""
+    """Forget an offline node. This also works for a name that has only a record or an enrolment token.
+
+    It is refused while a training job needs the node for its data (the job's `roster`), a task or a checkpoint.
+    """
     node = (
         core.node_table.get(name)
         if name in core.node_table.records or name in core.enrolments
@@ -72,9 +78,8 @@ def set_record(core: Core, now: float, user: str, request: SetNode) -> NodeUpdat
     ):
         node = require_node(core, name)
         _set_labels_and_link(core, now, request, labels)
-        rights = tuple(
-            right for right in RIGHTS if core.node_table.records.is_open_fleet and right != "infer"
-        )  # the right "infer" always needs a record
+        # The right "infer", to send inference requests, always needs a record.
+        rights = tuple(right for right in RIGHTS if core.node_table.records.is_open_fleet and right != "infer")
         return NodeUpdated(
             node=name, tier=node.profile.tier, site=node.profile.site, rights=rights, seen=True, labels=node.labels
         )
@@ -164,7 +169,10 @@ def revoke_node(core: Core, now: float, user: str, name: str) -> NodeRevoked:
 
 
 def revocation_list(core: Core) -> RevocationList:
-    """Return the signed certificate revocation list. Raise Refused if the coordinator lacks the CA's key."""
+    """Return the signed certificate revocation list. Raise Refused if the coordinator lacks the CA's key.
+
+    `unknown` names the revoked nodes of which no certificate is known.
+    """
     if core.credentials.issuer is None:
         raise Refused("the coordinator cannot sign the list: its configuration has no `ca_key:`")
     serials = core.revocations.revoked_serials()

@@ -1,4 +1,10 @@
-"""Builds the summary and the details of a node for operators. It changes nothing."""
+"""Builds the summary and the details of a node, which the coordinator shows to operators. It changes nothing.
+
+A node's `profile` is what its agent has announced, including its tier (thing, edge, fog or cloud) and its site (its
+local network). It runs one worker process for each of its jobs, and an *assignment* places one of a job's tasks, such
+as its server or a trainer, on the node. A task is *movable* unless its training data binds it to the node. A node is
+`leaving` while it is drained or its agent shuts down.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +62,7 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
 
 
 def node_problems(core: Core, now: float, node: Node) -> list[str]:
+    """Return the node's problems, including an agent that is too old for sealed (end-to-end encrypted) jobs."""
     version_problem = (
         sealing_refusal(node.profile.version) if core.credentials.seals_jobs and not node.exclusion_reason else None
     )
@@ -77,6 +84,12 @@ def _clock_warning(core: Core, node: Node) -> str | None:
 
 
 def node_details(core: Core, now: float, node: Node) -> NodeDetails:
+    """Return the node's summary together with its workers and measurements.
+
+    A worker's `incarnation` tells its restarted processes apart, its `view` is the version of the job's placement that
+    it has, and its `provider` is the ONNX Runtime execution provider. `ledgers` hold the differential privacy budget
+    that the node has spent on each data set.
+    """
     workers = tuple(
         WorkerInfo(
             job=worker.job,

@@ -1,4 +1,7 @@
-"""Builds the replies to `top` and `ping`, which summarise the fleet. It changes nothing."""
+"""Builds the coordinator's replies to `top`, a live overview of nodes and jobs, and `ping`, a health check.
+
+It only reads the `Core`, which holds the coordinator's state.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,12 @@ def overview(core: Core, now: float) -> FleetOverview:
 
 
 def ping(core: Core, now: float, user: str) -> Pong:
-    """Return the coordinator's version, its counts of nodes and jobs, and all current problems (`troubles`)."""
+    """Return the coordinator's version, its counts of nodes and jobs, and all current problems (`troubles`).
+
+    `nonce` identifies the coordinator's process, `denied` lists its subscriptions that the broker has refused, and
+    `unknown` warns of jobs that nodes run but the coordinator does not know. `open` says whether any node, or any
+    operator, is trusted without a check. `unreadable_rows` describes damage to the coordinator's journal.
+    """
     return Pong(
         now=now,
         nonce=core.nonce,
@@ -103,6 +111,11 @@ def _overview_node(live_jobs: set[str], node: Node) -> OverviewNode:
 
 
 def _overview_job(core: Core, now: float, job: Job) -> OverviewJob:
+    """Return the job's summary with its recent metrics (a round record's `numbers`), traffic, energy and budgets.
+
+    The bytes are split by route: up and down the aggregation tree, device to device (`d2d`), and broadcast (`cast`). If
+    the model combines several data sources, `sources` has those that add most and least to it.
+    """
     history, sent = core.job_table[job.id].history, job.sent_bytes()
     round_metrics = [
         history.rounds[round_number].record.numbers for round_number in sorted(history.rounds)[-PLOTTED_ROUNDS:]

@@ -1,7 +1,12 @@
-"""Reports on placement plans: the dry run of a job, and its predicted costs beside the measured ones.
+"""Reports to operators on placement plans: the dry run of a job, and its predicted costs beside the measured ones.
 
-A plan says on which node each task runs, and predicts the time, bytes and energy of one training step. In a serving job
-that splits its model, an entry node takes the requests and helper nodes compute the later blocks.
+A *plan* says on which node each task of a job (such as its server or a trainer) runs, and predicts the time, bytes and
+energy of one training step. An *assignment* places one task. A task with data has a *slot*, its numbered part of the
+training data, and the job's `roster` lists the node of each slot. Other tasks have a negative slot, and the *free* ones
+among them may run on any node. `file` is the parsed job file, and `method` its algorithm, such as FedAvg.
+
+In a serving job that splits (*cuts*) its model, an *entry* node takes the requests and *helper* nodes compute the later
+blocks. The nodes that one request passes through form a *chain*.
 """
 
 from __future__ import annotations
@@ -92,13 +97,17 @@ MAX_DRY_RUN_ENTRIES: Final = 100
 def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
     """Return what the coordinator would do with this job now, without submitting it.
 
+    In the reply, `heads_with_data` warns if cluster heads (intermediate aggregators) would also train. `rows_stay` says
+    why rows of training data may not move between some nodes, and `rows` has each node's costs for such rows.
+    `waiting_bytes` is the disk space for the updates of a round that wait to be aggregated.
+
     Raises:
         ConfigError: The job file is invalid.
         Refused: The fleet could not run the job now.
     """
     file, method = core.check_job(spec)
     planner.check_plannable(file, method)
-    file, _ = pin_versions(file, method, core.models)
+    file, _ = pin_versions(file, method, core.models)  # resolves references to the model registry
     serving = check_serving_job(file, core.job_table, core.models, core.node_table) if method.serves else None
     job = admission.dry_run(file, method, core.node_table, serving=serving)
     if job.reason:
@@ -249,10 +258,8 @@ def measure_step_costs(job: Job, history: RoundHistory, sums: Mapping[int, Round
     rounds = history.rounds_after(0)
     if len(rounds) < 2 or job.plan is None:
         return None
-    first, last = (
-        rounds[1 if len(rounds) > 3 else 0],
-        rounds[-1],
-    )  # the first evaluation loads its rows during the second round
+    # The first evaluation loads its data during the second round.
+    first, last = rounds[1 if len(rounds) > 3 else 0], rounds[-1]
     default_steps = job.plan.round_steps
 
     def steps_between(start: int, end: int) -> int:
@@ -288,7 +295,8 @@ def step_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> StepB
 
     Return None if the method has no formula, or a fact about the model or data is unknown. The measured fields are set
     only once the job has finished, when all bytes have been reported. `error` is (measured - formula) / formula, and
-    `tensors` is the part of the measured bytes that tensors take.
+    `tensors` is the part of the measured bytes that tensors take. `paper` is the bytes as the paper that introduced the
+    method counts them.
     """
     if (traffic := _predicted_traffic(job, file, records)) is None:
         return None

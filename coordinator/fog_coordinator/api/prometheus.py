@@ -1,8 +1,13 @@
-"""Collects the fleet's Prometheus samples from the core, on the thread that owns it.
+"""Collects the Prometheus samples of a fleet from the coordinator's state (the `Core`), on the thread that owns it.
 
 A node that has left keeps `fog_node_up 0` and the time when it was last seen. Its other series disappear once it has
 missed three reports. Jobs are shown until some minutes after their end, so that their last values are scraped. Counters
-are shown as the journal has them, so a scrape writes nothing and a crash never makes a counter fall.
+are shown as the journal, the coordinator's database, has them (`persisted_…`), so a scrape writes nothing and a crash
+never makes a counter fall.
+
+An `entry` is a job together with its round history and counters. An *assignment* places one of the job's tasks on a
+node, and the *root* is the task that closes the rounds, such as the FedAvg server. Some metric names keep older words:
+"headline" is a job's primary metric, "letters" are messages, and "view" is the version of a job's placement.
 """
 
 from __future__ import annotations
@@ -61,7 +66,11 @@ from fog_learning.core.op import Op
 
 
 def add_serving(samples: Samples, entry: JobEntry, node_table: NodeTable, reporting_nodes: set[str]) -> None:
-    """Add the samples of a serving job. `reporting_nodes` are the nodes that have reported recently."""
+    """Add the samples of a serving job. `reporting_nodes` are the nodes that have reported recently.
+
+    The job's `roster` lists the nodes that take requests. During a rollout of another model version, *shadowed*
+    requests are also copied to that version, to see whether its answers agree.
+    """
     job, serving = entry.job, entry.job.serving
     if serving is None:
         return
@@ -99,7 +108,11 @@ def add_serving(samples: Samples, entry: JobEntry, node_table: NodeTable, report
 
 
 def _request_joules(entry: JobEntry) -> dict[tuple[str, str], float]:
-    """Return the mean joules per request, by energy source and "work" or "idle", on nodes with known energy."""
+    """Return the mean joules per request, by energy source and "work" or "idle", on nodes with known energy.
+
+    The counters are keyed `role/source/use`: the kind of task, how the energy is known (such as measured or modelled),
+    and what it was spent on.
+    """
     requests = sum(count for node, count in entry.persisted_counters.requests.items() if node in entry.job.node_joules)
     means: dict[tuple[str, str], float] = {}
     for key, joules in entry.persisted_counters.energy_by.items():
@@ -128,9 +141,7 @@ class MetricsExporter:
         self._round_buckets = [0.0] * (len(ROUND_BUCKET_BOUNDS) + 1)
         self._round_sum_s = 0.0
         self._last_timed_round: dict[int, int] = {}
-        """Each job's newest round in the histogram. The key is `Job.order`, which a later job of the same name does not
-        share.
-        """
+        """Each job's newest round in the histogram, by `Job.order`, a number that unlike a name is never reused."""
         self._acks_by_job: dict[int, dict[str, float]] = {}
         """The last seen acknowledgement counters, by `Job.order`."""
         self._removed_job_acks: dict[str, float] = {}
@@ -185,9 +196,7 @@ class MetricsExporter:
     # -- nodes -----------------------------------------------------------------------------
 
     def _add_certificates_and_clocks(self, samples: Samples, now: float, nodes: list[Node]) -> None:
-        """Add the expiry of the coordinator's certificate, and series for nodes with an overdue renewal or a skewed
-        clock.
-        """
+        """Add the expiry of the coordinator's certificate, and series for overdue renewals and skewed clocks."""
         core = self._core
         overdue_at = core.wall_clock.unix_time(now) + core.rules.certificate_s / 4
         certificate_holders = [
@@ -259,9 +268,8 @@ class MetricsExporter:
             add("fog_job_round", float(job_status.current_round(core, job)))
             add("fog_job_rounds", float(job.rounds))
             progress_at = max(job.since, newest_round.received_at if newest_round is not None else 0.0)
-            checkpoint_interval_s = job.spec.get("checkpoint", {}).get(
-                "every_s", 0.0
-            )  # rounds that wait for their checkpoint are no stall
+            # Rounds that wait for their checkpoint do not count as a stall.
+            checkpoint_interval_s = job.spec.get("checkpoint", {}).get("every_s", 0.0)
             add(
                 "fog_job_progress_timestamp_seconds",
                 core.wall_clock.unix_time(max(progress_at, min(now, progress_at + checkpoint_interval_s))),
@@ -281,15 +289,18 @@ class MetricsExporter:
         for primary_metric in primary_metrics_of(core.job_table[job.id]):
             value = last_metric_value(history, primary_metric.name)
             add("fog_job_headline", value, primary_metric.name)
+            # `metric` names a gauge of its own, if it has one. A user's training code may report accuracy in percent.
             if primary_metric.metric and not (
                 primary_metric.metric == ACCURACY.metric and value is not None and value > 1
-            ):  # a custom Learner may report its accuracy in percent
+            ):
                 add(primary_metric.metric, value)
+        # For a model that combines data sources: how much each improves the metric, and its share of the weights.
         for contribution in source_infos(core.job_table[job.id]):
             add("fog_job_source_adds", contribution.adds, contribution.name)
             add("fog_job_source_share", contribution.share, contribution.name)
         persisted = core.job_table[job.id].persisted_counters
         sums = persisted.sums
+        # A plane is a route: up or down the aggregation tree, device to device, or broadcast.
         for plane in PLANES:
             for direction in DIRECTIONS:
                 count = (
@@ -306,7 +317,7 @@ class MetricsExporter:
             ("downloaded", DOWNLOADED_COUNTER),
         ):
             add("fog_job_link_bytes_total", sums.get(counter), direction)
-        add("fog_job_ideal_bytes_total", float(persisted.ideal_bytes))
+        add("fog_job_ideal_bytes_total", float(persisted.ideal_bytes))  # tensors alone, without any overhead
         add("fog_job_repaired_chunks_total", _sum_with_prefix(sums, "repaired_"))
         add("fog_job_rejected_letters_total", _sum_with_prefix(sums, "rejected_"))
         add("fog_job_restored_tasks_total", sums.get("restored_total", 0.0))
@@ -339,6 +350,7 @@ class MetricsExporter:
             add_worker_samples(samples, job.id, name, worker.gauges)
         if job.serves:
             return
+        # A task has a `since_view` once it has been placed.
         states = {
             (name, state.task): state for name, worker in workers.items() for state in worker.tasks if state.since_view
         }
@@ -356,6 +368,7 @@ class MetricsExporter:
         )
         for metric in WORKER_GAUGE_METRICS:
             name = metric.name.removeprefix("fog_job_")
+            # The gauge is either the maximum over all workers ("most"), or the value of the root's worker.
             source_workers = (
                 workers.values() if metric.measured == "most" else [workers[root_node]] if root_node else []
             )
@@ -365,6 +378,7 @@ class MetricsExporter:
             for codec, reason in product(map(str, ROUNDS_BY_SCHEME), get_args(CodecReason)):
                 if nodes := workers[root_node].gauges.get(codec_gauge(codec, reason)):
                     samples.setdefault("fog_job_codec_nodes", []).append(((job.id, codec, reason), nodes))
+            # The tasks that the root waits for (`who`) count as stragglers once it has some of their peers' updates.
             root_wait = root.waiting
             awaited_tasks = set(root_wait.who) if root_wait is not None and root_wait.have else set()
             samples.setdefault("fog_job_stragglers", []).append(((job.id,), float(len(awaited_tasks))))
@@ -412,7 +426,7 @@ class MetricsExporter:
 
 
 def round_duration_s(record: RoundRecord, previous: RoundRecord | None) -> float | None:
-    """Return a round's duration in job time, or None if the previous round is unknown. Round 1 begins at 0."""
+    """Return a round's duration, or None if the previous round is unknown. The job's clock is 0 when round 1 begins."""
     if previous is None:
         return record.closed_at if record.round <= 1 else None
     return max(0.0, record.closed_at - previous.closed_at)

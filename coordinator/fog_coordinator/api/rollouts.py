@@ -1,7 +1,9 @@
-"""Handlers for the requests that start, control and read a rollout. A refused or repeated request changes nothing.
+"""The coordinator's handlers for requests to start, control and read a rollout.
 
-A rollout switches a serving job to another version of its model. Canary nodes try the new version first, and gates are
-the checks that it must pass there. A rollout has settled once it has ended, either way.
+A rollout switches a serving job to another version of its model. Canary nodes try the new version first, and *gates*
+are the checks that it must pass there: on *shadowed* (copied) requests or, with `policy.labels`, on labelled examples.
+To *promote* a rollout is to go on to all nodes, which the job's `roster` lists. A node that has missed a switch is
+*lagging*. A rollout has *settled* once it has ended, either way. A refused or repeated request changes nothing.
 """
 
 from __future__ import annotations
@@ -107,9 +109,8 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
             if policy.labels:
                 check_label_gate(serving)
             with core.rollout_controller.edit_rollout(now, job, f"{user} changes the gates of {version.ref}"):
-                last_rollout.attempt += bool(policy.labels) != bool(
-                    last_rollout.policy.labels
-                )  # so that the canaries are notified
+                # A new attempt number tells the canaries that they must compare the versions in another way.
+                last_rollout.attempt += bool(policy.labels) != bool(last_rollout.policy.labels)
                 last_rollout.policy = policy
                 if not policy.canary:
                     last_rollout.promote()

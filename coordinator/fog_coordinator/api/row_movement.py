@@ -1,7 +1,9 @@
 """Reports on jobs whose training rows arrive over time, and may be trained locally, sent to a neighbour or discarded.
 
-Before the job, it gives the node profiles from which that movement is planned. Afterwards, it reads what happened from
-the rounds' metrics (`numbers`). A flow is the rows that one node has sent to another.
+That is network-aware learning (Tu et al. 2020), and a *row* is one training example. Before the job, this module gives
+operators the node profiles from which the movement is planned. Afterwards, it reads what happened from the rounds'
+metrics (`numbers`). A *flow* is the rows that one node has sent to another. The metrics name a node by its *slot*, the
+number of its part of the data, which is negative in the assignment of a task without data.
 """
 
 from __future__ import annotations
@@ -40,7 +42,10 @@ GUESSED_FIELD_NAMES: Final = {"everything": "everything", "flops": "speed", "byt
 
 
 def row_node_profiles(job: Job, file: JobFile, node_table: NodeTable) -> tuple[RowNodeProfile, ...]:
-    """Return the profiles of the nodes with data, in slot order, or none if the model's costs are unknown."""
+    """Return the profiles of the nodes with data, in slot order, or none if the model's costs are unknown.
+
+    A node's `terms` are its restrictions on sending and receiving rows, and `row_s` is its time to train on one row.
+    """
     try:
         spec = planner.model_spec_of(file)
     except ConfigError:
@@ -82,7 +87,7 @@ def row_movement_report(job: Job, records: Sequence[RoundRecord]) -> RowMovement
         for (sender, receiver), rows in flows_by_pair(record.numbers).items():
             if sender in nodes and receiver in nodes and is_plausible(rows, 0.0):
                 flows[nodes[sender], nodes[receiver]] += int(rows)
-    # in the first round of a plan some trainers may not have it yet
+    # Skip the first round with a plan, because some trainers may not have received the plan yet.
     planned_records = [
         record for record in reporting_records if PLANNED_COST_PREFIX + COST_COMPONENTS[0] in record.numbers
     ][1:]

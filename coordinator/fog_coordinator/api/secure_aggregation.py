@@ -1,4 +1,9 @@
-"""Describes the problems that secure aggregation causes or leaves open in a job, each as a sentence with a remedy."""
+"""Describes the problems that secure aggregation causes or leaves open in a job, each as a sentence with a remedy.
+
+The coordinator shows them in the job's status. The nodes under one aggregator (a *cluster*) are divided into *groups*,
+and only the sum of each group's updates is revealed. A *row* is one training example. An `entry` is a job together with
+its parsed job file and round history, in which each record holds its metrics in `numbers`.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,7 @@ def secure_aggregation_problems(entry: JobEntry) -> list[str]:
     """Return [] for a job without secure aggregation, and for one that has not begun."""
     try:
         secure = entry.file.privacy.secure
-    except ConfigError:  # an ended job of another version
+    except ConfigError:  # an ended job whose file this version of the program cannot read
         return []
     if secure is None or entry.job.started_at is None:
         return []
@@ -80,7 +85,10 @@ def _exposure_problems(entry: JobEntry) -> list[str]:
 
 
 def _hidden_metric_problems(entry: JobEntry) -> list[str]:
-    """Warn about evaluation metrics that no round has. `missing_metric_problems` covers jobs with a custom Learner."""
+    """Warn about evaluation metrics that no round has.
+
+    Jobs with a Learner, the user's own training code, are covered by `primary_metrics.missing_metric_problems`.
+    """
     file, history = entry.file, entry.history
     if (
         file.learner is not UNSET

@@ -1,7 +1,12 @@
-"""Builds the status of a serving job and its nodes for operators. It changes nothing.
+"""Builds the status of a serving job and its nodes, which the coordinator shows to operators. It changes nothing.
 
-When a model is split over nodes, an entry node takes the requests and helper nodes compute the later blocks. A chain is
-the sequence of nodes that a request passes through.
+An *assignment* places one of the job's tasks on a node, which makes that node a *member*. The job is *placed* while it
+occupies nodes. Its `pinned_model` is the (name, version) that it was submitted with, and an *export* is a version as
+ONNX files of one precision. `exits` are the model's early exits, and a `row` is one input of a request.
+
+When a model is split (*cut*) over nodes, an *entry* node takes the requests and *helper* nodes compute the later
+blocks. The job's `roster` lists the entry nodes, and a helper's assignment has a negative `slot`. A *chain* is the
+sequence of nodes that a request passes through.
 """
 
 from __future__ import annotations
@@ -42,6 +47,7 @@ _STATE_BY_REFUSAL: Final[dict[str, ServingNodeState]] = {
     "unheard": "offline",
     "leaving": "draining",
 }
+"""The state to show for a node that is absent: it was never seen, is offline, has sent no heartbeat yet, or drains."""
 
 
 def serving_info(core: Core, job: Job) -> ServingInfo | None:
@@ -106,13 +112,14 @@ def serving_line(job: Job, info: ServingInfo) -> str:
 
 
 def provider_info(report: ServingState | None) -> tuple[str, str]:
-    """Return the execution providers that a node reports, and its note on them, for ServingNodeInfo."""
+    """Return the ONNX Runtime execution providers that a node reports, and its note on them."""
     if report is None or report.provider is UNSET:
         return "", ""
     return printable("+".join(report.provider.names), 100), printable(report.provider.note, 1000)
 
 
 def _node_infos(core: Core, job: Job) -> list[ServingNodeInfo]:
+    """Describe the job's members and, if it has room for more, why other selected nodes have not joined."""
     entry = core.job_table[job.id]
     servers = [
         _member_info(job, node)
@@ -175,6 +182,7 @@ def _member_info(job: Job, node: Node) -> ServingNodeInfo:
     if report is not None and report.active_version:
         if job.serving is not None and (memory := job.serving.memory.get(node.node)) and memory.max_batch:
             notes.append(f"its batches are limited to {memory.max_batch} instead of {job.max_batch}, to fit its memory")
+        # The node may watch its inputs for drift, and capture some of them for retraining.
         drift, capture = (report.monitor.drift, report.monitor.capture) if report.monitor else (None, None)
         url, note = (
             report.url if _URL.fullmatch(report.url) else "",
@@ -230,6 +238,11 @@ def _lacks_chain(job: Job, node: Node) -> bool:
 
 
 def _split_info(job: Job, node: Node, report: ServingState) -> ModelSplitInfo | None:
+    """Describe how the model is split for requests that enter at this node, or return None if it is not split.
+
+    `taken` is the chain in use, and `chosen` the one that the coordinator wants. `row_s`, `row_j` and `row_bytes` are
+    the predicted seconds, joules and bytes for one row.
+    """
     serving, task, split = job.serving, job.assignment_index.on_node(node.node)[0].task, report.split
     served = (
         next((each for each in serving.all_versions if each.version == report.active_version), None)

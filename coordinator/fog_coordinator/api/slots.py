@@ -1,9 +1,13 @@
-"""Reports on each slot of a job: its rows and classes, its participation in rounds, and its local evaluation.
+"""Reports on each slot of a job: its training rows and classes, its participation in rounds, and its local evaluation.
 
-A slot is a numbered share of the job's data, held by one node. The values come from the nodes, so an implausible one is
-treated as unknown. In the replies, `rating` is the slot's value of the first primary metric, `rated_round` is the round
+A *slot* is one node's numbered part of the job's data. The job's `roster` lists the node of each slot, and the
+assignment of a task without data has a negative slot. The values come from the nodes, so an implausible one is treated
+as unknown. An `entry` is a job together with its parsed job file and round history. A round's record holds its metrics
+in `numbers`, and a metric's `most` is its largest possible value.
+
+In the coordinator's replies, `rating` is the slot's value of the job's first primary metric, `rated_round` is the round
 of that evaluation, `unchosen` counts the rounds for which the slot was not sampled, and `lack` is the reason why a
-personalised model is missing. A round's record holds its metrics in `numbers`.
+personalised model is missing.
 """
 
 from __future__ import annotations
@@ -37,7 +41,11 @@ from fog_learning.protocols.rounds.result_origin import decode_peer_parts, decod
 
 
 def data_slots(entry: JobEntry) -> tuple[SlotInfo, ...]:
-    """Return the report of each slot, in slot order."""
+    """Return the report of each slot, in slot order.
+
+    A job with `adaptation` also evaluates the model after some steps of local fine-tuning, and keeps its first
+    `held_out` slots from training. A job with a `learner` runs the user's own code, whose metrics may be negative.
+    """
     job, history, primary_metrics = entry.job, entry.history, primary_metrics_of(entry)
     assignments = {assignment.slot: assignment for assignment in job.assignments if assignment.slot >= 0}
     rounds, class_names = (
@@ -46,9 +54,8 @@ def data_slots(entry: JobEntry) -> tuple[SlotInfo, ...]:
     )
     max_value = primary_metrics[0].most if primary_metrics and primary_metrics[0].most is not None else MAX_METRIC_VALUE
     min_value = -MAX_METRIC_VALUE if primary_metrics and entry.file.learner is not UNSET else 0.0
-    adaptation = (
-        entry.file.adaptation if primary_metrics else None
-    )  # without primary metrics, the job file may be one that this version cannot read
+    # Without primary metrics, the job file may be one that this version cannot read.
+    adaptation = entry.file.adaptation if primary_metrics else None
     steps, held_out = ((), 0) if adaptation is None else (adaptation.steps, adaptation.held_out)
     last_metrics = history.rounds[history.newest_round].record.numbers if history.newest_round in history.rounds else {}
     slots = []
@@ -114,7 +121,10 @@ def personalised_models(job: Job) -> tuple[PersonalisedModelInfo, ...]:
 
 
 def peer_models(job: Job, nodes: Mapping[int, str]) -> tuple[PeerModelInfo, ...] | UnsetType:
-    """Return each peer's part in the result, or UNSET unless the result is the mean of the peers' models."""
+    """Return what became of each peer's last model (`part`), such as "averaged" or "away".
+
+    Return UNSET unless the job is decentralised, and its result is the mean of the peers' models.
+    """
     return (
         tuple(
             PeerModelInfo(slot=slot, node=nodes[slot], part=part)

@@ -1,7 +1,10 @@
-"""Reports what each data source adds to a job's model, and its share of the job's traffic.
+"""Reports what each data source adds to a model that combines several, and its share of the job's traffic.
 
-A source is one view (a set of features) of the data, held in one slot. The job's root task reports the values. One that
-is implausible counts as unknown, and slots that the job does not have are ignored.
+A *source* is one *view* (a set of features) of the data. It is held by one node in a numbered *slot*; tasks without
+data have a negative slot. The task that closes the job's rounds reports the values among each round's metrics
+(`numbers`). A value that is implausible, such as one above the metric's maximum (`most`), counts as unknown, and slots
+that the job does not have are ignored. An `entry` is a job together with its parsed job file, round history and
+counters.
 """
 
 from __future__ import annotations
@@ -17,7 +20,12 @@ from fog_learning.core.source_contributions import ADDED_VALUE_PREFIX, SHARE_PRE
 
 
 def source_infos(entry: JobEntry) -> tuple[SourceInfo, ...]:
-    """Return the sources in slot order, or none if the job's rounds do not report their value."""
+    """Return the sources in slot order, or none if the job's rounds do not report their value.
+
+    `adds` is how much better the job's first primary metric is with the source than without it, and `share` is its part
+    of the weights by which the model joins the sources. `serves` lists the other tasks whose traffic is included,
+    because the same node runs them or holds replicas of their checkpoints.
+    """
     job, history = entry.job, entry.history
     assignments = {assignment.slot: assignment for assignment in job.assignments if assignment.slot >= 0}
     if not history.last_contribution_round.keys() & assignments.keys():

@@ -1,4 +1,9 @@
-"""Breaks down the bytes and joules of a job by node and by closed round. It changes nothing."""
+"""Breaks down the bytes and joules of a job by node and by closed round, for the coordinator's replies to operators.
+
+Workers report their usage in heartbeats, which do not line up with rounds. So the coordinator keeps *spans*, each the
+usage of a range of rounds, and this module spreads them over single rounds. It changes nothing. A job is in
+`core.ending_jobs` from the arrival of its result until its workers have sent their last reports.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +38,11 @@ class RoundSums(Struct, frozen=True, gc=False):
 
 
 def usage_by_node(core: Core, job: Job) -> dict[str, NodeUsage]:
+    """Return each node's bytes and joules.
+
+    `up_bytes` is what it has sent up the aggregation tree. `down_bytes` is what it has received from above, directly
+    ("down") or by broadcast ("cast"). `job.meters` counts the bytes of each worker process, by `node/process number`.
+    """
     worker_counters, up_bytes = core.job_table[job.id].worker_counters, Counter[str]()
     for worker, meter in job.meters.items():
         up_bytes[worker.rpartition("/")[0]] += meter.sent.up
@@ -63,6 +73,8 @@ def usage_by_round(core: Core, job: Job) -> dict[int, RoundSums]:
     if not round_numbers:
         return {}
     spans, total_bytes, total_j = list(entry.usage), job.sent_bytes().payload, job.energy().value
+    # What no span covers is spread over all rounds. The spans' joules serve only as weights for the job's total, so
+    # if they have none, a weight of 1.0 spreads that total evenly.
     unattributed = UsageSpan(
         round_numbers[0],
         round_numbers[-1],
@@ -100,11 +112,8 @@ def _cumulative_usage(spans: Iterable[UsageSpan], round_numbers: Sequence[int]) 
     lacks is counted with the next one.
     """
     count = len(round_numbers)
-    byte_deltas, joule_deltas, shared_deltas = (
-        [0.0] * (count + 1),
-        [0.0] * (count + 1),
-        [0] * (count + 1),
-    )  # differences from round to round
+    # Differences from round to round. One running sum gives each round's usage, and a second the cumulative usage.
+    byte_deltas, joule_deltas, shared_deltas = [0.0] * (count + 1), [0.0] * (count + 1), [0] * (count + 1)
     for span in spans:
         start, end = bisect_left(round_numbers, span.first), min(count, bisect_left(round_numbers, span.last) + 1)
         if start < count:
@@ -128,9 +137,10 @@ def _last_fully_reported_round(core: Core, job: Job, round_numbers: Sequence[int
     """
     rounds = core.job_table[job.id].history.rounds
     received_at = list(accumulate((rounds[round_number].received_at for round_number in round_numbers), max))
+    # The job's last round is complete only when the job has ended. A job that stops early has an earlier last round.
     last_complete_round = min(round_numbers[-1], job.rounds - 1) - (
         job.id in core.ending_jobs and round_numbers[-1] < job.rounds
-    )  # the last round waits for the end
+    )
     for name in (*job.participants(), *core.ending_jobs.awaited_nodes(job.id)):
         node = core.node_table.get(name)
         if (

@@ -1,11 +1,13 @@
 """Explains what a job is waiting for, in sentences for `fogctl job status`. It changes nothing.
 
-The deadlines come from the functions that `moves/` acts on (`plan_recovery`, `drain_deadline` and `grace_deadline`), so
-a sentence says what will really happen.
+The deadlines come from the functions that the coordinator itself acts on (`plan_recovery`, `drain_deadline` and
+`grace_deadline`), so a sentence says what will really happen.
 
-A task is live if it is believed to be running. The root is the task that closes the job's rounds. Preflight is the
-check that each node makes before the job starts. The wait reason "unheard" means that the node has not been seen yet,
-and "anew" that its worker is restarting.
+A job consists of tasks, and an *assignment* places one task on one node. The *root* is the task that closes the rounds,
+such as the FedAvg server. A task is *live* if it is believed to be running, in which case its `incarnation`, the number
+of its worker process, is not 0. It is `movable` unless its training data binds it to its node, and a `dataless_slot` is
+a trainer's place that has no such data. In a `lockstep` job all tasks must advance together, and a `sealed` one is
+encrypted end to end. *Preflight* is the check of data and code that each node makes before the job starts.
 """
 
 from __future__ import annotations
@@ -316,7 +318,12 @@ def _refusals_suffix(core: Core, job: Job, assignment: Assignment, busy_nodes: M
 
 
 def _wait_reason_text(job: Job, node: Node | None, wait_reason: WaitReason) -> str:
-    """Return why the job's worker on a node cannot begin, as the words that follow 'waits for pi-1: '."""
+    """Return why the job's worker on a node cannot begin, as the words that follow 'waits for pi-1: '.
+
+    `wait_reason` is "absent" if the node was never seen, is offline or drains, "unheard" if it has sent no heartbeat
+    yet, "start" if the worker is not started, "anew" if it is restarting, and "worker" if the worker's own state
+    explains it.
+    """
     absence, worker = absence_refusal(node), worker_of(job, node)
     if wait_reason == "absent" and absence is not None:
         return absence.text
@@ -345,8 +352,10 @@ def root_state(core: Core, job: Job) -> tuple[TaskState, Node] | None:
 
 
 def _machine_wait(job: Job, state: TaskState, node: Node) -> JobWait:
-    """Convert the wait that a task's state machine reports, from task ids to nodes and from job time to coordinator
-    time.
+    """Convert the wait that a task's state machine reports, from task ids to nodes and to the coordinator's clock.
+
+    The task has `have` of the `need` things that `what` names, and waits for the tasks in `who`. `then` says what
+    happens at the deadline.
     """
     waiting = state.waiting
     assert waiting is not None

@@ -1,8 +1,11 @@
-"""The files that the coordinator stores: who may read them, and when they are deleted.
+"""The files that the coordinator stores, such as models and code: who may read them, and when they are deleted.
 
-Files are named by their digest and transferred in chunks, which may be *sealed* (encrypted for one recipient). A file
-is *claimed* while something, such as a job or a model version, needs it. A periodic *sweep* deletes unclaimed files
-once they expire. This module does no I/O except through the store that it is given.
+Files are named by their digest and transferred in chunks, which may be *sealed* (encrypted for one recipient). A *peer*
+is a node's agent or an operator's client session. A node may read the files that its *desired state*, the coordinator's
+list of what it should run, names. A file is *claimed* while something, such as a job or a model version, needs it. A
+periodic *sweep* deletes unclaimed files once they expire. This module does no I/O except through the store that it is
+given. It queues each deletion as an *effect*, which its caller performs in order with the writes to the coordinator's
+journal.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ class FileGrant(NamedTuple):
     certificate_holder: CertificateHolder | None = None
     """The holder of the peer's certificate, for whom the chunks are sealed."""
     unsealed: Collection[str] = ()
-    """The digests that belong to a job that began unsealed. A node without a certificate may read these too."""
+    """The digests of jobs that began without encryption. A node without a certificate may read these too."""
 
 
 MAX_SCRUB_BYTES_PER_S: Final = 100_000_000
@@ -97,7 +100,7 @@ This also happens to honest nodes while their new desired state is on its way.
 
 
 class SharedStoreStatus(Protocol):
-    """The state of the store that a coordinator shares with its standbys. See `shell.shared_files`."""
+    """The state of the store that a coordinator shares with its standby coordinators. See `shell.shared_files`."""
 
     problem: str | None
     damaged: frozenset[str]
@@ -174,8 +177,7 @@ class StoredFiles:
         return StoredFile(digest, size)
 
     def receive(self, now: float, peer: FilePeer, file: StoredFile, operator: CertificateHolder | None) -> UploadState:
-        """Begin to fetch a file from an operator's session. `operator` holds the certificate that has signed the
-        request.
+        """Begin to fetch a file from an operator's session. `operator` is the signer of the request.
 
         Raises:
             ConfigError: The file is too large.
@@ -209,7 +211,10 @@ class StoredFiles:
     # -- events ------------------------------------------------------------------------------
 
     def on_frame(self, now: float, peer: FilePeer, payload: bytes, payload_bytes: int) -> list[bytes]:
-        """Handle a frame from a peer that is downloading, and return the frames to send. See `ChunkSender.on_frame`."""
+        """Handle a message (`payload`) from a peer that is downloading, and return the messages to send.
+
+        `payload_bytes` is the size limit of a message. See `ChunkSender.on_frame`.
+        """
         grant = self._readers.get(peer, FileGrant()) if peer.session else self._grant_of(peer.user)
         keys = self._credentials.keys
         seal = (

@@ -1,12 +1,16 @@
-"""Builds the `Desired` messages, which tell each node which jobs to run. This module does no I/O.
+"""Builds the `Desired` messages, with which the coordinator tells each node which jobs to run. It does no I/O.
 
 The protocol is level-triggered: a Desired describes the node's whole desired state, so a missed one does no harm. It is
 sent when its content changes, and repeated at most every `resend_s` until the node's heartbeat confirms it.
 
-A job's *table* is its placement of tasks on nodes, and the *view* is the table's version. A Desired carries only the
-node's *excerpt* of each table (see `table_excerpts`). A long excerpt is sent as a delta from the one that the node has
-confirmed. Each table has a MAC, by which the coordinator recognises it when a node sends it back. A *sealed* job
-encrypts its messages end to end, and its tables come with a *grant* that carries the job's key.
+A job's *table* is its placement of tasks (such as a server and trainers) on nodes, and the *view* is the table's
+version. A Desired carries only the node's *excerpt* of each table, the rows that it needs. A long excerpt is sent as a
+delta from the one that the node has confirmed. Each table has a MAC, by which the coordinator recognises it when a node
+sends it back. That lets a coordinator that has lost its journal (its database) *adopt* the job from its nodes.
+
+A *sealed* job encrypts its messages end to end. Its tables come with a *grant* that carries the job's key, and each new
+key begins an *epoch*. An *incarnation* is the sequence number of a job's worker process on a node. `job_table` is not a
+placement: it holds an `entry` for every job, with the job's history and parsed job file.
 """
 
 from __future__ import annotations
@@ -49,13 +53,17 @@ class PausedTables:
     def __init__(
         self, entry: JobEntry, excerpts: TableExcerpts, table_mac: TableMac, inline_rows: int, inputs: Inputs | None
     ) -> None:
-        """Record the job's pause. `inputs` describes the model's inputs, in the form in which nodes receive it."""
+        """Record the job's pause. `inputs` describes the model's inputs, in the form in which nodes receive it.
+
+        A table with more than `inline_rows` rows is sent as a compressed delta.
+        """
         self._inputs = inputs
         job = self._job = entry.job
         self._excerpts, self._table_mac, self._inline_rows = excerpts, table_mac, inline_rows
         self._basic_pause = PauseRecord(
             entry.last_round, job.reason if job.state == PAUSED else "", job.sealed, job.age_s(job.since)
         )
+        # An inheritable task has data, but another node may take it over.
         movable_tasks = (
             assignment.task for assignment in job.assignments if assignment.movable or assignment.inheritable
         )
@@ -141,8 +149,9 @@ class DesiredStateTracker:
         self._tables: dict[str, TableExcerpts] = {}  # by job
         self._outdated_jobs: set[str] = set()  # jobs whose tables may be out of date
         self._sent_tables: dict[str, dict[str, TableExcerpt]] = {}  # node -> job -> table of the node's last Desired
-        self._devices = node_table.records.devices  # the device table when nodes were last marked dirty
-        self._sent_devices: dict[str, DeviceTable] = {}  # node -> table of its last Desired, shared by all that have it
+        # The devices (clients without an agent) that may send inference requests, when nodes were last marked dirty.
+        self._devices = node_table.records.devices
+        self._sent_devices: dict[str, DeviceTable] = {}  # node -> the devices in its last Desired
         self._file_grants: dict[str, FileGrant] = {}  # node -> files that its last Desired names
         self._payload_limits: dict[str, int] = {}  # job -> longest message that passes all brokers on its way
         # job -> nodes whose last heartbeat showed more about it than the coordinator knows
@@ -357,7 +366,7 @@ class DesiredStateTracker:
     def _payload_limit(self, job: Job) -> int:
         """Return the size of the largest message that passes all of the job's brokers, or 0 if there is no limit.
 
-        The broker of the cloud counts too, because the result arrives there.
+        Each site (local network) may have its own broker. The cloud's counts too, because the result arrives there.
         """
         nodes = job.participants()
         return min_known_limit(
@@ -457,6 +466,7 @@ class DesiredStateTracker:
         jobs = [
             self._job_table[name].job for name in self._jobs_by_node.get(node.node, ()) if name not in jobs_to_adopt
         ]
+        # The node's drain is complete, and its agent may exit.
         release = node.leaving and not jobs and not jobs_to_adopt
         paused = self._retained_jobs(node)
         stored = self._tables_to_store(node.node, (name for name in paused if name not in jobs_to_adopt))
@@ -512,7 +522,10 @@ class DesiredStateTracker:
         return SendToNode(node.node, node.profile.site, desired)
 
     def _desired_job(self, now: float, job: Job, node: str, base: TableExcerpt | None) -> DesiredJob:
-        """Build one job's part of a node's Desired. `base` is the excerpt that the node is known to have."""
+        """Build one job's part of a node's Desired. `base` is the excerpt that the node is known to have.
+
+        The root is the task that closes the job's rounds, such as the FedAvg server.
+        """
         tables = self._excerpts(job)
         excerpt = tables.excerpt_for(node)
         history = self._job_table[job.id].history
@@ -541,7 +554,7 @@ class DesiredStateTracker:
             if job.serves or not excerpt.digest:
                 excerpt.digest = fields_digest(signed_fields(desired_job))
             desired_job = replace(desired_job, grant=self.job_keys.sign_grant(desired_job, excerpt.digest, node, grant))
-        # A deployment can change within one view, so its MAC is not cached.
+        # A deployment (the model versions that a node serves) can change within one view, so its MAC is not cached.
         if job.serves:
             return replace(desired_job, mac=self.table_mac.compute(desired_job))
         excerpt.mac = excerpt.mac or self.table_mac.compute(desired_job)
@@ -560,7 +573,7 @@ class DesiredStateTracker:
         return None if epoch is None else (epoch.number, epoch.cipher, self._challenge(job, node))
 
     def _challenge(self, job: Job, name: str) -> str:
-        """Return the challenge that the node's worker has reported for its key grant, or '' without a worker."""
+        """Return the random value that the worker expects in its key grant as proof of freshness, or '' without one."""
         node = self._node_table.get(name)
         return node.workers[job.id].challenge if node is not None and job.id in node.workers else ""
 

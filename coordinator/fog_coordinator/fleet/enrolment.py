@@ -1,8 +1,10 @@
-"""Enrolment of nodes: one-time keys, the certificates that nodes get for them, and their renewal (ADR 36).
+"""The coordinator's side of enrolling nodes: one-time keys, the certificates issued for them, and renewal (ADR 36).
 
-An operator asks for an enrolment token for each new node. `fogctl` prints it as a command line to run on the node,
-which the messages below call the node's "line". The journal and the API call a token a "ticket". This module does no
-I/O.
+An operator asks for an enrolment token for each new node, and chooses its tier (thing, edge, fog or cloud) and its site
+(its local network). `fogctl` prints the token as a command line to run on the node, which the messages below call the
+node's "line". The API and the journal, the coordinator's database, call a token a "ticket". A *sealed* job encrypts its
+messages end to end, using these certificates. This module does no I/O: it queues journal rows and messages as
+*effects*, which its caller performs in order.
 """
 
 from __future__ import annotations
@@ -140,6 +142,7 @@ class Enrolments:
             )
             for token in (self._tokens[name] for name in names)
         )
+        # If the coordinator manages the broker's users, a node logs in with its one-time user at `password_port`.
         users = self._fleet_state.broker_users
         token_list = EnrolmentTokenList(
             tickets=token_infos, password_port=0, certificate_ends_at=self._certificate_expiry(now)
@@ -189,7 +192,8 @@ class Enrolments:
     def _adjust_for_downtime(self, token: EnrolmentToken) -> EnrolmentToken:
         """Age a token of an earlier process by the time for which the coordinator was down.
 
-        While `now` is ahead of the wall clock it stands still between processes, but that time must count too.
+        The coordinator's time (`now`) never goes back. While it is ahead of the wall clock, a restart resumes it where
+        it stopped, and so it misses the downtime.
         """
         downtime_s = max(0.0, self._wall_clock.offset_s - token.clock_offset_s)
         return replace(
@@ -230,6 +234,7 @@ class Enrolments:
         self._fleet_state.effects.emit(SendToNode(sender, request.site, answer, topics.ENROL))
 
     def _refusal(self, now: float, token: EnrolmentToken, request: EnrolRequest) -> EnrolRefusal | None:
+        """Return why the request is refused, or None. "barred" means that the name is revoked or not free for a node."""
         keys, _ = self._authority
         if not self._one_time_key(token).is_valid_mac(request.signed_bytes, request.mac):
             return "altered"

@@ -1,7 +1,12 @@
 """The coordinator's state of all jobs and nodes, and the few operations by which events change it.
 
-A job's *table* is its placement of tasks on nodes, and the *view* is the table's version. To *reconcile* a job is to
-bring its table up to date. `Desired` is the message that tells a node what to run. This module does no I/O.
+A job's *table* is its placement of tasks on nodes, one *assignment* for each task, and the *view* is the table's
+version. To *reconcile* a job is to bring its table up to date, and *admission* starts the jobs that wait for nodes. A
+job is *placed* while it occupies nodes. `Desired` is the message that tells a node what to run.
+
+The *journal* is the durable copy of this state, stored as *rows*. This module does no I/O: it queues rows and messages
+as *effects*, which its caller performs in order. `job_table` holds an `entry` for every job, with the job's log and
+telemetry counters.
 """
 
 from __future__ import annotations
@@ -42,8 +47,9 @@ IDLE_PERSIST_INTERVAL_S: Final = 60.0
 Heartbeats change them all the time, and each commit costs the disk tens of kB.
 """
 MAX_RESENDS_PER_SWEEP: Final = 250
-"""The most unconfirmed Desired messages that one sweep repeats, so that an overloaded coordinator does not add to its
-own load.
+"""The most unconfirmed Desired messages that one periodic sweep repeats.
+
+The limit keeps an overloaded coordinator from adding to its own load.
 """
 
 
@@ -80,7 +86,12 @@ class FleetState:
         nodes: Mapping[str, NodeRecord] | None,
         credentials: Credentials,
     ) -> None:
-        """Load the state from the journal's `tables`. The arguments are described at `Core.__init__`."""
+        """Load the state from the journal's `tables`.
+
+        `nonce` identifies this process, `rules` holds the timeouts and limits, and `check_job` parses a job's spec.
+        `secret` is the key for the MACs of the job tables. `nodes` has the tier, site and rights of the nodes and
+        devices (clients that only send inference requests) in the configuration file.
+        """
         self.rules = rules
         self.check_job = check_job
         self.credentials = credentials
@@ -91,6 +102,7 @@ class FleetState:
             self.effects,
             ManagementApi() if credentials.rabbitmq else None,
         )
+        # "standings" is the journal's name for the rows that record certificates and revocations.
         self.revocations = Revocations(
             {str(name): body for (name, *_), body in tables.get("standings", [])}, self.broker_users, self.effects
         )
@@ -128,7 +140,7 @@ class FleetState:
         self._unconfirmed: dict[str, None] = {}  # nodes that may not have applied their last Desired
         self._node_rows_due = 0  # rows of nodes that `persist_some_counters` has yet to write
         self._node_rows_due_at = 0.0  # time at which it looks for more while no job runs
-        self._idle_at = 0.0
+        self._idle_at = 0.0  # time from which the fleet counts as idle, unless a job runs again
         for job in self.job_table.jobs:
             self.desired_state.reindex_job(job)
         for job in self.job_table.unreadable:
@@ -265,7 +277,10 @@ class FleetState:
         self.write_job(job)
 
     def stop_job(self, now: float, job: Job, reason: str) -> None:
-        """Ask the root task of a started job to deliver its current model and finish. A serving job ends at once."""
+        """Ask a started job's root task, such as the FedAvg server, to deliver its current model and finish.
+
+        A serving job ends at once.
+        """
         if job.serves:
             job.stop_reason = reason
             self.end_job(now, job, FINISHED, reason)
@@ -295,7 +310,7 @@ class FleetState:
             self.next_admission_at = now + self.rules.coalesce_delay_s(len(self.node_table))
 
     def on_export_changed(self, now: float) -> None:
-        """Wake the serving jobs and rollouts after a model export has succeeded or failed."""
+        """Wake the serving jobs and rollouts after a model's conversion to ONNX has succeeded or failed."""
         self.schedule_admission(now)
         for entry in self.job_table.placed:
             if entry.job.serves:

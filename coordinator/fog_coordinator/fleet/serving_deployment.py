@@ -1,7 +1,9 @@
-"""Builds the `Deployment` that tells one node of a serving job which versions of the model to load.
+"""Builds the `Deployment` with which the coordinator tells one node of a serving job which model versions to load.
 
 An *entry* task takes inference requests. If the model is split across nodes, *helpers* (also called *segments*) compute
-its later blocks. A *release* is one version of the model as a node serves it. This module does no I/O.
+its later blocks; their assignments have a negative `slot`. A *chain* is the tasks that one request passes through, and
+`links` are the helpers to which a task may send activations. A *release* is one version of the model as a node serves
+it, and its `export` is its ONNX files. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -44,7 +46,12 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
 
 
 def _entry_deployment(serving: ServingJobState, node: str, task: str) -> Deployment:
-    """Return the deployment of an entry, with the versions that a rollout gives it but without any split."""
+    """Return the deployment of an entry, with the versions that a rollout gives it but without any split.
+
+    `active` answers requests. `standby` is loaded too, as the rollout's candidate or its rollback target. With `shadow`
+    it gets copies of the requests, and with `falls_back` it answers if `active` cannot be loaded. `stable` is the job's
+    version, if this node runs another one. A new `attempt` number makes the node retry versions that have failed.
+    """
     if serving.rollout is None:
         return Deployment(serving.model, serving.active.release(node), task=task)
     versions = serving.rollout.versions_for(node)

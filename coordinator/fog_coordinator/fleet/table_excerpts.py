@@ -1,11 +1,14 @@
-"""Builds the excerpt of a job's placement table that each node receives (ADR 23).
+"""Builds the excerpt of a job's placement table that the coordinator sends to each node (ADR 23).
 
-A table has one row per task, and its *view* is its version. A node whose rows are unchanged in a new view keeps its
-excerpt, and with it the older view. Each excerpt lists the views of the other nodes in it (`Placement.views`), so that
-two nodes know whether they agree on the rows that both have.
+A table has one row (a `Peer`) for each task of the job, which says where the task runs. A task with data has a `slot`,
+the number of its part of the data; other tasks have a negative one. `TableVisibility` sorts the rows into groups, and
+says which groups each node needs. A table's *view* is its version. A node whose rows are unchanged in a new view keeps
+its excerpt, and with it the older view. Each excerpt lists the views of the other nodes in it (`Placement.views`) that
+are newer than `base_view`, the last view sent to all. So two nodes know whether they agree on the rows that both have.
 
 In a `Placement`, `buddies` maps a task to the node that holds the replica of its checkpoints, and `fetch` maps it to
-the node from which it must fetch its checkpoint. This module does no I/O.
+the node from which it must fetch its checkpoint. `ingress` names the clients that may send requests, and `places` has
+the site (local network) and tier (edge, cloud …) of nodes without a task. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -90,6 +93,8 @@ class TableExcerpts:
         A view that was raised without a change to any row is meant for all nodes, so then none is returned.
         """
         old, new = previous.full_table, self.full_table
+        # These fields concern every node: the version of the aggregation tree, the task at its root, a request to stop,
+        # and the terms on which nodes share training data.
         if (
             not old.view
             or old.tree != new.tree

@@ -1,18 +1,23 @@
 """Decides which rows of a job's placement table each node needs (ADR 23).
 
-A table has one row per task. Rows belong to named groups, and a node always needs whole groups. A node knows
+The coordinator sends each node only those rows. A table has one row (a `Peer`) per task, and a task is an instance of a
+*role*, such as server or trainer. A task with data has a `slot`, the number of its part of the data; other tasks have a
+negative one. A *cluster head* aggregates its children's updates, in `layer` 1 or above, and the *root* aggregates all.
 
-- its own tasks, the root task, and the tasks that its own exchange messages with (`Role.talks_to`, `Role.clustered`);
+Rows belong to named groups, and a node always needs whole groups. A node knows
+
+- its own tasks, the root task, and the tasks that its own exchange messages with (`Role.talks_to`). Among the
+  `clustered` roles, a task needs only its parent, siblings and children, unless its role broadcasts (`casts_to`);
 - the nodes that hold replicas of its checkpoints, and those whose replicas it holds (`Placement.buddies`);
 - the tasks that are fetching their checkpoint after a move (`Placement.fetch`), since they may ask any node.
 
 The full table goes to
 
 - the root's node, its replica holder and a few other nodes, the *witnesses*, so that a coordinator that has lost its
-  state can adopt the job from them;
+  state can recover the job from them;
 - cluster heads above other heads, which check whose data slots an aggregate names;
 - a node that is fetching a checkpoint;
-- nodes that check the consent of others before they move rows of training data.
+- nodes that check the consent of others before they move training examples (`may_move_rows`).
 
 A node of a serving job knows only its own row and, if the model is split, those of the tasks that it computes the model
 with. This module does no I/O.
@@ -64,7 +69,6 @@ class TableVisibility:
         self.members: dict[TaskGroup, list[int]] = {}
         """For each group, the indices of its rows in the table."""
         groups_by_node: dict[str, set[TaskGroup]] = {}
-        """The groups that each node needs. Nodes with equal sets, such as those of one cluster, share an excerpt."""
         for index, peer in enumerate(table.tasks):
             for group in self.groups_of(peer):
                 self.members.setdefault(group, []).append(index)
@@ -81,7 +85,7 @@ class TableVisibility:
         self.groups_by_node = {
             node: FULL_TABLE if ALL in groups else frozenset(groups) for node, groups in groups_by_node.items() if node
         }
-        """Node -> its groups. Nodes of one cluster or crew have equal sets, and so share a table."""
+        """The groups that each node needs. Nodes with equal sets, such as those of one cluster, get the same rows."""
 
     def groups_of(self, peer: Peer) -> Iterator[TaskGroup]:
         """Yield the groups to which a row belongs."""

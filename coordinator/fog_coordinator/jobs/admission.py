@@ -1,9 +1,14 @@
-"""Admission of jobs: choose the nodes with data, queue the job while they are busy, and place all of its tasks.
+"""The coordinator's admission of jobs: choose the nodes with data, queue the job while they are busy, place its tasks.
 
-A *slot* is a numbered share of a job's training data, and the job's *roster* lists the node of each slot. A role is
-*bound* to a "slot", to the aggregation "tree" (cluster heads), or is "free" to run on any node. The *root* is the task
-whose checkpoints make a round final, such as the FedAvg server. Throughout, `busy_nodes` maps each occupied node to the
-job that occupies it. This module does no I/O.
+A *slot* is one node's numbered part of a job's training data, and the job's *roster* lists the node of each slot. The
+job's `method` (its algorithm, such as FedAvg) has *roles*, such as server and trainer. A *task* is one instance of a
+role, and an *assignment* places it on a node. A role is *bound* to a "slot", to the aggregation "tree" (cluster heads,
+which aggregate their children's updates), or is "free" to run on any node. The *root* is the task whose checkpoints
+make a round final, such as the FedAvg server.
+
+A job is WAITING while suitable nodes are missing, QUEUED while they are busy or lack memory, and PREPARING once it is
+placed. Throughout, `file` is the parsed job file, and `busy_nodes` maps each occupied node to the job that occupies it.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -84,6 +89,7 @@ def admit_waiting_jobs(
                 if node in busy_nodes
             ]
             job.state, job.reason = (QUEUED, _describe_busy(blocked, busy_nodes)) if blocked else (PREPARING, "")
+            # An adopted job was recovered from its nodes after the coordinator lost its journal (its database).
             if job.adopted and (
                 unadmitted_names := unadmitted_nodes(node_table, (assignment.node for assignment in job.assignments))
             ):
@@ -176,6 +182,7 @@ def describe_placement(job: Job) -> str:
         f"{assignment.task} on {assignment.node}" for assignment in job.assignments if assignment.slot < 0
     ]
     owner = next((assignment.role for assignment in job.assignments if assignment.dataless_slot), "data")
+    # If the planner has chosen settings, such as where to split the model, its title begins with them.
     cut = [job.plan.title.split(",")[0]] if job.plan is not None and job.planned_settings else []
     data = [f"{owner} on {format_list(job.roster, MAX_NAMED_NODES)}"] if job.roster else []
     groups = {assignment.node: assignment.model for assignment in job.assignments if assignment.model}
@@ -237,6 +244,7 @@ def place_tasks(
     )
     if choice.reason:
         return QUEUED, choice.reason
+    # In a job with several models, each slot belongs to the group that trains one of them.
     groups = {name: group_for_slot(file, slot, name, nodes_by_name.get(name)) for slot, name in enumerate(job.roster)}
     for group in dict.fromkeys(groups.values()):
         slot = slot_task_needs(file, method, group)
@@ -294,7 +302,10 @@ def exclusion_reasons(job: Job, node_table: NodeTable) -> str | None:
 
 
 def mark_inheritable_tasks(assignments: Sequence[Assignment], file: JobFile, method: Method) -> None:
-    """Mark the slots' tasks that another node may take over, because they need no data or can read it anywhere."""
+    """Mark the slots' tasks that another node may take over, because they need no data or can read it anywhere.
+
+    Only the tasks of a `heritable` role may be handed over at all.
+    """
     heritable = {role.name for role in method.roles if role.heritable and not file.models}
     for assignment in assignments:
         assignment.dataless_slot = assignment.role in heritable and not method.reads_data
@@ -317,7 +328,7 @@ def _root_refusal(
 ) -> str | None:
     """Return why the node that the job file names for the root cannot take it.
 
-    The result is None if the node can, if it is only busy, or if none is named. `by_cost` checks its memory.
+    The result is None if the node can, if it is only busy, or if none is named. Its memory is checked later.
     """
     task = TaskNeeds(method.root, "free", constraints=constraints_of(file, method.root))
     reasons = refusals(nodes_by_name[named_root], task, job, busy_nodes) if named_root else ()
@@ -358,7 +369,7 @@ def _candidates_by_task(
                 and best.profile.tier == "cloud"
                 and (best_available is None or best_available.profile.tier != "cloud")
             ):
-                awaited_nodes.append(best.node)  # a better node, only busy
+                awaited_nodes.append(best.node)  # a cloud node is worth the wait
     return candidates, awaited_nodes
 
 
@@ -408,6 +419,7 @@ def _plan_tree(
         return PREPARING, None, tree_plan
     if not tree_plan.shortage:
         return PREPARING, None, tree_plan
+    # A layer of the tree lacks heads. They come from one tier (edge, fog …) or, with MEMBER, from the nodes with data.
     tier, owners = tree_plan.shortage.head_tier, set(job.roster)
     candidates = [
         name

@@ -1,6 +1,8 @@
 """Enforces a job's budgets of time, bytes, CPU and energy, which apply to the whole job or to each of its nodes.
 
-A running job warns at 80 % of a budget and stops at 100 %. This module does no I/O.
+The coordinator checks them against the usage that the nodes report. A running job warns at 80 % of a budget and stops
+at 100 %. If one node's reports alone exhaust a budget, that node is removed instead, and its usage no longer counts.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -139,8 +141,11 @@ def find_overspending_node(job: Job, usage: BudgetUsage) -> str:
     """Return the node with data whose reports alone exhaust a budget, if the job can continue without it.
 
     The result is '' if the job has to stop. Only one node may be removed from a job in this way: if two nodes report
-    that a budget is exhausted, one of them is taken to be right.
+    that a budget is exhausted, one of them is taken to be right. A `lockstep` job, whose tasks must all advance
+    together, cannot lose any node.
     """
+    # A task with a slot (a numbered part of the data) trains. Nodes that also run a movable task, such as an
+    # aggregator, are left out.
     data_nodes = {assignment.node for assignment in job.assignments if assignment.slot >= 0} - {
         assignment.node for assignment in job.assignments if assignment.movable
     }
