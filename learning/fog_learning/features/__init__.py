@@ -1,6 +1,6 @@
-"""One module for each feature that a job can ask for: its keys, its checks, its conflicts with other features, and its
-warnings.
+"""The validation of job files, with one module for each optional feature that a job can ask for, such as compression:
+its checks, its conflicts with other features, and its warnings.
 
-Read `table.py` first, which lists them, then `feature.py`. The struct of a feature's section is in `job/`, because
-`JobFile` needs it.
+Read `table.py` first, which lists the features, then `feature.py`. The type of a feature's section of the job file is
+in `job/`, because `JobFile` needs it.
 """

@@ -1,4 +1,9 @@
-"""Validates the key `aggregation`, which can choose a robust rule instead of the mean."""
+"""Validates the job file's key `aggregation`, which can replace the mean of the updates by a rule that withstands
+hostile (Byzantine) nodes.
+
+`job.averaging` is that key in its parsed form. A `Conflict` gives a setting that cannot be combined with such a rule,
+and the reason that the user is shown, in which `$rule` stands for the rule's name.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +17,7 @@ from fog_learning.job.sections import JobFile
 
 
 def check_parameters(job: JobFile) -> None:
+    """Refuse parameters that the chosen rule does not read, and a `byzantine` that needs more nodes than train."""
     aggregation, nodes = job.averaging, job.training_slots
     if aggregation.rule not in EXTRA_UPDATES_NEEDED:
         refuse_ineffective_keys(
@@ -34,7 +40,7 @@ def check_parameters(job: JobFile) -> None:
 def check_decentralised_rule(job: JobFile, aggregators: str | None) -> None:
     """Raise ConfigError if the job's rule needs all updates in one place, and the method never collects them.
 
-    `aggregators` describes, for the error, the tasks that average among themselves. It is None if one task does see all
+    `aggregators` describes, for the error, the nodes that average among themselves. It is None if one node does see all
     updates.
     """
     rule, clip = job.averaging.rule, job.averaging.clip

@@ -1,4 +1,9 @@
-"""Validates anomaly detection: `loss: reconstruction`, the model `autoencoder` and `evaluation.false_alarms`."""
+"""Validates a job file that asks for anomaly detection with `loss: reconstruction`.
+
+Such a job trains the model `autoencoder` without labels, and reports an example as an anomaly if its reconstruction
+error exceeds a threshold, which `evaluation.false_alarms` tunes. Each `Conflict` gives a setting that cannot be
+combined with it, the reason that the user is shown, and optionally the test that detects it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Validates the section `rounds`: asynchronous rounds, which close as soon as a buffer of updates is full."""
+"""Validates the job file's section `rounds`, which asks for asynchronous rounds (FedBuff, Nguyen et al. 2022).
+
+The server collects updates in a buffer, and closes a round as soon as that is full. A `Conflict` gives a setting that
+cannot be combined with this, and the reason that the user is shown. `plan` is the job's parsed `method` section. The
+codecs `sign` (signSGD), `tcs` (time-correlated sparsification) and `auto` need all nodes to be in the same round.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,7 @@ def _synchronous_codec_errors(job: JobFile) -> dict[str, str]:
     return {
         f"compression.{key}": _NO_COMMON_ROUND_REASON
         for key, scheme in schemes.items()
-        if scheme is None or scheme.codec in ("sign", "tcs")
+        if scheme is None or scheme.codec in ("sign", "tcs")  # None stands for `auto`
     }
 
 
@@ -82,9 +87,7 @@ WITHOUT_CLUSTERS: Final = Feature(
 
 
 def check_asynchronous_star(job: JobFile, plan: OptimizerSettings) -> None:
-    """Check the section `rounds`, for the `Method.check` of a method whose nodes send their updates directly to the
-    buffer.
-    """
+    """Validate a job whose nodes send their updates directly to the buffered server, with no clusters in between."""
     run_validation_step(job, (WITHOUT_CLUSTERS,))
     check_buffer(job, plan)
 

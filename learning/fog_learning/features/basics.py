@@ -1,4 +1,10 @@
-"""The checks of a job's method, model, data, nodes and evaluation that apply whatever features it has."""
+"""The checks of a job file's method, model, data, nodes and evaluation that apply whatever optional features it has.
+
+They raise ConfigError, with a text that begins with the key at fault. `method_of` gives the descriptor of the job's
+learning method, and `plan_of` gives that with the plan, which is the parsed `method` section. A slot is one node's
+numbered part of the training data, so the number of slots is the number of nodes with data. The root is the server that
+closes the rounds.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +30,7 @@ MAX_KEPT_MODELS: Final = 10
 DATASET_ONLY_KEYS: Final = ("loss", "privacy")
 """The keys of the job file that only methods with a data set read."""
 
-# Features without rules of their own, which a method may refuse.
+# These features have no rules of their own. They exist so that a method can refuse them by name.
 CUSTOM_MODULE: Final = Feature(
     "model", "Custom module", when=lambda job: is_custom_model(job.model), name="custom_module"
 )
@@ -177,11 +183,12 @@ def check_named_model(job: JobFile) -> None:
 
 
 def check_plan(job: JobFile) -> None:
-    """Check the section `method` against the method's settings type (`Method.plan`)."""
+    """Check the section `method` by parsing it into the method's settings type."""
     plan_of(job)
 
 
 def check_model_source(job: JobFile) -> None:
+    """Check that `model.registry` is set exactly if the method works on a trained model from the model registry."""
     method = method_of(job)
     if (method.serves or method.registered) == ("registry" in job.model):
         return
@@ -208,8 +215,10 @@ def check_unread_sections(job: JobFile) -> None:
         raise ConfigError(f"models: method {method.name} needs the same model on all nodes; remove the section")
     if method.serves and job.nodes.device == "cuda":
         raise ConfigError(f"nodes.device: method {method.name} computes on the CPU; remove the key")
+    # A role is a part of a method, such as server or trainer. One that `rates` evaluates in place of the root.
     if job.evaluation.by != "root" and not any(role.rates for role in method.roles):
         raise ConfigError(f"evaluation.by: method {method.name} evaluates only at its root; remove the key")
+    # These keys make training rows arrive over time, or common to all nodes. `method.rows` lists the supported ones.
     for key in ("arrive", "shared", "public"):
         if getattr(job.data, key) and key not in method.rows:
             raise ConfigError(f"data.{key}: method {method.name} does not read this key; remove it")

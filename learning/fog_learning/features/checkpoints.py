@@ -1,6 +1,9 @@
-"""Validates the section `checkpoint`, which makes the root write checkpoints less often than every round.
+"""Validates the job file's section `checkpoint`, with which the root (the server that closes the rounds) writes
+checkpoints less often than every round.
 
-After a crash the root may then go back many rounds, so the nodes must be able to train all of them again.
+After a crash the root may then go back many rounds, so the nodes must be able to train all of them again. Each
+`Conflict` gives a setting that cannot be combined with it, the reason that the user is shown, and optionally the test
+that detects it.
 """
 
 from __future__ import annotations

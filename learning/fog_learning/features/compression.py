@@ -1,7 +1,10 @@
-"""Validates the section `compression`, for methods whose root averages compressed updates.
+"""Validates the job file's section `compression`, for methods whose server averages compressed updates.
 
-`up` is the codec for updates, and `down` the codec for the models that are sent back. `fog_learning.job.compression`
-explains the codecs.
+`up` is the codec for the nodes' updates, and `down` the codec for the models that are sent back. A `Scheme` is a codec
+with its parameter, `amount`, which for `quantize` is the number of bits. `sign` is signSGD's majority vote, `tcs` is
+time-correlated sparsification, `union` sends back just the values that sparse updates have changed, and `auto` picks a
+codec for each node's link. A `Feature` lists rules in order: check functions, and `Conflict`s, each of which gives an
+incompatible setting, the reason that the user is shown, and optionally the test that detects it.
 """
 
 from __future__ import annotations
@@ -70,6 +73,7 @@ AUTO_CODEC: Final = Feature(
 
 
 def _incomparable_update_errors(job: JobFile) -> dict[str, str]:
+    """Return an error, by key, if the aggregation rule compares single values and the codec drops some of them."""
     up, rule = _schemes(job)[0], job.averaging.rule
     if up.is_dense or rule in ("mean", "each", "clipped"):
         return {}
@@ -163,5 +167,5 @@ SIGN_CODEC: Final = Feature(
 
 
 def check_compression(job: JobFile) -> None:
-    """Check the section `compression`, for the `Method.check` of a method whose root averages coded updates."""
+    """Validate the section `compression`. Each method that supports compression calls this from its own check."""
     run_validation_step(job, (AUTO_CODEC, FEATURE, SIGN_CODEC))

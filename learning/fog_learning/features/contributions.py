@@ -1,4 +1,9 @@
-"""Validates the key `contributions`, with which the root measures how much each node's update improves the model."""
+"""Validates the job file's key `contributions`, with which the root (the server that closes the rounds) measures how
+much each node's update improves the model, for example as a Shapley value.
+
+`job.valuation` is that key in its parsed form. Each `Conflict` gives a setting that cannot be combined with it, the
+reason that the user is shown, and optionally the test that detects it.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +36,10 @@ def too_many_nodes_reason(job: JobFile, nodes: int) -> str | None:
 
 
 def contribution_metric(job: JobFile) -> PrimaryMetric:
-    """Return the metric whose gain is divided among the nodes. Raise ConfigError if the job has no such metric."""
+    """Return the metric whose gain is divided among the nodes. Raise ConfigError if the job has no such metric.
+
+    By default it is the held-out loss, or the first metric of a job with a Learner (the user's own training code).
+    """
     assert job.valuation is not None
     metrics = {
         metric.name: metric

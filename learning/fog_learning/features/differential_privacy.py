@@ -1,4 +1,10 @@
-"""Validates the section `privacy.dp`: training with noise that hides each row (DP-SGD) or each node (DP-FedAvg)."""
+"""Validates the job file's section `privacy.dp`: training with differential privacy.
+
+The noise hides either each row of data (DP-SGD, Abadi et al. 2016) or each node (DP-FedAvg, McMahan et al. 2018). Most
+rules refuse a setting that would release something about the data without noise. Each `Conflict` gives a setting that
+cannot be combined with it, the reason that the user is shown, and optionally the test that detects it. `job.learner` is
+the user's own training code, if there is any.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +46,7 @@ def few_nodes_warning(job: JobFile, nodes: int) -> dict[str, str]:
 
 
 def _measures_scale(job: JobFile) -> bool:
+    """Whether the job would standardise its inputs with statistics of the private rows, and not with constants."""
     dataset = find_known_dataset(job.data.name)
     is_constant = (
         job.learner is not UNSET or (dataset is not None and dataset.scale is not None) or is_pretrained(job.model)
@@ -61,6 +68,7 @@ def _unsupported_metric_errors(job: JobFile) -> dict[str, str]:
 
 
 def _single_period_errors(job: JobFile) -> dict[str, str]:
+    """Refuse one `period` (a cluster's rounds for each round of its parent) for all layers of an aggregation tree."""
     period = job.method.get("period", 1)
     return {"method.period": f"{_PERIOD_REASON}, as in [{period}]"} if isinstance(period, int) and period > 1 else {}
 
@@ -73,6 +81,7 @@ FEATURE: Final = Feature(
         Conflict(
             "method.name",
             "what the nodes of $method send would get no noise; use fedavg, fog or gossip",
+            # The methods that can run a user's training code are those that use only the standard training step.
             lambda job: not method_of(job).learners,
         ),
         Conflict(
@@ -153,6 +162,7 @@ PER_NODE: Final = Feature(
         Conflict(
             "method.name",
             "one server must see and clip all updates; use fedavg, or unit: row",
+            # `summed` is set if the method's server needs only the weighted mean of the updates.
             lambda job: not method_of(job).summed and not job.rounds,
         ),
         Conflict(

@@ -1,6 +1,8 @@
-"""Validates `model.exits`, which adds side heads: small classifiers at which easy examples leave the model early.
+"""Validates the job file's key `model.exits`, which adds side heads: small classifiers at which easy examples leave the
+model early.
 
-`fog_learning.models.exits` reads their keys.
+Each `Conflict` gives a setting that cannot be combined with it, the reason that the user is shown, and optionally the
+test that detects it. `fog_learning.models.exits` reads the keys of the heads themselves.
 """
 
 from __future__ import annotations

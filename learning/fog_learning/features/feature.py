@@ -1,7 +1,8 @@
 """The types in which a feature states its validation rules, and the loop that applies them to a job.
 
 A feature is something optional that a job file can ask for, such as compression or differential privacy. Its rules are
-conflicts with other settings, and free-form checks. `table.py` lists all features.
+conflicts with other settings, and free-form checks. `table.py` lists all features, and the reference documentation is
+generated from them.
 """
 
 from __future__ import annotations
@@ -87,7 +88,7 @@ class Feature(Struct, frozen=True):
     when: Callable[[JobFile], object] | None = None
     """Whether a job asks for it, if `has_setting` cannot tell."""
     name: str | None = None
-    """Its key in `Method.refuses`."""
+    """The name by which a learning method can declare, in `Method.refuses`, that it does not support the feature."""
     error_template: str = "{key}: this does not go with {feature}, because {reason}"
     """The format of the error for a conflict."""
     error_group: str | None = None

@@ -1,4 +1,7 @@
-"""Validates the section `data.image`, for data sets that are folders of images."""
+"""Validates the job file's section `data.image`, for data sets that are folders of images.
+
+A `Conflict` gives a setting that cannot be combined with augmentation, and the reason that the user is shown.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,10 @@ def _trains_a_model(job: JobFile) -> bool:
 
 
 def with_input_shape(job: JobFile) -> JobFile:
-    """Check `data.image.size` against the model, and derive the input shape from it if the server has no data."""
+    """Check `data.image.size` against the model, and derive the input shape from it if the server has no data.
+
+    That is so with `data.local`, where each node has its own images, unless `data.views` gives nodes different inputs.
+    """
     data, image = job.data, job.data.image
     if image is UNSET or image.height_and_width is None or not _trains_a_model(job) or is_pretrained(job.model):
         return job

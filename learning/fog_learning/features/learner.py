@@ -1,4 +1,10 @@
-"""Validates the section `learner`, with which a user's training code replaces `model`, `data` and `loss`."""
+"""Validates the job file's section `learner`, with which a user's own training code (a Learner) replaces the built-in
+training loop and the keys `model`, `data` and `loss`.
+
+Each `Conflict` gives a setting that cannot be combined with it, the reason that the user is shown, and optionally the
+test that detects it. `plan_of` gives the descriptor of the job's learning method, and the plan, which is the parsed
+`method` section.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +48,7 @@ def _overrides_plan_default(key: str, job: JobFile) -> bool:
 
 
 def _with_project(job: JobFile, folder: Path) -> JobFile:
+    """Return the job with `learner.project`, the folder of code that is sent to the nodes, as an absolute path."""
     if (learner := job.learner) is UNSET:
         return job
     return replace(

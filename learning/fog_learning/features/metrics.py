@@ -1,4 +1,9 @@
-"""The metrics that a job names, in `evaluation.metrics` or `learner.metrics`, and whether a Learner returns them."""
+"""Validates the metrics that a job file names, and checks that a Learner (a user's own training code) returns them.
+
+A job with the built-in training loop names them in `evaluation.metrics`, and one with a Learner in `learner.metrics`.
+There a metric can be a formula over counts that are summed over the nodes, such as `tp / (tp + fn)`. A `Conflict` gives
+a setting that cannot be combined with `evaluation.metrics`, and the reason that the user is shown.
+"""
 
 from __future__ import annotations
 
@@ -79,6 +84,7 @@ def _check_evaluation_metrics(job: JobFile) -> None:
     out_of_range_names = [
         name for name in names if (name_match := PER_CLASS_METRIC.fullmatch(name)) and int(name_match[2]) >= classes
     ]
+    # In a method with `branches`, each source of data feeds its own branch of one joint model.
     checks = (
         (
             method.branches and names[0] != "accuracy",
@@ -108,6 +114,7 @@ FEATURE: Final = Feature(
         Conflict(
             "method.name",
             "method $method has no common classifier to evaluate",
+            # The method evaluates no model, or each node evaluates a model of its own.
             lambda job: not method_of(job).rates_model or method_of(job).rates_at_slots,
         ),
         Conflict("adaptation", "adaptation is measured by accuracy alone; remove one of the two"),
@@ -124,7 +131,7 @@ def missing_metrics(job: JobFile, evaluation: Metrics) -> list[str]:
 
     Args:
         job: The job.
-        evaluation: The metrics of the op `evaluate` in a dry run, including `examples`.
+        evaluation: The metrics of the Learner's `evaluate` in a dry run before the job starts, including `examples`.
 
     Returns:
         A sentence for each missing metric, or none if the dry run evaluated no example.

@@ -1,6 +1,9 @@
-"""Validates the section `participation` (client sampling).
+"""Validates the job file's section `participation` (client sampling), with which only some nodes train in a round.
 
-With `participation.grants`, the root also asks its radio link which of the sampled nodes may send.
+With `participation.grants`, the server also asks the scheduler of its radio link which of the sampled nodes may send.
+`job.training_slots` is the number of nodes that can train, or 0 if the job file leaves it open, and `job.averaging` is
+the aggregation rule. Each `Conflict` gives a setting that cannot be combined with it, the reason that the user is
+shown, and optionally the test that detects it.
 """
 
 from __future__ import annotations

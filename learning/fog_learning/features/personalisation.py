@@ -1,4 +1,10 @@
-"""Validates `adaptation`, which fine-tunes the result on each node, and `own_models`, where personalised models go."""
+"""Validates the two sections of a job file that concern personalised models.
+
+`adaptation` fine-tunes the final model on each node. Its `held_out` nodes never train, and so show how the model adapts
+to newcomers. `own_models` says where the nodes' personalised models go when the job ends. A `Conflict` gives a setting
+that cannot be combined with a section, and the reason that the user is shown. `plan` is the job's parsed `method`
+section.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +19,7 @@ from fog_learning.job.sections import JobFile
 
 
 def has_personalised_blocks(job: JobFile) -> bool:
-    """Whether each node keeps some blocks of the model to itself."""
+    """Whether only some blocks (top-level parts of the model) are shared, so that each node keeps the others."""
     method, plan = plan_of(job)
     return bool(method.shared(plan))
 

@@ -1,4 +1,8 @@
-"""Validates a job that fine-tunes a pretrained model. The nodes check the rest once they know the base model."""
+"""Validates a job file that fine-tunes a pretrained model, which is called its base.
+
+Each `Conflict` gives a setting that cannot be combined with it, the reason that the user is shown, and optionally the
+test that detects it. The nodes check the rest once they have the base.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,7 @@ from fog_learning.job.sections import JobFile
 
 
 def check_other_models(job: JobFile) -> None:
+    """Refuse a pretrained model as the model of a group of nodes (`models`) or of one source of data (`data.views`)."""
     group_models = {f"models.{name}": group.model for name, group in (job.models or {}).items()}
     for key_path, model in (
         group_models | {f"data.views.{name}": view.model for name, view in job.data.resolved_views.items()}
@@ -25,6 +30,7 @@ def check_other_models(job: JobFile) -> None:
 
 
 def _check_method(job: JobFile) -> None:
+    """Refuse a method that splits the model between nodes, into segments or branches, or that reads no data set."""
     method = method_of(job)
     if method.segments is not None or method.branches or not method.reads_data:
         reason = "cuts its model" if method.reads_data else "reads no data set"

@@ -1,4 +1,8 @@
-"""The conflicts that secure aggregation and differential privacy share, and the check of `privacy.secret_seeds`."""
+"""The validation rules for job files that secure aggregation and differential privacy share.
+
+Each `Conflict` gives a setting that would defeat them, the reason that the user is shown, and optionally the test that
+detects it. Rows "move" if training examples are sent from one node to another.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +43,7 @@ UPDATE_EXPOSURE_CONFLICTS: Final = (
 
 
 def check_secret_seeds(job: JobFile) -> None:
+    """Refuse `privacy.secret_seeds` in a job without user code to seed, either for training or for the server."""
     if job.privacy.secret_seeds and job.learner is UNSET and job.strategy is UNSET:
         raise ConfigError(
             "privacy.secret_seeds: it protects the noise of a Learner or a Strategy, "

@@ -1,4 +1,8 @@
-"""Validates the section `data.public`, which describes unlabelled examples that every node has."""
+"""Validates the job file's section `data.public`, which describes unlabelled examples that every node has, as
+distillation needs.
+
+It conflicts with `data.views`, in which each node sees different features of the same examples.
+"""
 
 from __future__ import annotations
 

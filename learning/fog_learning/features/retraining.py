@@ -1,7 +1,9 @@
-"""Validates the section `retrain`, with which a job starts from a model version in the registry.
+"""Validates the job file's section `retrain`, with which a job starts from a model version in the registry.
 
-Captured rows are requests that a node has stored while serving the model. Each node decides for itself whether the job
-also trains on them, so no job ever moves a captured row.
+Captured rows are requests that a node has stored while serving the model, and old rows are those of the job's data set.
+Each node decides for itself whether the job also trains on its captured rows, so no job ever moves one. Each `Conflict`
+gives a setting that cannot be combined with it, the reason that the user is shown, and optionally the test that detects
+it. A Learner is a user's own training code.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ FEATURE: Final = Feature(
         Conflict(
             "method.name",
             _ONE_MODEL_REASON,
+            # A method with `branches` gives each node a different part of the model.
             lambda job: (not method_of(job).gives_model or method_of(job).branches) and not job.models,
         ),
         Conflict("models", _ONE_MODEL_REASON),
@@ -35,6 +38,7 @@ _CAPTURED_ROW_CONFLICTS: Final = (
     Conflict(
         "method.name",
         "it needs one model of which only updates travel; use fedavg, fog or gossip",
+        # The methods that can run a Learner are just those that meet this condition.
         lambda job: not method_of(job).learners,
     ),
     *(Conflict(key, _STAY_ON_NODE_REASON) for key in ("privacy.share_samples", "data.shared", "data.arrive")),
@@ -72,5 +76,5 @@ def captured_rows_conflict(job: JobFile) -> tuple[str, str] | None:
 
 
 def check_can_train_on_captured(job: JobFile) -> None:
-    """Raise ConfigError unless the job can train on captured rows, as the job of a retraining loop must."""
+    """Raise ConfigError unless the job can train on captured rows, as one that retrains a served model must."""
     raise_first(WITHOUT_OLD_ROWS.errors(job, _CAPTURED_ROW_CONFLICTS)[:1])

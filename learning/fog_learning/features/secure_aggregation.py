@@ -1,4 +1,9 @@
-"""Validates `privacy.secure_aggregation`, in which a server or cluster head learns only the sum of masked updates."""
+"""Validates the job file's key `privacy.secure_aggregation`, with which the server, or the head of a cluster in an
+aggregation tree, learns only the sum of the nodes' masked updates.
+
+Each `Conflict` gives a setting that cannot be combined with it, the reason that the user is shown, and optionally the
+test that detects it. `job.stated_slots` is the number of nodes with data, or 0 if the job file leaves it open.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +31,7 @@ def _too_few_nodes_errors(job: JobFile) -> dict[str, str]:
 
 
 def _is_star(job: JobFile) -> bool:
-    """Whether the masked updates go directly to the root.
+    """Whether the masked updates go directly to the top-level server.
 
     Otherwise cluster heads unmask the sums, and any rule and codec works above them.
     """

@@ -1,4 +1,9 @@
-"""Validates how the root makes the next model: with a custom `strategy`, or with `method.server_optimizer`."""
+"""Validates how a job's server makes the next model from a round's updates.
+
+The job file can name a Strategy, which is the user's own code, in the section `strategy`, or a built-in optimiser in
+`method.server_optimizer`. A `Conflict` gives a setting that cannot be combined with these, and the reason that the user
+is shown. `plan` is the job's parsed `method` section.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +41,7 @@ def _check_code_and_method(job: JobFile) -> None:
 
 
 def _with_project(job: JobFile, folder: Path) -> JobFile:
+    """Return the job with `strategy.project`, the folder of code that is sent to the server, as an absolute path."""
     if (strategy := job.strategy) is UNSET or not strategy.factory:
         return job
     return replace(
@@ -48,6 +54,7 @@ def _has_server_optimizer(job: JobFile) -> bool:
 
 
 def _codec_conflicts(subject: str) -> tuple[Conflict, ...]:
+    """Return the conflicts with two codecs: `sign` (signSGD), and `union`, which sends back only changed weights."""
     union_reason = f"{subject} also changes weights that no update touches, so union saves little; name another codec"
     return (
         Conflict(
@@ -86,13 +93,13 @@ SERVER_OPTIMIZER: Final = Feature(
 
 
 def check_server_step(job: JobFile, plan: OptimizerSettings) -> None:
-    """Check the job's strategy or server optimiser, for the `Method.check` of a method whose root has them."""
+    """Validate the strategy or server optimiser. Each method that supports them calls this from its own check."""
     if job.averaging.rule == "each" and job.strategy is UNSET:
         raise ConfigError(
             "aggregation: each keeps every update for the job's `strategy`, and this job has none; "
             "use mean, which gives the same model"
         )
-    # A plug-in's plan may have another default than none.
+    # Take the optimiser from the plan, because a third-party method may have a default other than `none`.
     run_validation_step(
         replace(job, method=job.method | {"server_optimizer": plan.server_optimizer}),
         (WITH_COMPRESSION, SERVER_OPTIMIZER),

@@ -1,4 +1,9 @@
-"""Lists all features, in the order in which a job is validated. A new feature is added to VALIDATION_STEPS."""
+"""Lists all features and checks, in the order in which a job file is validated.
+
+A feature is something optional that a job can ask for, such as compression, together with the rules that the job must
+then obey. A step is a group of features and check functions that run until one fails. A method is the job's learning
+algorithm, such as `fedavg`. A new feature is added to VALIDATION_STEPS.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +73,7 @@ METHOD_STEP: Final[ValidationStep] = (
     basics.run_method_check,
     participation.LINK_GRANTS,
 )
-"""Checks that the job fits its method. A node repeats this step before it builds a task."""
+"""Checks that the job fits its method. A node repeats this step before it starts its part of the job."""
 
 SECTIONS_STEP: Final[ValidationStep] = (
     basics.check_sections,
@@ -119,7 +124,7 @@ CHECKED_BY_METHODS: Final = (
     *(strategy.WITH_COMPRESSION, strategy.SERVER_OPTIMIZER),
     *(basics.CUSTOM_MODULE, basics.REGRESSION, basics.FEDERATED_EVALUATION),
 )
-"""Features whose rules depend on the protocol. A method that supports one applies it in its `Method.check`."""
+"""Features whose rules depend on how a method runs its rounds. A method that supports one applies it in its check."""
 
 FEATURES: Final = (
     *(entry for step in VALIDATION_STEPS for entry in step if isinstance(entry, Feature)),

@@ -1,4 +1,8 @@
-"""Validates the section `topology`, which describes the tree of cluster heads that aggregate updates."""
+"""Validates the job file's section `topology`, which describes the aggregation tree of hierarchical federated learning.
+
+Each inner node is the head of a cluster, and averages the updates of its children. The job either names each node's
+parent (`parents`), describes the layers of heads (`layers`), or leaves the tree to the coordinator (`auto`).
+"""
 
 from __future__ import annotations
 

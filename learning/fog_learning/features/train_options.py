@@ -1,4 +1,8 @@
-"""Checks that the job's training ops support its optional `train` keys. A key that an op would ignore is refused."""
+"""Validates the optional keys of the job file's section `train`, such as `schedule` and `clip_norm`.
+
+Each learning method trains through its ops, which are named tensor computations, and not every training op supports
+every key. A key that an op would ignore is refused.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from fog_learning.job.sections import JobFile
 
 OPTIONAL_TRAIN_KEYS: Final = ("schedule", "local_epochs", "clip_norm", "class_weights", "label_smoothing", "precision")
 ROW_MOVEMENT_MODULE: Final = "protocols.offload.movement.row_ops"
-"""The module whose training op replaces all others if rows arrive during the job."""
+"""The module whose training op replaces all others if training examples arrive during the job (`data.arrive`)."""
 UNSUPPORTED_BY_MODULE: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     "training.ops": ((), ""),
     "methods.per_fedavg.ops": ((), ""),
@@ -102,6 +106,7 @@ def check_class_weights(weights: tuple[float, ...], classes: int) -> None:
 
 def _unsupported_reason(job: JobFile, ops: tuple[Op, ...], key: str) -> str | None:
     """Return why the job's training ops do not support the key, or None if they do."""
+    # An op trains if it counts optimiser steps. Its function is named as "package.module:function".
     modules = {op.function.partition(":")[0].removeprefix("fog_learning.") for op in ops if op.steps is not no_step}
     modules = (
         {ROW_MOVEMENT_MODULE}

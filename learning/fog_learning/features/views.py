@@ -1,6 +1,9 @@
-"""Validates the section `data.views`, in which several sources see different features of the same examples.
+"""Validates the job file's section `data.views`, in which several sources see different features of the same examples,
+as in vertical federated learning.
 
-A source is a node with data, and its view is what it sees, such as some columns or a transformed image.
+A source is a node with data, and its view is what it sees, such as some columns or a transformed image. The sources are
+numbered, and such a number is called a slot. In a method with `branches`, each source runs its own branch of one joint
+model, so views may differ in shape. With `data.local`, each node reads its own files.
 """
 
 from __future__ import annotations

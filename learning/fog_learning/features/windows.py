@@ -1,4 +1,8 @@
-"""Validates the section `data.windows`, which cuts a time series into examples of consecutive rows."""
+"""Validates the job file's section `data.windows`, which cuts a time series into examples of consecutive rows.
+
+Each `Conflict` gives a setting that cannot be combined with it, the reason that the user is shown, and optionally the
+test that detects it.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,10 @@ from fog_learning.job.sections import JobFile
 
 
 def _with_forecast(job: JobFile) -> JobFile:
-    """Check the columns that order the rows, and give the model an output for each value of a forecast."""
+    """Check the columns that order the rows, and give the model an output for each value of a forecast.
+
+    The key `model.classes` is the number of outputs, even in a regression.
+    """
     data, windows = job.data, job.data.windows
     assert windows is not UNSET
     for key, name in (("time", windows.time), ("group", windows.group)):

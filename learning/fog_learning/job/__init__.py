@@ -1,5 +1,6 @@
-"""The job file as types. Read `sections.py` first. The checks between keys are in `features/`, and `validation/` reads
-a file.
+"""The types of the job file, the YAML file in which a user describes a training or serving job.
+
+Read `sections.py` first. The checks between keys are in `features/`, and `validation/` reads a file.
 """
 
 from fog_common.compat.deprecation import keep_old_names

@@ -1,4 +1,9 @@
-"""The job's key `aggregation`: how a server, or the head of a cluster, makes one model of a round's updates."""
+"""The job file's key `aggregation`: how a server, or the head of a cluster of nodes, combines a round's updates into
+one model.
+
+Besides the mean there are robust rules, which withstand some hostile (Byzantine) updates. The docstrings of the fields
+are shown to users in the reference.
+"""
 
 from __future__ import annotations
 

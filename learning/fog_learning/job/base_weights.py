@@ -1,6 +1,9 @@
-"""Handles references to base weights in `model.weights` and `learner.weights`.
+"""Handles the job file's references to the weights that a job starts from, in `model.weights` and, for a user's own
+training code, in `learner.weights`.
 
-`NAME:N` or `NAME:TAG` refers to the coordinator's model registry. A name alone refers to a local file on each node.
+`NAME:N` (a version number) or `NAME:TAG` refers to the coordinator's model registry. When the job is submitted, the
+coordinator pins such a reference: it records the exact file in `weights_file` or `weight_files`. A name alone refers to
+a local file on each node.
 """
 
 from __future__ import annotations
@@ -26,8 +29,8 @@ def local_name(reference: str) -> str:
 def pinned_base_files(model: Mapping[str, Any]) -> dict[str, StoredFile]:
     """Return the registry files that a submitted `model` section needs, by `NAME:N`: its weights and pretrained base.
 
-    To export a result, its base weights are needed only if the result lacks them, which its card shows by having a
-    seed.
+    A job that exports a trained model has that model's description in `card`. It needs the weights from which the
+    training started only if the trained file leaves out the frozen ones, and exactly then the card has a `seed`.
 
     Raises:
         ConfigError: The section is malformed.
@@ -49,7 +52,7 @@ def pinned_base_files(model: Mapping[str, Any]) -> dict[str, StoredFile]:
 
 
 def with_local_weights(spec: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a job's spec with the node's own file NAME in place of each `NAME:N`, for a fleet that has no registry."""
+    """Return a job's settings with the node's own file NAME in place of each `NAME:N`, to run without a registry."""
     local_spec = dict(spec)
     for key in ("model", "learner"):
         if references := local_spec.get(key, {}).get("weights"):

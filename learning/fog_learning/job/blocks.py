@@ -1,6 +1,8 @@
-"""Decides which blocks of a model the nodes exchange, when each node keeps the others to itself.
+"""Decides which blocks of a model the nodes exchange in personalised federated learning, where each node keeps the
+others to itself.
 
-A block is a top-level part of the model: a tensor belongs to the block that its name gives before the first dot.
+A block is a top-level part of the model: a tensor belongs to the block that its name gives before the first dot. The
+job file selects the shared blocks in `method.layers`.
 """
 
 from __future__ import annotations

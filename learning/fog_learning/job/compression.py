@@ -1,4 +1,10 @@
-"""The job's section `compression`: how updates travel up, and models down."""
+"""The job file's section `compression`: the codecs for the updates that nodes send up to the server, and for the models
+that it sends down.
+
+The docstrings of the fields are shown to users in the reference. A `Scheme` is the parsed form of a codec with its
+parameter. The codecs include QSGD (quantised SGD, Alistarh et al. 2017), signSGD (Bernstein et al. 2018) and
+time-correlated sparsification (Ozfatura et al. 2021). Split learning uses `CodecChoice` for activations too.
+"""
 
 from __future__ import annotations
 

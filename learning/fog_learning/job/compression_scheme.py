@@ -1,4 +1,9 @@
-"""`Scheme`, which names a tensor compression codec in state machines and messages, without importing numpy."""
+"""`Scheme`, which names the codec with which model updates are compressed, for code that must not import numpy.
+
+`topk` keeps the largest values, and `ternary` only their signs and one magnitude. `tcs` is time-correlated
+sparsification (Ozfatura et al. 2021), `sign` is signSGD, and `union` sends back just the values that a round's sparse
+updates have changed.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +28,14 @@ class Scheme(Struct, frozen=True, array_like=True, omit_defaults=True):
     0 for the other codecs.
     """
     stochastic: bool = False
-    """Whether `quantize` uses unbiased stochastic rounding (QSGD) instead of the nearest value."""
+    """Whether `quantize` uses unbiased stochastic rounding (QSGD, Alistarh et al. 2017), not the nearest value."""
 
     @property
     def is_dense(self) -> bool:
         return self.codec in DENSE_CODECS
 
     def __str__(self) -> str:
-        """Return the form that is used in an op's params, such as 'ternary 0.01'. `parse` is the inverse."""
+        """Return the text form, such as 'ternary 0.01', in which tensor code is given it. `parse` is the inverse."""
         return " ".join(
             [
                 self.codec,

@@ -1,4 +1,8 @@
-"""The job's key `contributions`: what each node's update adds to the model."""
+"""The job file's key `contributions`, which makes the server measure how much each node's update improves the model.
+
+A round's gain is the improvement of a metric over that round. The docstrings of the fields are shown to users in the
+reference.
+"""
 
 from __future__ import annotations
 

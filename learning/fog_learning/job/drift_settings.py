@@ -1,4 +1,9 @@
-"""The section `method.drift` of a serving job, which sets how nodes measure drift in the requests that they get."""
+"""The section `method.drift` of a job that serves a model, which sets how nodes measure drift in the requests that they
+get.
+
+A node groups the examples in its requests into windows, and compares each window with a reference from the time when it
+began to serve that version of the model.
+"""
 
 from __future__ import annotations
 

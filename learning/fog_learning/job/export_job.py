@@ -1,4 +1,9 @@
-"""Builds the job in which one node exports a model version from the registry to ONNX."""
+"""Builds the job in which one node exports a model version from the coordinator's registry to ONNX.
+
+The job is returned as a spec, which is the content of a job file as a dict. Lower precisions and early exits need data
+to be calibrated and evaluated. The version's card (its stored description) says how it was trained. A version that was
+pushed is one that a user uploaded, and `learner` is the section for a user's own training code.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""How a job names one of Flower's built-in strategies (ADR 80). `fog_learning.strategies.flower` implements them."""
+"""Translates the built-in strategies of Flower, the federated learning framework, into keys of a job file and back.
+
+A job can run a user's Flower app (`learner.flower`). The strategy of that app is then added to the job as its section
+`strategy`, with `aggregation: each` if it must see every single update. `fog_learning.strategies.flower` implements the
+strategies. A spec is the content of a job file as a dict.
+"""
 
 from __future__ import annotations
 

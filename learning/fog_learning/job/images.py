@@ -10,7 +10,7 @@ from fog_common.wire.data.media import FitMode, ImageSide
 
 
 class ImageSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    # Not tuple[Side, Side]: msgspec 0.22 corrupts memory with the union of a bounded number and a fixed-length tuple.
+    # Not a fixed-length tuple: msgspec 0.22 corrupts memory with the union of one and a bounded number.
     size: ImageSide | Annotated[tuple[ImageSide, ...], Meta(min_length=2, max_length=2)] | None = None
     """The size to which every image is brought: one number for a square, or `[height, width]`. If it is left out, it is
     that of a pretrained model, or that in `model.input_shape`, or the images' own if all have the same, or else 224.

@@ -1,7 +1,7 @@
-"""Handles keys that have no effect in a job, so that its author is not misled.
+"""Handles keys of a job file that its other settings leave without effect, so that its author is not misled.
 
-`refuse_ineffective_keys` rejects the job, whereas yielding an `IneffectiveKeys` only gives a warning. A method does the
-latter in the function that it sets as `Method.idle`:
+`refuse_ineffective_keys` rejects the job, whereas yielding an `IneffectiveKeys` only gives a warning. A learning method
+does the latter in the function that it sets as `Method.idle`, which gets the job and its parsed `method` section:
 
     def ineffective_keys(job, plan):
         if not plan.u_shaped:
@@ -26,7 +26,7 @@ class IneffectiveKeys(Struct, frozen=True):
     """Its dotted path, such as `method.consensus`."""
     keys: tuple[str, ...]
     why: str
-    """The reason, for a person."""
+    """The reason, as it is shown to the user."""
     instead: str = ""
     """What would give them an effect, such as "set mode: d2d". It is empty if the reason already says so."""
 

@@ -1,4 +1,9 @@
-"""The section `learner`: a user's own training code in place of `model`, `loss` and `data`."""
+"""The job file's section `learner`, which names a Learner: a user's own training code, in place of the built-in
+training loop and the keys `model`, `loss` and `data`.
+
+The code may also be a client of Flower, the federated learning framework. The docstrings of the fields are shown to
+users in the reference.
+"""
 
 from __future__ import annotations
 
@@ -52,8 +57,8 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
     """Values that the Learner receives in every round as `round.config`."""
     metrics: Annotated[dict[MetricName, Goal | Metric], Meta(max_length=MAX_METRICS)] = {}
     """The metrics to follow, with the most important first. Each name maps to `max` or `min`, as in `{f1: max}`, or to
-    a section with `goal` and `formula`. `evaluation.keep_best` uses the first. Signs in a name become `_`, so `val/acc`
-    is shown as `val_acc`.
+    a section with `goal` and `formula`. `evaluation.keep_best` uses the first. Punctuation in a name becomes `_`, so
+    `val/acc` is shown as `val_acc`.
     """
     timeout_s: Annotated[float, Meta(gt=0, le=7 * 86_400)] = 3600.0
     """How many seconds one call of the Learner may take."""
@@ -73,7 +78,9 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
     weight_files: dict[str, StoredFile] = {}
     """Do not set this yourself. The coordinator records here the files that `weights` refers to."""
     roles: tuple[str, ...] = ()
-    """Do not set this yourself. The coordinator records here the roles whose nodes need the project and the weights."""
+    """Do not set this yourself. The coordinator records here the roles, such as `trainer`, whose nodes need the project
+    and the weights.
+    """
 
     def __post_init__(self) -> None:
         normalised_metrics = {normalise_metric_name(name): goal for name, goal in self.metrics.items()}
@@ -97,6 +104,7 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
 
     @property
     def reference(self) -> str:
+        """The user's code as "module:Name", whether `import` or `flower` names it."""
         return self.factory or self.flower
 
     @property

@@ -1,4 +1,4 @@
-"""The key `train.schedule`: the learning rate as a pure function of the step."""
+"""The job file's key `train.schedule`: the learning rate on a node as a pure function of its optimiser step."""
 
 from __future__ import annotations
 

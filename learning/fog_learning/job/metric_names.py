@@ -1,5 +1,6 @@
-"""The name under which a user's metric is recorded. Imports only the standard library, because a Learner's process uses
-it too.
+"""Normalises the name of a metric that a user's training code returns.
+
+The process that runs that code uses this module too, so it imports only the standard library.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""The speed, link and energy figures by which placement compares nodes.
+"""The speed, link and energy figures by which the coordinator compares nodes when it decides where a job's work runs.
 
-Measured values are used where they exist. The rest are defaults, some by the node's tier, and the profile can list
-which ones. Suffixes give the units: `_s` is seconds, `_w` watts, `_j` joules, and `bytes_s` bytes per second.
+They come from the facts that a node's agent has measured and reported. The rest are defaults, some by the node's tier
+(its class, from a small `thing` to `cloud`), and the profile can list which ones. An op is one tensor computation, such
+as a round's local training. Suffixes give the units: `_s` is seconds, `_w` watts, `_j` joules, and `bytes_s` bytes per
+second.
 """
 
 from __future__ import annotations
@@ -30,11 +32,11 @@ DEFAULT_ENERGY_VALUES: Final[dict[str, set[float | None]]] = {
     "core_w": {board.core_w for board in BOARDS.values()},
     "byte_j": {radio.end_to_end_j_per_byte / 2 for radio in RADIOS.values()},
 }
-"""The values from the hardware table, which an agent reports if its configuration gives none."""
+"""The values from the built-in table of boards and radios, which an agent reports if its configuration gives none."""
 
 
 class NodeProfile(Struct, frozen=True, dict=True):
-    """A node as placement sees it. The properties are cached, because pricing reads them many thousands of times."""
+    """One node's figures, with defaults filled in. They are cached, because cost estimates read them very often."""
 
     node: str
     facts: NodeFacts | None = None
@@ -49,7 +51,7 @@ class NodeProfile(Struct, frozen=True, dict=True):
 
     @cached_property
     def flops(self) -> float:
-        """FLOP/s on the standard op."""
+        """FLOP/s on the benchmark that every node runs."""
         return self.effective_facts.flops or DEFAULT_FLOPS_BY_TIER.get(self.effective_facts.tier, DEFAULT_FLOPS)
 
     @cached_property
@@ -69,7 +71,7 @@ class NodeProfile(Struct, frozen=True, dict=True):
 
     @cached_property
     def message_end_s(self) -> float:
-        """Processor seconds of one end of a message, whatever its size."""
+        """The CPU seconds to send one message, or to receive one, whatever its size."""
         return (self.effective_facts.message_s if self.effective_facts.message_s is not None else DEFAULT_MESSAGE_S) / 2
 
     @cached_property
@@ -89,14 +91,17 @@ class NodeProfile(Struct, frozen=True, dict=True):
 
     @cached_property
     def idle_w(self) -> float:
+        """The power at rest."""
         return resolve_board(None, self.effective_facts.tier, idle_w=self.effective_facts.idle_w).idle_w
 
     @cached_property
     def core_w(self) -> float:
+        """The power that one busy core draws on top of `idle_w`."""
         return resolve_board(None, self.effective_facts.tier, core_w=self.effective_facts.core_w).core_w
 
     @cached_property
     def byte_j(self) -> float:
+        """The energy to send or to receive one byte."""
         return self.effective_facts.byte_j if self.effective_facts.byte_j is not None else DEFAULT_BYTE_J
 
     @cached_property

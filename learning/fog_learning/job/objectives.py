@@ -1,4 +1,8 @@
-"""The objectives that placement can minimise. `placement.objective` names one, and the cheapest placement wins."""
+"""The objectives that the coordinator can minimise in placement, where it decides which nodes run the parts of a job.
+
+The job file names one in `placement.objective`. It turns the estimated time, energy and traffic of a training step into
+one price, and the cheapest placement wins.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ class Cost(Struct, frozen=True):
     joules: float
     bytes: float
     phase_seconds: tuple[tuple[str, float], ...] = ()
-    """Seconds of each phase: ('front computes', 0.1), ('front to trunk', 0.02) …"""
+    """The name and the seconds of each phase of the step, such as a computation or a transfer."""
 
 
 ShortlistKey = Callable[[NodeProfile], float]
@@ -80,7 +84,7 @@ OBJECTIVES: Final[dict[str, Objective]] = {
             lambda cost, _: TIE_BREAK_PER_S * cost.seconds + cost.joules,
             (*ENERGY_KEYS, *SPEED_KEYS),
         ),
-        # A task saves the same bytes on any node with data, and none elsewhere, so time breaks the many ties.
+        # A server saves the same traffic on any node with data, and none elsewhere, so time breaks the many ties.
         Objective(
             "bytes", "megabytes on the network", lambda cost, _: TIE_BREAK_PER_S * cost.seconds + cost.bytes / 1e6
         ),

@@ -1,6 +1,7 @@
-"""The job's section `participation`, which samples the nodes that train in a round (McMahan et al. 2017).
+"""The job file's section `participation`, which samples the nodes that train in a round (McMahan et al. 2017).
 
-The rules work on slots, which are the nodes' numbered shares of the data.
+The root (the server that closes the rounds) applies the rules. They choose among slots, each of which is one node's
+numbered part of the training data.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ class SlotSamplingStats(Struct, omit_defaults=True):
     response_time_s: float = field(default=0.0, name="seconds")
     """The seconds that it last took to answer, or 0 if that has not been measured yet."""
     update_norm: float | None = field(default=None, name="norm")
-    """Euclidean length of its last update, as it claims."""
+    """The L2 norm of its last update, as the node itself reports it."""
 
 
 class SamplingRule(Struct, frozen=True):

@@ -1,4 +1,8 @@
-"""The section `model` of a job that fine-tunes a pretrained model (ADR 64)."""
+"""The section `model` of a job file that fine-tunes a pretrained model, which is called its base.
+
+When the job is submitted, the base is fetched and pinned: the section then records the exact file in the coordinator's
+model registry.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,8 @@ PRETRAINED: Final = "pretrained"
 
 
 class PinnedBase(Struct, frozen=True):
+    """The exact pretrained model that a submitted job uses."""
+
     file: StoredFile
     """The file with the base's weights, configuration and preprocessing."""
     width: Annotated[int, Meta(ge=1, le=1 << 16)]
@@ -64,7 +70,11 @@ def is_pretrained(model: Mapping[str, Any]) -> bool:
 
 
 def pretrained_of(model: Mapping[str, Any]) -> Pretrained | None:
-    """Read a `model` section, or the one in its card; None for other models. ConfigError if it is malformed."""
+    """Parse a `model` section that names a pretrained model, and return None for any other.
+
+    If the section has a `card` (the stored description of a trained model), the model in that is read instead. A
+    malformed section raises ConfigError.
+    """
     if not is_pretrained(model := (model.get("card") or {}).get("model", model)):
         return None
     return config.convert(

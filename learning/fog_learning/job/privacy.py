@@ -1,4 +1,9 @@
-"""The job's section `privacy`: consent to move rows, secure aggregation, and differential privacy."""
+"""The job file's section `privacy`: consent to send raw training examples to other nodes, secure aggregation, and
+differential privacy.
+
+The docstrings of the fields are shown to users in the reference. A row is one training example. A Learner is a user's
+own training code, and a Strategy a user's own code for the server's step.
+"""
 
 from __future__ import annotations
 
@@ -90,7 +95,7 @@ class Privacy(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def forbids_repeated_rounds(self) -> bool:
-        """Whether closing a round a second time would reveal something, so that no task may fall back behind what it
-        has sent.
+        """Whether closing a round a second time would reveal something, so that after a crash no node may resume
+        from a state that is older than what it has sent.
         """
         return bool(self.secure or self.per_node_dp)

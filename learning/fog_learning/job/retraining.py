@@ -1,5 +1,7 @@
-"""The section `retrain`: a job that starts from a version, and may train on the rows that the nodes have captured of it
-(ADR 70).
+"""The job file's section `retrain`, with which a job starts from a model version in the coordinator's registry.
+
+The job may also train on captured examples, which are requests that the nodes have stored while serving that model. A
+Learner is a user's own training code.
 """
 
 from __future__ import annotations

@@ -1,12 +1,17 @@
-"""The types of the job file and its sections. The docstrings of their fields are shown in the reference.
+"""The types of the job file, the YAML file in which a user describes a job, and of its sections.
+
+The docstrings of their fields are shown to users in the reference, which also explains the learning methods that they
+mention, such as `fedavg`, `fog` (hierarchical averaging) and `fpl`. `fogctl` is the command-line client.
 
 Parsing is strict: an unknown key, a wrong type or an impossible value gives a ConfigError with file, line and key.
 Ranges are part of the types, so they hold for a job from any source. The sections `method` and `model` are plain
 mappings here, because their types depend on the method (`Method.plan`) and the model (`fog_learning.models`) that they
 name. `fog_learning.validation.job_reader` reads files and checks all sections together.
 
-A slot is a numbered share of the training data, held by one node. The root is the task that closes the rounds, such as
-the server of `fedavg`.
+A slot is one node's numbered part of the training data. A method consists of roles, such as server and trainer, and a
+task is one instance of a role on a node. The root is the task that closes the rounds, such as the server of `fedavg`.
+A node's tier is its class, from a small `thing` to `cloud`, and its site is its local network. A Learner is a user's
+own training code, and a Strategy a user's own code for the server's step.
 """
 
 from __future__ import annotations
@@ -95,9 +100,7 @@ class PersonalisedModelsSection(Struct, frozen=True, forbid_unknown_fields=True)
 
 
 class Arrivals(Struct, frozen=True, forbid_unknown_fields=True):
-    """Each node's training rows arrive in a random order that the job's seed gives; or as they come to the node's
-    files.
-    """
+    """Makes each node's training examples arrive over time, in a seeded random order or as its files grow."""
 
     intervals: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
     """The number of intervals over which the examples arrive, in a random order that depends on the seed. Leave it out
@@ -120,7 +123,7 @@ class Arrivals(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SharedData(Struct, frozen=True, forbid_unknown_fields=True):
-    """Each node shares a part of its rows for all others to train on (Zhao et al. 2018; fog learning, III-B 3)."""
+    """Each node shares a part of its rows for all others to train on (Zhao et al. 2018)."""
 
     part: Annotated[float, Meta(gt=0, le=1)] = 0.05
     """The fraction of each node's training examples that is shared, with the classes in the same proportions as on that
@@ -161,7 +164,7 @@ MAX_NODES: Final = 10_000
 
 
 class Partition(Struct, frozen=True, forbid_unknown_fields=True):
-    """Division of the training set over the roster's slots; deterministic under the job's seed."""
+    """How the training set is divided between the slots. The job's seed determines the result."""
 
     kind: Literal["iid", "dirichlet", "shards", "labels"] = "iid"
     """`iid` shuffles the examples and divides them evenly. `dirichlet` divides each class in proportions drawn from a
@@ -387,8 +390,8 @@ class NodeSelector(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Nodes(Struct, frozen=True, forbid_unknown_fields=True):
-    """Nodes that own data slots. The roster is fixed at submit: all matching nodes, or `count` of them (the job waits
-    for that many).
+    """The nodes that hold the job's data. They are chosen when the job is submitted: all matching nodes, or `count` of
+    them, in which case the job waits for that many.
     """
 
     select: NodeSelector = NodeSelector(tier=["thing", "edge"])
@@ -511,8 +514,8 @@ class Layer(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Topology(Struct, frozen=True, forbid_unknown_fields=True):
-    """The tree of a method with inner nodes (fog). Without this section it follows from the tiers and sites of the
-    nodes.
+    """The aggregation tree of a hierarchical method (`fog`). Without this section it follows from the tiers and sites
+    of the nodes.
     """
 
     layers: list[Layer] | None = None
@@ -545,7 +548,7 @@ class Checkpointing(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class NodeConstraints(Struct, frozen=True, forbid_unknown_fields=True):
-    """Nodes that may take a task: they fulfil all conditions, even in a recovery."""
+    """The conditions that a node must all meet to run a task, even when the task is moved after a failure."""
 
     tier: list[Literal["thing", "edge", "fog", "cloud"]] = []
     """Allows only nodes in these tiers. An empty list allows every tier."""
@@ -586,7 +589,7 @@ class ModelGroup(Struct, frozen=True, forbid_unknown_fields=True):
 class PlacementSection(NodeConstraints, frozen=True, forbid_unknown_fields=True):
     """Placement of tasks without data, including heads of clusters, and choice of the cut (`method.cut: auto`).
 
-    Without this section free tasks go to the best nodes of the cloud. With it they go where a training step costs
+    Without this section such tasks go to the best nodes of the cloud. With it they go where a training step costs
     least, by the measured speeds of nodes and links. `fogctl plan` shows the choice.
     """
 
@@ -787,7 +790,9 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def stated_slots(self) -> int:
-        """The number of slots that the job file states, or 0 if the job takes all matching nodes."""
+        """The number of slots that the job file states, which is its number of nodes with data, or 0 if the job takes
+        all matching nodes.
+        """
         return self.nodes.count or len(self.nodes.select.names)
 
     @property
@@ -818,7 +823,7 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 NEWER_SECTIONS: Final = ("models", "compression", "rounds", "adaptation", "own_models")
-"""Sections that agents of 0.1.0 refuse; a spec has them only if the job does."""
+"""Sections that agents of release 0.1.0 refuse as unknown, so `job_spec` leaves them out unless the job sets them."""
 
 
 def job_spec(job: JobFile) -> dict[str, Any]:

@@ -1,4 +1,8 @@
-"""The section `strategy`: a user's own rule for making the next model from a round's updates."""
+"""The job file's section `strategy`, which names a Strategy: a user's own code with which the server makes the next
+model from a round's updates.
+
+The docstrings of the fields are shown to users in the reference.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +43,7 @@ class StrategySection(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     signature.
     """
     roles: tuple[str, ...] = ()
-    """Do not set this yourself. The coordinator records here the roles whose nodes need the project."""
+    """Do not set this yourself. The coordinator records here the roles, such as `server`, that need the project."""
 
     @property
     def title(self) -> str:

@@ -1,6 +1,8 @@
-"""The job's key `data.views`, in which several sources see different features of the same examples.
+"""The job file's key `data.views`, in which several sources see different features of the same examples, as in vertical
+federated learning.
 
-A source is a node with data, and its view is what it sees. This module does not import numpy.
+A source is a node with data, and its view is what it sees. `data.local` means that each node reads its own files. This
+module does not import numpy.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ class View(Struct, frozen=True, forbid_unknown_fields=True):
         )
 
     def inputs(self, full_inputs: Inputs) -> Inputs:
-        """Return the model inputs for examples as the source sees them, given those for the full examples."""
+        """Return the description of the model's input (shape, scaling and feature names) as the source sees it."""
         shift, divide, features = (
             self.select_channels(full_inputs.shift),
             self.select_channels(full_inputs.divide),

@@ -51,6 +51,8 @@ class Windows(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
 
     @property
     def windowing(self) -> Windowing:
-        """The section with its defaults, before a table is read."""
+        """The section with its defaults filled in, and with 0 or '' for what is absent or must be inferred from the
+        table.
+        """
         step = self.step or (1 if self.forecast else self.length)
         return Windowing(self.length, step, self.time or "", self.group or "", self.forecast or 0, self.gap or 0.0)

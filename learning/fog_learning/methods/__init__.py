@@ -1,7 +1,7 @@
-"""One folder per method: its descriptor in `method.py`, its own state machines, and in `ops` the tensor code that only
-it uses.
+"""The learning methods, such as federated averaging, with one folder for each.
 
-Read `fedavg/method.py` first.
+In a folder, `method.py` declares the method to the rest of the system, `ops` holds the tensor code that only this
+method uses, and the other modules hold the state machines that its nodes run. Read `fedavg/method.py` first.
 """
 
 from fog_common.compat.deprecation import keep_old_names

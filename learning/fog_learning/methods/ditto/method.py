@@ -1,8 +1,10 @@
-"""Ditto (Li et al. 2021, Algorithm 1): federated averaging, plus a personalised model on each node.
+"""Declares the learning method Ditto (Li et al. 2021, Algorithm 1): federated averaging, plus a personalised model on
+each node.
 
-Each node trains its personalised model with a pull towards the shared one. The protocol is that of
-`fog_learning.protocols.star`. The ops have the inputs and outputs of `train` and `evaluate_local`, and also `own`,
-which is the node's full personalised model.
+Each node trains its personalised model with a pull towards the shared one. The rounds are those of the star protocol,
+in which all trainers talk to one server. Only the trainers' two ops (the tensor computations that they request by name)
+are replaced. These have the inputs and outputs of the standard `train` and `evaluate_local`, and also `own`, which is
+the node's full personalised model. A Learner, which is a user's own training code, is not supported.
 """
 
 from __future__ import annotations
@@ -30,6 +32,8 @@ from fog_learning.protocols.star.trainer import TrainerOps
 
 
 class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The keys of the job file's `method` section for Ditto."""
+
     pull: NonNegative = 0.1
     """How strongly a node's personalised model is pulled towards the shared one (lambda in the paper). Its loss
     includes `pull / 2` times their squared distance. With 0, each node learns alone, and with a large value all nodes
@@ -51,7 +55,8 @@ TRAIN_OP: Final = replace(
     OPS["train"],
     name="train_both",
     function="fog_learning.methods.ditto.ops:train_both",
-    trial="",
+    trial="",  # no dry run before the job starts
+    # A training step costs about three forward passes of a batch.
     flops=lambda workload, params: 3.0 * workload.batch * _total_steps(params),
     steps=_total_steps,
 )
@@ -61,6 +66,7 @@ EVALUATE_OP: Final = replace(
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
+    """Return the state machine of the server or of a trainer, whichever `peer` is. Trainers keep `own` as state."""
     return star.build(
         job,
         plan,
@@ -83,6 +89,7 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
 
 
 def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
+    """Estimate the resources that the job needs with `slots` nodes that hold data, counting both models."""
     return star_demands(
         job, plan, spec, slots, test_examples, passes=1 + plan.personalised_steps / plan.nominal_steps, keeps=True
     )
@@ -99,8 +106,8 @@ SYNCHRONOUS = replace(
     check=check,
     idle=ineffective_keys,
     demands=requirements,
-    own=lambda plan: "held",
-    summed=TRAIN_OP.name,
+    own=lambda plan: "held",  # each trainer already has its personalised model when the job ends
+    summed=TRAIN_OP.name,  # the op whose updates the server only needs the mean of
     refuses={
         "learner": (
             "adds a pull towards the shared model to each gradient of a second model, "

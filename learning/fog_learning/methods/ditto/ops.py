@@ -1,6 +1,9 @@
-"""The ops of Ditto, which train and evaluate a node's personalised model (Li et al. 2021, Algorithm 1).
+"""The ops (tensor computations that a node runs by name) with which Ditto trains and evaluates a node's personalised
+model (Li et al. 2021, Algorithm 1).
 
-The input and output `own` is that model, and `weights` is the shared one.
+An op returns its output tensors and its metrics. The input and output `own` is the personalised model, and `weights` is
+the shared one. The backend gives access to the node's model and data, `task` is the id of the trainer that asks, and
+its slot is the number of its part of the training data.
 """
 
 from __future__ import annotations
@@ -28,7 +31,8 @@ PERSONALISED_STREAM: Final = "own"
 def train_both(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Train the shared model as `train` does, and then the personalised one for `own_steps` optimiser steps.
 
-    The personalised model minimises the loss + pull/2 |own - weights|². The first time, it starts from `weights`.
+    The personalised model minimises the loss + pull/2 |own - weights|², where `pull` is the paper's lambda. The first
+    time, it starts from `weights`.
     """
     outputs, metrics = train(backend, task, {"weights": inputs["weights"]}, params)
     steps, round_number, module = int(params["own_steps"]), int(params["round"]), backend.models.training_module()

@@ -1,1 +1,1 @@
-"""The job that exports a model on a node. Read `method.py` first."""
+"""The job in which a node converts a trained model to ONNX. Read `method.py` first."""

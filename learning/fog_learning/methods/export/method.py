@@ -1,14 +1,17 @@
-"""The method `export`, in which one node converts a model version to ONNX files of `model.precision` (ADR 29).
+"""The method `export`: a job in which one node converts a model version from the registry to ONNX files of
+`model.precision`.
 
-It is used when the export needs data or torch. Its one task runs two ops:
+It is used when the export needs data or torch. The node runs the state machine `Converter`, which turns events into
+commands and so requests two ops (named tensor computations):
 
 1. `convert_model` reads the node's files and outputs `converted`. Its metrics say how much each evaluation metric has
    worsened, and on how many `examples`.
 2. `hand_in_files` takes `converted` and those metrics, and outputs `exports` (JSON) and each file.
 
-For a model with side heads (early exits), `convert_model` also reports `exit_rows`. The table of the heads' accuracy is
-part of the result only if the node's policy has let that metric through. The task writes no checkpoint: after a crash
-it starts again, and produces the same bytes.
+For a model with side heads (early exits), `convert_model` also measures the exit table, which is the heads' accuracy,
+and reports the number of examples behind it as `exit_rows`. The table is part of the result only if the privacy policy
+of the node has let that metric through. The converter writes no checkpoint: after a crash it starts again, and produces
+the same bytes.
 """
 
 from __future__ import annotations
@@ -45,7 +48,11 @@ _WITHHOLDS_REASON: Final = "withholds evaluation results (policy in its agent's 
 
 
 class Converter(Machine, kw_only=True):
-    """The only task of an export. It converts the model, checks the loss of quality, and finishes with the files."""
+    """Converts the model, checks the loss of quality, and finishes the job with the files or a reason for failing.
+
+    An `OpCompleted` event has the `tag` of the request, the op's metrics as `numbers`, and references to its outputs as
+    `refs`.
+    """
 
     precision: Precision
     node: str
@@ -115,6 +122,7 @@ class Converter(Machine, kw_only=True):
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
+    """Return the converter for the node `peer.node`. The model's `card` is its stored description."""
     registry_model = registered_model(job)
     assert registry_model is not None
     has_side_heads = registry_model.card is not None and bool(registry_model.card.model.get("exits"))
@@ -158,6 +166,7 @@ METHOD = Method(
     title="Export a trained model to ONNX",
     source="onnxruntime's static quantisation, torch's ONNX exporter",
     plan=ExportPlan,
+    # The converter runs on a node with data (a slot), and needs torch only for some models (light).
     roles=(Role("converter", Converter, bound="slot", light=True),),
     messages=(),
     ops=(
@@ -167,7 +176,7 @@ METHOD = Method(
             family="convert",
             engine="exports",
             files=True,
-            tells="rating",
+            tells="rating",  # its metrics are evaluation results, which a node's policy may withhold
         ),
         Op(
             name="hand_in_files",
@@ -183,5 +192,5 @@ METHOD = Method(
     rounds=no_rounds,
     gives_model=False,
     gives_exports=True,
-    registered=True,
+    registered=True,  # the job works on a model from the registry
 )

@@ -1,8 +1,10 @@
-"""The descriptor of federated averaging, which has three variants.
+"""Declares the learning method federated averaging (McMahan et al. 2017): its roles, its messages, and its ops, which
+are the tensor computations that the roles request by name.
 
-Synchronous rounds use the protocol and ops of `fog_learning.protocols.star`, and nodes may share training rows
-(`fog_learning.protocols.offload.sharing`). A job with the section `rounds` is asynchronous and uses
-`fog_learning.protocols.buffered`. A job with secure aggregation uses `fog_learning.protocols.secure`.
+There are three variants. Synchronous rounds use `fog_learning.protocols.star`, in which all trainers talk to one
+server, and nodes may share some training examples with each other (`fog_learning.protocols.offload.sharing`). A job
+with the section `rounds` is asynchronous and uses `fog_learning.protocols.buffered`. A job with secure aggregation uses
+`fog_learning.protocols.secure`. `plan` is the parsed `method` section of the job file.
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ from fog_learning.protocols.star.trainer import Trainer
 
 
 def build(job: JobFile, plan: StarSettings, peer: Peer) -> Machine:
+    """Return the state machine for the role of `peer`, which is one participant of the job."""
     if peer.role == sharing.ROLE.name:
         return RowKeeper()
     machine = star.build(job, plan, peer)
@@ -50,6 +53,7 @@ SYNCHRONOUS = Method(
     plan=StarSettings,
     roles=(
         star.SERVER,
+        # There is one trainer for each slot, which is one node's numbered part of the training data.
         Role("trainer", Trainer, bound="slot", talks_to=("server", sharing.ROLE.name)),
         sharing.ROLE,
         evaluator.role("server"),
@@ -69,17 +73,18 @@ SYNCHRONOUS = Method(
         "compression",
         "adaptation",
     ),
-    rows=("shared",),
-    headline=(EVALUATION_METRICS, LOSS),
+    rows=("shared",),  # it supports `data.shared`
+    headline=(EVALUATION_METRICS, LOSS),  # the metrics that users see first
     check=check,
-    idle=star.idle,
-    preflight=star.preflight,
+    idle=star.idle,  # finds keys of the job file that have no effect
+    preflight=star.preflight,  # checks the model on each node before the job starts
     shared=star.shared_layers,
     own=star.personalised_model_kind,
-    own_to="nodes",  # `layers` promises that the other blocks do not leave the node
+    # Personalised models stay on their nodes, because `method.layers` promises that only the named layers leave them.
+    own_to="nodes",
     demands=requirements,
     traffic=traffic,
-    summed="train",
+    summed="train",  # the op whose updates the server only needs the mean of
 ).with_inferred_support()
 SECURE = secure_variant(SYNCHRONOUS)
 UNMASKED = with_asynchronous_variant(SYNCHRONOUS)

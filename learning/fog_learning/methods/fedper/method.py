@@ -1,7 +1,9 @@
-"""FedPer (Arivazhagan et al. 2019, Algorithms 1 and 2): nodes average the model's base, and each keeps its head.
+"""Declares the learning method FedPer (federated learning with personalisation layers; Arivazhagan et al. 2019,
+Algorithms 1 and 2): nodes average the model's base, and each keeps its head.
 
-This is federated averaging with `layers` (`fog_learning.protocols.star.descriptor`), except that the job names the
-blocks that stay local instead of those that are shared.
+This is federated averaging of the blocks (top-level parts of the model) that `layers` selects, except that the job
+names the blocks that stay local instead of those that are shared. The rounds are those of the star protocol, in which
+all trainers talk to one server. A Learner, which is a user's own training code, is not supported.
 """
 
 from __future__ import annotations
@@ -20,12 +22,15 @@ from fog_learning.protocols.star import personalised
 
 
 class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The keys of the job file's `method` section for FedPer."""
+
     head: tuple[BlockName, ...] = ()
     """The blocks that each node keeps for itself instead of averaging them. An empty list means the last block that has
     weights.
     """
 
     def __post_init__(self) -> None:
+        # The prefix excludes a block from averaging. Without a name it excludes the last block that has weights.
         layers = [EXCLUDE_PREFIX + name for name in self.head or ("",)]
         if self.layers not in ([], layers):
             raise ValueError("layers: this method names the blocks that are not averaged; set head: [BLOCK, …]")
@@ -42,6 +47,7 @@ def check(job: JobFile, plan: Plan) -> None:
 
 
 def preflight(model: ModelFacts, plan: Plan) -> list[str]:
+    """Return the reasons why this model cannot be trained with this head. Each node asks before the job starts."""
     if shared_blocks(plan.layers, model.weighted_blocks):
         return model.unknown_block_errors("head", plan.head)
     return [
@@ -62,7 +68,7 @@ SYNCHRONOUS = replace(
     preflight=preflight,
     shared=star.shared_layers,
     own=star.personalised_model_kind,
-    summed="train",
+    summed="train",  # the tensor computation whose updates the server only needs the mean of
     refuses={
         "learner": (
             "divides a model by its blocks, whereas a Learner does that itself under fedavg, "

@@ -1,4 +1,14 @@
-"""The aggregator of fog, an inner node of the tree. `method.py` describes the protocol and its ops."""
+"""The aggregator, an inner node of the tree in which fog learning (Hosseinalipour et al. 2020) averages models.
+
+It is a pure state machine: it receives events and returns commands, such as to send a message or to run an op (a named
+tensor computation), and its fields are what a checkpoint holds. Models appear only as a `Ref`, a reference to tensors
+that are stored elsewhere. Each participant of the job is a task, and the roster lists those that this one knows. The
+root is the server at the top of the tree, and the leaves are the trainers, each with one slot (a numbered part of the
+training data).
+
+A parent opens a round by sending its members a `Call`. The call's `lineage` grows whenever a node on the path from the
+root restarts, which tells a new call from an outdated one. `method.py` describes the whole protocol.
+"""
 
 from __future__ import annotations
 
@@ -66,10 +76,17 @@ class Aggregator(MultiTimerMachine, kw_only=True):
     """
 
     plan: Plan
+    """The parsed `method` section of the job file."""
     block_schedule: BlockSchedule = field(name="blocks")
+    """Says in which of the root's rounds the `deep` blocks (top-level parts of the model) are averaged too.
+
+    In the other rounds, those blocks stay on the trainers. A *full* round or model has all blocks.
+    """
     task_id: str = field(name="me")
     head: ClusterHead
+    """The side that faces the children: it calls them and averages their updates."""
     member: ClusterMember
+    """The side that faces the parent: it stores this cluster's result, as its *input* to the parent, and sends it."""
     newest_round: int = field(default=0, name="newest")
     current_call: Call | None = field(default=None, name="doing")
     full_model: Ref | None = field(default=None, name="base")
@@ -87,17 +104,20 @@ class Aggregator(MultiTimerMachine, kw_only=True):
     reported_empty: bool = field(default=False, name="deserted")
     """Whether the parent has been told that the cluster is empty."""
     checkpoint_label: int = field(default=0, name="saved")
+    """The number of the newest checkpoint."""
     waiting_since: float = field(default=0.0, name="since")
     compressed: CompressedMemberChannel | UnsetType = field(default=UNSET, name="coding")
-    """Together with `residual`, the stored state of `channel`."""
+    """The state of the link to the parent, if that is compressed."""
     evaluation: EvaluationSums | UnsetType = UNSET
     """The evaluation of the parent's weights, which only the first sub-round makes."""
     residual: HeadResidual | UnsetType = UNSET
+    """With a compressed link, the error feedback: what the codec has left out of earlier results."""
     summed_metrics: Metrics | UnsetType = field(default=UNSET, name="sums")
     """The running totals of the metrics that add up over sub-rounds."""
 
     @property
     def channel(self) -> AggregatorChannel:
+        """The part that decides whether models and updates travel plain or compressed."""
         return (
             CompressedAggregatorChannel(self.compressed, self.residual, self.head)
             if self.compressed and self.residual
@@ -139,12 +159,13 @@ class Aggregator(MultiTimerMachine, kw_only=True):
                 self.member.weights = None
                 self.waiting_since = now
                 self.head.on_tree_changed(tasks, [peer for peer in tasks if peer.parent == self.task_id], now)
+            # A mobile node learns how long each other task is expected to stay in its range.
             case Nearby(seconds):
                 self.member.contacts = seconds
                 self.head.enable_mobility()
             case Joined(peer) if peer.parent == self.task_id:
                 return self._after_head_step(self.head.on_joined(peer, now), now)
-            # A trainer that has moved to another cluster may still hold key shares.
+            # A trainer that has moved to another cluster may still hold key shares that secure aggregation needs.
             case Joined() if self.head.secure_sum and self.head.secure_sum.is_set_final:
                 return self.head.handle_channel_event(event, now)
             # An orderly departure is ignored, because a Joined event follows for the new instance.
@@ -156,6 +177,7 @@ class Aggregator(MultiTimerMachine, kw_only=True):
                 return [ReportMetric("updates", 1, "bad")]
             case Delivered(sender, message):
                 return self.member.receive_message(sender, message, now)
+            # `open_count` counts how often the head has opened a round, so the op of an abandoned one does not match.
             case OpCompleted(("encoded", open_count)) if open_count == self.head.open_count and self.current_call:
                 return self._checkpoint_and_answer(
                     self.current_call, *self.channel.on_encoded(self.current_call, event, now), now
@@ -176,7 +198,11 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         return []
 
     def state_for_replica(self) -> Self | None:
-        """Return the state without models after an encoded update, unless a masked sum needs the round's weights."""
+        """Return a small state, without models, for the copy of a checkpoint that another node keeps.
+
+        That is possible after a compressed update, unless secure aggregation still needs the round's weights. None
+        means that the copy holds the full state.
+        """
         if (
             not self.member.update_ids
             or self.head.channel.is_collecting
@@ -212,18 +238,18 @@ class Aggregator(MultiTimerMachine, kw_only=True):
 
     def _on_call(self, call: Call, now: float) -> list[Command]:
         """Handle a call of the parent. If an older round is still open here, the parent has closed it without us."""
-        # Work that was done with other slots cannot answer this call.
+        # If the call samples other slots than before, the work that was done so far cannot answer it.
         if call.lineage > self.member.lineage and call.chosen_slots != self.head.call_state.cohort.chosen_slots:
             self.current_call = None
             self.member.weights = None
         match self.member.classify_call(call, self.current_call, self.newest_round):
-            case "elsewhere":
+            case "elsewhere":  # another cluster already counts this node's input
                 return self.member.decline_duplicate(call)
-            case "again":
+            case "again":  # the stored input answers the call
                 self.newest_round = call.round_number
                 self.current_call = None
                 return self.member.send_input(call)
-            case "adopt":
+            case "adopt":  # the running sub-rounds will answer this call too
                 self.current_call = call
                 self.reported_empty = False
                 return self._after_head_step(self.head.on_call_repeated(call.lineage), now)
@@ -263,6 +289,7 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         round_number = (call.round_number - 1) * self.period + self.subrounds_done + 1
         is_full_model = self.block_schedule.is_full_round(root_round) if self.subrounds_done else call.is_full_model
         fraction = 1.0 if call.evaluate == "only" else self.plan.clusters
+        # The cohort is the members that take part. Gains are the factors by which importance sampling scales updates.
         cohort = Cohort.from_slots(fraction, call.chosen_slots, self.head.intake.subtrees).with_gains(
             call.gains, self.head.children
         )

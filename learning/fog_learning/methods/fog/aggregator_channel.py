@@ -1,7 +1,12 @@
-"""How models and aggregates travel through an aggregator: uncompressed, or compressed with error feedback (ADR 41).
+"""How models and updates travel through an aggregator, an inner node of the tree in hierarchical federated learning:
+uncompressed, or compressed with error feedback.
 
-An *aggregate* is the mean of the aggregator's cluster, and its *residual* is the part that compression left out.
-`protocols/tree/compressed.py` explains reference models and receipts.
+The aggregator is the head of a cluster and a member of its parent's, and the parent opens each round with a `Call`. An
+*aggregate* is the mean of the aggregator's cluster, and its *residual* is the part that compression left out. Updates
+are encoded as changes to the *reference model*, which every node rebuilds from what the root of the tree sends. The
+root's *receipts* tell each sender which of its updates were counted.
+
+No tensors are handled here. A `Ref` refers to stored ones, and `RunOp` requests an op, a named computation on them.
 """
 
 from __future__ import annotations
@@ -25,7 +30,7 @@ from fog_learning.protocols.tree.messages import Call, ClusterResult, ModelCatch
 MAX_KEPT_RESIDUALS: Final = 2
 """How many residuals of counted aggregates a head keeps, and how many of uncounted ones.
 
-The older ones are needed if the root rolls back.
+The older ones are needed if the root crashes and goes back to an earlier checkpoint.
 """
 
 
@@ -39,7 +44,7 @@ class KeptResidual(Struct, frozen=True):
 
 
 class HeadResidual(Struct):
-    """Error feedback at a cluster head (ADR 41).
+    """Error feedback at the head of a cluster.
 
     Each round continues from the residual of the last aggregate that the root counted. Later aggregates are discarded
     entirely, because the members return their uncounted updates to their own residuals. A residual has the same weight
@@ -47,7 +52,7 @@ class HeadResidual(Struct):
     """
 
     has_learner: bool = field(name="learner")
-    """Whether the job has a Learner. It does not run here, so the parent must send the initial model in full."""
+    """Whether the user's own code builds the model. It does not run here, so the parent sends the first one in full."""
     history: list[KeptResidual] = field(default_factory=list, name="carried")
     start: KeptResidual | None = None
     """The residual from which the open round starts, where None stands for zeros."""
@@ -84,14 +89,14 @@ class AggregatorChannel(Struct):
         raise TypeError("a plain channel encodes nothing")
 
     def state_for_replica(self) -> tuple[CompressedMemberChannel, HeadResidual] | None:
-        """Return the channel's state for the replica of a checkpoint, or None if replicas hold the full state."""
+        """Return the state for a checkpoint's replica on another node, or None if replicas hold the full state."""
         return None
 
 
 class CompressedAggregatorChannel(AggregatorChannel):
-    """Rebuilds the root's reference model, and is the ModelSource for the links to this aggregator's members.
+    """Rebuilds the root's reference model, passes its changes on to the members, and encodes the cluster's mean.
 
-    In the lowest layers, those links may be uncompressed.
+    In the lowest layers of the tree, the links to the members may be uncompressed.
     """
 
     parent_link: CompressedMemberChannel
@@ -99,12 +104,14 @@ class CompressedAggregatorChannel(AggregatorChannel):
     head: ClusterHead
 
     def receive(self, event: Event, member: ClusterMember, now: float) -> ReceiveResult:
+        """Answer the members that lag behind the reference model, and leave other events to the link to the parent."""
         member_links = self.head.intake.compressed
         catch_up_replies = member_links.receive(event, self, self.head.children) if member_links else []
         match event:
             case Delivered(_, ModelCatchUpRequest()):
                 return catch_up_replies
-            case Delivered(_, Call()) if member_links:  # its members could not follow a model that is not the root's
+            # Ignore an uncompressed call: members on compressed links can only follow the root's reference model.
+            case Delivered(_, Call()) if member_links:
                 return None
         return self.parent_link.receive(event, member, now)
 
@@ -115,6 +122,7 @@ class CompressedAggregatorChannel(AggregatorChannel):
                 member_links.open_round(base, self.parent_link.receipts)
 
     def downlink(self, member: str) -> Downlink:
+        """Return what a call to a member is made of: the reference model, its recent changes, and the codec to use."""
         member_links, call = self.head.intake.compressed, self.parent_link.call
         assert member_links and member_links.base is not None
         return Downlink(member_links.base, self.parent_link.client.follower.log, call.up_scheme if call else None)
@@ -143,6 +151,11 @@ class CompressedAggregatorChannel(AggregatorChannel):
         )
 
     def on_encoded(self, call: Call, event: OpCompleted, now: float) -> tuple[ClusterResult, dict[str, UpdateId]]:
+        """Record the new residual, and return the encoded result with the ids of the updates in it.
+
+        The op's outputs are the update (`coded`) and the residual (`rest`). Its metrics, `event.numbers`, are the
+        update's fingerprint (`mark`) and the residual's norm (`left`).
+        """
         residual, start = self.residual, self.residual.start
         assert residual.aggregate is not None
         aggregate = replace(residual.aggregate, weights=event.refs["coded"])
@@ -175,5 +188,5 @@ PLAIN_AGGREGATOR_CHANNEL: Final = AggregatorChannel()
 
 
 def _reference_model_of(call: Call) -> HeldModel | None:
-    """Return the reference model of a Call that was made from a CodedClusterCall, or None for any other Call."""
+    """Return the reference model of a call that arrived compressed, or None for any other call."""
     return HeldModel(call.model.digest, call.weights, call.model.last_change) if call.model else None

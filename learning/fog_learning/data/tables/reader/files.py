@@ -1,4 +1,9 @@
-"""Open the files of one table. Their column names are found at once, and their rows are read on demand."""
+"""Open the files of one table of training data on a node: CSV, Parquet, JSON Lines or xlsx.
+
+Their column names are found at once, and their rows are read on demand, through one `TableSource` (the reader of a file
+format) for each file. A `DataError` takes two texts: the full one, and one without values or file names, which a node
+with private data reports instead.
+"""
 
 from __future__ import annotations
 
@@ -42,13 +47,16 @@ class TableFiles:
     names_certain: bool
     """Whether the names are certainly not the values of a data row that was mistaken for the header."""
     _sources: tuple[tuple[TableSource, Sequence[int]], ...] = field(repr=False)
+    """Each file's reader, with the positions that the table's columns have in that file."""
     _format: TableFormat = field(repr=False)
     _notes: tuple[str, ...] = field(repr=False)
+    """Remarks for the user about files that were left out."""
 
     def read(self, kinds: Mapping[int, ColumnKind | None]) -> Table:
         """Read the columns that `kinds` lists by position, each as its kind. A kind of None is inferred.
 
-        Booleans can be read as numbers, and numbers as times since 1970. Infinite numbers are returned as they are.
+        The kinds are `number`, `boolean`, `time` and `word` (categorical text). Booleans can be read as numbers, and
+        numbers as times since 1970. Infinite numbers are returned as they are.
 
         Raises:
             DataError: A row is malformed, or a value is not of its column's kind. The message names the line.
@@ -70,7 +78,7 @@ def open_table(
 
     Raises:
         DataError: A file is not a table, or the files have different columns.
-        Unclear: The format is ambiguous. The message names the key that settles it.
+        Unclear: The format is ambiguous. The message names the key of the job file that settles it.
     """
     try:
         size = sum(file.stat().st_size for file in files)
@@ -84,7 +92,7 @@ def open_table(
         try:
             sources.append(_open_source(file, format, expected_names))
         except Empty:
-            if len(notes) == len(files) - 1:
+            if len(notes) == len(files) - 1:  # all other files were empty too
                 raise
             notes.append(f"{file} is empty, and is left out")
         except ModuleNotFoundError as error:

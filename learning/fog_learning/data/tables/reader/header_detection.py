@@ -1,4 +1,9 @@
-"""Detect from the first rows of a file or sheet where its table begins, and what its columns are called."""
+"""Detect from the first rows of a CSV file or spreadsheet where its table begins, and what its columns are called.
+
+Users' files may have titles, comments and rows of units around the header, or no header at all. The main clue is the
+*typed* values (numbers, booleans and times): a header has words where the rows below it have those. A `DataError` takes
+two texts: the full one, and one without values or file names, which a node with private data reports instead.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +40,7 @@ class Layout:
     """What the first rows of a table reveal about its header and its columns."""
 
     names: tuple[str, ...]
+    """The column names, with an empty string for an unnamed column."""
     header: tuple[str, ...]
     """The header's fields as written, but stripped. Empty if there is no header."""
     width: int
@@ -48,8 +54,9 @@ class Layout:
     comma_positions: frozenset[int]
     """The numeric columns that contain a comma."""
     decimal_marks: frozenset[str]
-    """The decimal marks that the first rows prove."""
+    """The decimal marks that the first rows show beyond doubt: `1,5` shows the comma, and `1,500` nothing."""
     notes: tuple[str, ...]
+    """Remarks for the user about what was guessed or left out."""
     names_certain: bool
     """Whether the header cannot be a data row, regardless of the job's settings."""
 
@@ -129,6 +136,12 @@ def find_layout(
     The later rows of the sample show which columns hold typed values. The first row that matches them starts the data,
     and the header is chosen from the rows up to there. Titles above the header and rows of units below it are skipped.
 
+    Args:
+        location: The file or sheet, for messages.
+        first_rows: A sample from the top of the file.
+        format: The format settings that the user gave in the job file.
+        expected_names: Column names that the job file mentions, which help to recognise the header.
+
     Raises:
         DataError: There are no rows, or too many columns.
     """
@@ -141,9 +154,8 @@ def find_layout(
     width = most_common_width(rows)
     known_names = {*expected_names, *_COMMON_LABEL_NAMES}
     for position, (line, fields) in enumerate(rows):
-        if (
-            fields[0] == "#" and len(fields) == width + 1 and known_names.intersection(fields)
-        ):  # as numpy writes a header between spaces
+        # numpy writes a header as "# a b c", so splitting at spaces makes the # an extra field.
+        if fields[0] == "#" and len(fields) == width + 1 and known_names.intersection(fields):
             rows[position] = Row(line, fields[1:])
     full_rows = [row for row in rows if len(row.fields) == width]
     column_samples = [[row.fields[index] for row in full_rows[len(full_rows) // 2 :][-9:]] for index in range(width)]
@@ -256,11 +268,13 @@ def _names_certain(names: list[str], columns: list[list[str]], expected_names: C
 
 
 def _holds_for_most(predicate: Callable[[str], bool], texts: list[str]) -> bool:
+    """Whether `predicate` holds for more than half of the texts that are not missing values."""
     present = [text for text in texts if not is_missing(text)]
     return 2 * sum(map(predicate, present)) > len(present)
 
 
 def _may_be_row(fields: list[str], width: int) -> bool:
+    """Whether a row of a table without a header could be data, as opposed to a title or a comment."""
     if len(fields) > 1 and all(map(is_number, fields)):
         return True
     return (
@@ -271,11 +285,11 @@ def _may_be_row(fields: list[str], width: int) -> bool:
 
 
 def _is_data_row(fields: list[str], width: int, typed_columns: Mapping[int, Callable[[str], bool]]) -> bool:
+    """Whether each typed column has a value of its type here. `typed_columns` maps a position to its type's test."""
     if not typed_columns or len(fields) != width:
         return False
-    if 2 * sum(map(bool, fields)) <= width and not any(
-        map(is_number, fields[:1])
-    ):  # a title that a spreadsheet has padded
+    # A mostly empty row is a title that a spreadsheet has padded to the table's width.
+    if 2 * sum(map(bool, fields)) <= width and not any(map(is_number, fields[:1])):
         return False
     return all(
         matches_type(fields[index]) or is_missing(fields[index]) for index, matches_type in typed_columns.items()
@@ -285,6 +299,7 @@ def _is_data_row(fields: list[str], width: int, typed_columns: Mapping[int, Call
 def _is_units_row(
     fields: list[str], below: list[Row], width: int, typed_columns: Collection[int], min_units: int
 ) -> bool:
+    """Whether a row under the header holds units such as `[m/s]`, or the dashes of a Markdown table."""
     if (
         len(fields) != width
         or is_comment(fields[0])
@@ -325,10 +340,11 @@ def _find_header_row(
             for position, name in enumerate(names)
             if (name in expected_set and not is_number(name)) or name.lower() in _COMMON_LABEL_NAMES
         ]
+        # A column of "y" for yes is no label name, so a single letter counts only if it does not recur below.
         return sum(
             len(names[position]) > 1 or all(other[position] != fields[position] for other in others)
             for position in found
-        )  # y may stand for yes
+        )
 
     def header_score(row_index: int) -> tuple[bool, int, bool, int, bool, int]:
         fields = rows[row_index].fields
@@ -372,11 +388,11 @@ def _find_header_row(
             or (not_comment and any(map(is_typed_value, fields)) and word_count)
         ):
             return best
-        if has_row_width and not_comment and best == first_data_row - 1 and not fields[0]:  # beside an index of pandas
+        # pandas leaves the header's first field empty, above its index column.
+        if has_row_width and not_comment and best == first_data_row - 1 and not fields[0]:
             return best
-        if (
-            not has_row_width and not_comment and (known_name_count or word_count == len(fields) > 1)
-        ):  # the rows that do not fit it are refused with their lines
+        # Accept a clear header of the wrong width, so that the rows that do not fit it are reported by line number.
+        if not has_row_width and not_comment and (known_name_count or word_count == len(fields) > 1):
             return best
     if first_data_row == len(rows):
         return next((row_index for row_index, row in enumerate(rows) if len(row.fields) == width), 0)
@@ -400,8 +416,9 @@ def _normalise_names(header: list[str], expected_names: Collection[str]) -> list
     names = [" ".join(field.split()) for field in header]
     names = [name if name in expected_names else normalize("NFC", name) for name in names]
     uncommented_name = names[0].lstrip("# ")
+    # numpy writes the header as a comment.
     if names[0] not in expected_names and (
         uncommented_name in expected_names or uncommented_name.lower() in _COMMON_LABEL_NAMES
-    ):  # numpy writes the header as a comment
+    ):
         names[0] = uncommented_name
     return names

@@ -1,4 +1,9 @@
-"""Read the requested columns from all files of a table, and convert each to its kind."""
+"""Read the requested columns from all files of a table of training data, and convert each to its kind.
+
+The kinds are `number`, `boolean`, `time` and `word` (categorical text). Files that look cut off, or that end in a row
+of totals, are refused. What was guessed or skipped is collected as notes for the user. An error has two texts: the full
+one, and a public one without values or file names, which a node with private data reports instead.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +29,10 @@ if TYPE_CHECKING:
 class _FileColumns:
     """The requested columns of one file, keyed by their position in the table.
 
-    A column is kept in `numbers` as long as all its values are plain numbers, and in `texts` otherwise. If a later
-    batch turns out not to be numeric, the column is read again as text. `positions` maps the table's column positions
-    to those of this file.
+    A column is kept in `numbers`, as the bytes of float64 values, as long as all its values are plain numbers that the
+    fast parser accepts, and in `texts` otherwise. If a later batch turns out not to be numeric, the column is read
+    again as text. `source` is the file's reader, `positions` maps the table's column positions to those of this file,
+    and `lines` has the line numbers of each batch's rows.
     """
 
     def __init__(
@@ -206,7 +212,7 @@ def _build_numeric_column(
 
 
 def _check_not_truncated(parts: Sequence[_FileColumns], position: int, column: Column) -> None:
-    """Raise `Wrong` if a file lacks its final newline and its last value looks cut off."""
+    """Raise the parse error `Wrong` if a file lacks its final newline and its last value looks cut off."""
     for part, end in zip(parts, accumulate(part.rows for part in parts), strict=True):
         if (
             part.report.lacks_final_newline
@@ -219,13 +225,14 @@ def _check_not_truncated(parts: Sequence[_FileColumns], position: int, column: C
 
 
 def _truncation_evidence(column: Column, row: int) -> str | None:
+    """Return why the value in this row looks like the beginning of a longer one, or None if it does not."""
     value = column.values[row]
     if column.kind == "word" and value >= 0:
         counts, word = np.bincount(column.values[column.values >= 0]), column.words[value]
         longer = (
             other for other, count in zip(column.words, counts, strict=True) if count > 1 and other.startswith(word)
         )
-        # A rare class 1 beside a class 10 is likelier than a cut.
+        # Digits are exempt: a class 1 that occurs once is more likely than a class 10 that was cut off.
         if counts[value] == 1 and not word.isdigit() and (full_word := next(longer, None)):
             return f"{word[:40]!r} stands nowhere else and is the beginning of {full_word[:40]!r}"
     elif column.kind == "number":
@@ -251,9 +258,10 @@ def _check_no_totals_row(parts: Sequence[_FileColumns], columns: Mapping[int, Co
                 and np.isfinite(above).all()
                 and np.count_nonzero(above) >= 7
             ):
+                # The sum need not be exact, because a spreadsheet saves rounded numbers.
                 total_columns += bool(
                     abs(last) > 2 * np.abs(above).max() and abs(above.sum() - last) <= 1e-3 * abs(last)
-                )  # a sheet saves rounded numbers
+                )
         if total_columns and 2 * total_columns >= len(numbers[:20]):
             raise DataError(
                 f"{locate_row(end - 1)}: the row holds the totals of the rows above; remove it",

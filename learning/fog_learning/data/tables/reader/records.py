@@ -1,4 +1,9 @@
-"""Read the formats whose values have types: Parquet, JSON Lines and xlsx workbooks."""
+"""The readers of training data in the table formats whose values have types: Parquet, JSON Lines and xlsx workbooks.
+
+Each is a `TableSource`: its constructor finds the column names, and `batches` yields the columns at the requested
+positions as Arrow arrays, mostly of text, which the caller parses as it does those of a CSV file. A `DataError` takes
+two texts: the full one, and one without values or file names, which a node with private data reports instead.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +31,7 @@ from fog_learning.job.table_format import TableFormat
 
 _BLOCK_CHARS: Final = 1 << 20
 _XLSX_CELL_PATTERN: Final = re.compile(rb'<(?:\w+:)?c [^>]*?\br="([A-Z]{1,3})(\d{1,9})"[^>]*(?<!/)>')
+"""Matches a non-empty cell in a sheet's XML, and captures its column letters and row number."""
 
 
 class ParquetSource(TableSource):
@@ -45,6 +51,7 @@ class ParquetSource(TableSource):
                 f"{file} has several columns of one name; give each a unique name",
                 "two columns have the same name; give each a unique name",
             )
+        # pandas stores an unnamed index under such a name.
         self.names = tuple(
             "" if name.startswith("__index_level_") else " ".join(name.split()) for name in self._stored_names
         )
@@ -187,7 +194,7 @@ class WorkbookSource(TableSource):
 
     def __init__(self, file: Path, format: TableFormat, expected_names: Collection[str]) -> None:
         sheet, cells, skipped_sheets = _read_sheet(file, format.sheet)
-        # Numbers may also be stored as text. Cells that hold real ones are written with the same decimal mark.
+        # Numbers may also be stored as text. Numeric cells are turned into text with the same decimal mark.
         decimal_marks = detect_decimal_marks(
             cell.strip() for row in cells[:300] for cell in row if isinstance(cell, str)
         )

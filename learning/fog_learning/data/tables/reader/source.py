@@ -1,4 +1,6 @@
-"""The interface and the size limits that the readers of all table formats share."""
+"""The interface and the size limits that the readers of training data in all table formats (CSV, Parquet, JSON Lines
+and xlsx) share.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ MAX_SHEET_CELLS: Final = 20_000_000
 
 
 def check_limit(location: object, actual: int, limit: int, unit: str, remedy: str = "use a part of the rows") -> None:
-    """Raise `DataError` if `actual` exceeds `limit`."""
+    """Raise `DataError` if `actual` exceeds `limit`. Its second text, for nodes with private data, names no file."""
     if actual > limit:
         raise DataError(
             f"{location} has more than {limit:,} {unit}, which is the limit; {remedy} (see `fogctl docs tables`)",
@@ -56,13 +58,14 @@ class ReadReport:
 
 
 class TableSource:
-    """The base class for one file of a table. The constructor reads just enough of it to find the columns."""
+    """The base class for the reader of one file of a table. The constructor reads just enough to find the columns."""
 
     location: str
+    """The file, and for a workbook its sheet, as messages name it."""
     names: tuple[str, ...]
     has_header: bool = True
     names_certain: bool = True
-    """See `TableFiles.names_certain`."""
+    """Whether the names are certainly not the values of a data row that was mistaken for the header."""
     numeric_positions: Collection[int] = ()
     """The positions of the columns that are worth trying to parse as plain numbers."""
     decimal: str | None = None
@@ -70,7 +73,9 @@ class TableSource:
     default_decimal: str = "."
     """The decimal mark of the columns in `numeric_positions`."""
     notes: tuple[str, ...] = ()
+    """Remarks for the user about what was guessed or left out."""
     row_unit: str = "line"
+    """What messages call a place in this file: "line" or "row"."""
 
     def for_value_columns(self, positions: Collection[int]) -> TableSource:
         """Return a source that assumes that only the columns at these positions may hold numbers."""

@@ -1,4 +1,4 @@
-"""A table in memory, with typed columns and the location of each row in its file."""
+"""The result of reading a node's data files: a table in memory, with typed columns and each row's place in its file."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Table:
 
     rows: int
     columns: dict[int, Column]
-    """The columns, keyed by their position in `TableFiles.names`."""
+    """The columns, keyed by their position among all columns of the first file."""
     locate_row: Callable[[int], str]
     """Describes where a row is for use in messages, such as 'data.csv, line 11'."""
     notes: tuple[str, ...] = ()

@@ -1,4 +1,9 @@
-"""Read a text file in blocks of complete lines, whatever its compression, encoding and line ends."""
+"""Read a text file in blocks of complete lines, whatever its compression, encoding and line ends.
+
+The readers of CSV and JSON Lines training data build on this. Guesses about the encoding are appended to `notes`, for
+the user. A `DataError` takes two texts: the full one, and one without values or file names, which a node with private
+data reports instead. `public` marks a single text as fit for both purposes.
+"""
 
 from __future__ import annotations
 
@@ -108,6 +113,7 @@ def _detect_encoding(file: Path, head: bytes, encoding: str | None, notes: list[
         if codecs.lookup(encoding).name != "utf-16":
             return encoding
     if codec is None:
+        # Without a byte order mark, UTF-16 shows as zero bytes at only the even or only the odd offsets.
         head = head.rstrip(b"\0")
         even, odd = head[::2].count(0), head[1::2].count(0)
         codec = (

@@ -1,4 +1,7 @@
-"""Parse timestamps in their common spellings to seconds since 1970. A time without a zone is taken as UTC."""
+"""Parse the timestamps in users' data files, in their common spellings, to seconds since 1970.
+
+A time without a zone is taken as UTC.
+"""
 
 from __future__ import annotations
 
@@ -86,6 +89,7 @@ def parse_timestamp_as(text: str, time_format: str) -> float | None:
 
 @lru_cache(maxsize=4096)
 def _parse_date(date: str, day_first: bool) -> float | None:
+    """Return the midnight at which a lower-case date begins, in seconds since 1970, or None if it is not a date."""
     date = _WEEKDAY.sub("", date)
     if match := _YEAR_FIRST.fullmatch(date):
         year, month, day = match[1], int(match[3]), int(match[4])

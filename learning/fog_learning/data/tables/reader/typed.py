@@ -1,6 +1,8 @@
-"""Infer the kind of a column from its texts, and parse them into values.
+"""Infer the kind of a table's column from its texts, and parse them into values.
 
-The notes that these functions return quote no data values, since notes leave the node.
+The kinds are `number`, `boolean`, `time` and `word` (categorical text). A column arrives as chunks, which are Arrow
+arrays of strings. Some functions also return a note that tells the user what was guessed. Notes quote no data values,
+since they leave the node that holds the data.
 """
 
 from __future__ import annotations
@@ -44,7 +46,8 @@ _SAMPLE_ROWS: Final = 1000
 class Wrong(Exception):
     """A value cannot be parsed. The caller adds the file and the column, and raises a `DataError`.
 
-    `public_message` quotes no value, as in `DataError`. `ambiguous` means that a setting of the job would settle it.
+    `reason` may quote the value. `public_message` quotes none, so a node with private data can report it. `ambiguous`
+    means that a setting in the job file would settle how to read the value.
     """
 
     def __init__(self, row: int, reason: str, public_message: str, ambiguous: bool = False) -> None:
@@ -239,11 +242,11 @@ def to_epoch_seconds(values: Array) -> tuple[Array, str]:
 
 
 def _infer_day_first(texts: DistinctTexts, present: list[str]) -> tuple[bool, str]:
+    """Return whether the dates begin with the day, and a note. `present` are the texts that are not missing values."""
     short_dates = [match for text in present if (match := _SHORT_DATE.match(text))]
     first_fields, last_fields = ({match[index] for match in short_dates} for index in (1, 2))
-    if len(first_fields) <= 2 and len(first_fields) < len(
-        last_fields
-    ):  # the years would change more often than the days
+    # If the last field varies more than the first, it is probably the day and not the year.
+    if len(first_fields) <= 2 and len(first_fields) < len(last_fields):
         raise texts.error_for(
             short_dates[0].string,
             "may begin with the year; set data.format.time_format, or day_first if it does not",
