@@ -1,7 +1,9 @@
-"""Gives slots to nodes that come online after a job has been placed.
+"""Lets nodes that come online late take part in a training job that the coordinator has already placed.
 
-A *slot* is a numbered share of a job's training data, and `job.roster` lists the node of each slot. This module does no
-I/O.
+A newcomer needs a slot, one node's numbered part of the training data; `job.roster` lists the node of each slot. It
+takes over an abandoned slot or gets a new one. An assignment records the node of one task, which is one running
+instance of a role such as trainer. `entry` holds the job together with its parsed job file and training method. This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ def free_slots(entry: JobEntry, node_table: NodeTable, rules: Rules, now: float)
     """
     if entry.file.nodes.select.names or entry.job.serves:
         return []
+    # The watched assignments include all those whose node may be gone. A movable task is one without data.
     abandoned = [
         assignment
         for assignment in entry.watched_assignments
@@ -68,8 +71,9 @@ def eligible_newcomers(entry: JobEntry, nodes: Iterable[Node], busy_nodes: Mappi
 def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_table: NodeTable) -> str:
     """Give a node the first open slot whose model fits its memory, and remove that slot from `open_slots`.
 
-    If there is none, the node gets a new slot, provided that nodes bring their own data and the job allows it. The
-    caller must then raise the job's view, the version of its placement.
+    If there is none, the node gets a new slot, provided that nodes bring their own data and the job allows it. In a job
+    with several models, a group is the set of slots that train one of them. The caller must then raise the job's view,
+    the version number of its placement.
 
     Returns:
         A line for the job's log, or '' if the node got no slot.
@@ -92,6 +96,7 @@ def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_tab
     elif (
         file.data.local
         and file.nodes.count is None
+        # With `method.branches`, each slot trains a separate part of the model, so none can be added.
         and not (file.nodes.select.names or method.branches)
         and has_capacity(group)
     ):
@@ -109,6 +114,7 @@ def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_tab
     else:
         return ""
     job.standby_nodes = [name for name in job.standby_nodes if name != newcomer.node]
+    # Attach the slot to the aggregation tree: below a cluster head, or directly below the root task.
     parent_node = file.given_topology.parents.get(newcomer.node, "")
     head = next(
         (
@@ -122,7 +128,7 @@ def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_tab
         head = job.root
     for assignment in assignments:
         take_over(job, assignment, newcomer, node_table)
-        if job.tree_view is not UNSET:  # only a new tree changes a parent
+        if job.tree_view is not UNSET:  # the tree is automatic, and only the search for a new one changes a parent
             assignment.parent = assignment.parent or job.root
         elif assignment.task != job.root:
             assignment.parent = head or tree.parent_for_new_node(

@@ -1,4 +1,9 @@
-"""Revokes a node, and removes it from its jobs (ADR 35). This module does no I/O."""
+"""Carries out an operator's order to revoke a node, which bars it from the fleet and removes it from its jobs.
+
+Each of those jobs gets a new placement table (the assignments of its tasks to nodes) with a higher version number, its
+view, so that the other nodes refuse the revoked one. See ADR 35. This module does no I/O: messages and database writes
+are queued in `fleet_state.effects`.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +24,8 @@ from fog_coordinator.state.jobs.job import Job
 REVOKED_DESIRED: Final = Desired(0, "", revoked=True)
 """The desired state that a revoked node is sent, so that an honest one stops.
 
-Its agent takes the message for one from a later process of the coordinator, and so ignores any Desired that is still on
-its way.
+A Desired message lists all that a node should run. To the agent, this one looks as if it came from a restarted
+coordinator, so it ignores any earlier Desired that is still in transit.
 """
 
 
@@ -49,7 +54,7 @@ def revoke(now: float, name: str, operator: str, fleet_state: FleetState, watchd
         if involved and job.serves:
             update_members(now, entry, node_table.all_except(job.roster), fleet_state)
         if involved:
-            entry.unsettled_assignments = None
+            entry.unsettled_assignments = None  # makes the reconciler examine all assignments
             Reconciler(fleet_state).reconcile(now, job, [name])
         if involved and job.state in PLACED_STATES and job.view == view > 0:
             fleet_state.raise_view(now, job, f"the other nodes refuse {name} from now on")
@@ -73,11 +78,12 @@ def _forget_checkpoints(now: float, job: Job, name: str, fleet_state: FleetState
             continue
         assignment.checkpoint_source = ""
         if not assignment.checkpoint_fetched:
+            # Labels are the numbers of a task's checkpoints, in ascending order.
             source = newest_holder(
                 {node: labels[-1] for node, labels in job.checkpoints.get(assignment.task, {}).items() if labels}
             )
-            # Clearing the last instance's node makes the task start as a new instance, which fetches again.
             assignment.checkpoint_source = source if source != assignment.node else ""
+            # Forgetting the node on which the task last ran makes it restart, and so fetch again.
             assignment.last_instance = ("", assignment.last_instance[1])
             fleet_state.log(
                 now,

@@ -1,9 +1,10 @@
-"""Pausing and resuming a job. ADR 20 gives the reasons for the design.
+"""Pauses and resumes a job in the coordinator. ADR 20 gives the reasons for the design.
 
     running --pause--> paused --resume--> queued --nodes are free--> preparing --workers are ready--> running
 
-A paused job keeps its placement table, but has no workers. Its tasks resume from their checkpoints as after a crash,
-all in the same *view*, or version of the table. This module does no I/O.
+A paused job keeps its placement table, the assignments of its tasks to nodes, but has no workers. Its tasks resume from
+their checkpoints as after a crash, all in the same *view*, or version of the table. A worker's *incarnation* is a
+number that rises each time it is started. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ from fog_coordinator.state.timeouts import Rules
 PAUSE_VIEW_INCREMENT: Final = 1000
 """A pause raises the view by this much.
 
-A coordinator with an older journal, in which the job still runs, raises its view for every node that it misses. It must
-not catch up with the paused view before it has read a node's table.
+A coordinator that starts from an outdated database believes that the job still runs, and raises its view for every node
+that it finds missing. The gap keeps that view below the paused one until it has read the newer table from a node.
 """
 
 
@@ -62,7 +63,7 @@ def resume(now: float, job: Job, fleet_state: FleetState, text: str) -> None:
 def continue_if_ready(now: float, job: Job, fleet_state: FleetState) -> None:
     """Let a resumed job run once it waits for no node.
 
-    Unlike the preflight check before the first start, this never fails the job, which now has a model to lose.
+    Unlike the workers' checks before the first start, this never fails the job, which now has a model to lose.
     """
     root = job.assignment_of(job.root)
     root_node = root.node if root is not None else ""
@@ -75,7 +76,8 @@ def continue_if_ready(now: float, job: Job, fleet_state: FleetState) -> None:
     job.state, job.since, job.reason = RUNNING, now, ""
     if job.cancel_by is not None:
         job.cancel_by = now + fleet_state.rules.cancel_s
-    # A job that was adopted while paused had no worker to report the layout of the model's tensors.
+    # If the coordinator recovered the job from its nodes during the pause, no worker has yet reported the layout of the
+    # model (the names, types and shapes of its tensors).
     if not job.layout:
         fix_shared_facts(job, fleet_state.node_table)
         recompute_layout(fleet_state.job_table[job.id])
@@ -86,7 +88,8 @@ def continue_if_ready(now: float, job: Job, fleet_state: FleetState) -> None:
 def _is_awaited(now: float, job: Job, name: str, is_root_node: bool, node_table: NodeTable, rules: Rules) -> bool:
     """Whether a resumed job must still wait for this node.
 
-    A worker has `prepare_s` to start, and an absent node has `return_s` to come back. The root's node has no limit.
+    A worker has `prepare_s` to start, and an absent node has `return_s` to come back. There is no limit for the node
+    of the root task, the one that makes each round final, such as the FedAvg server.
     """
     node = node_table.get(name)
     if node is None or node.state == OFFLINE:
@@ -94,6 +97,7 @@ def _is_awaited(now: float, job: Job, name: str, is_root_node: bool, node_table:
     if node.leaving and not any(assignment.movable and assignment.node == name for assignment in job.assignments):
         return False
     worker, wait_reason = node.workers.get(job.id), wait_reason_of(job, node)
+    # The wait reason "worker" with a ready worker means that its data does not match the job's.
     cannot_take_part = wait_reason == "refused" or (
         wait_reason == "worker" and worker is not None and worker.phase == READY
     )

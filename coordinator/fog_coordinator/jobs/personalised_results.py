@@ -1,7 +1,8 @@
-"""Validates the personalised models in a job's result, one for each slot (a node's share of the data).
+"""Validates the personalised models that reach the coordinator with the result of a federated job.
 
-An invalid model is dropped without affecting the others. A *layout* identifies the names, types and shapes of a model's
-tensors. This module does no I/O.
+There is one for each slot, a node's numbered part of the training data. The result names each by a Blob, which holds
+the digest of a file. An invalid model is dropped without affecting the others. A *layout* is a digest of the names,
+types and shapes of a model's tensors. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ def validate_personalised_models(
     """Return each slot's personalised model, or the reason why it has none.
 
     Args:
-        entry: The job.
-        reported: The models as the job's root task has reported them, by slot.
+        entry: The job, with its parsed job file.
+        reported: The models as the job's root task (the one that delivers the result) has reported them, by slot.
         shared: The weights of the result's global model.
         contents: The received files, by digest.
 
@@ -49,7 +50,7 @@ def validate_personalised_models(
         for slot, blob in blobs.items()
         if is_hash(blob.digest) and blob.digest in contents and not terms.stays_on_node
     }
-    if entry.job.layout:  # otherwise the values may not be tensors
+    if entry.job.layout:  # a job without a layout may deliver files that hold no tensors
         layouts = {
             slot: _layout(content, shared if terms.overlays_shared else None) for slot, content in received.items()
         }

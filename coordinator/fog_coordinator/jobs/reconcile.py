@@ -1,7 +1,9 @@
-"""Reconciliation: brings a placed job's table up to date, and decides whether a job that is preparing can begin.
+"""Keeps the placement of each job in line with the state of its nodes, and decides when a job can begin.
 
-The *table* says which task runs on which node, and the *view* is its version. The *preflight* is the check of data,
-code and resources that each worker makes before the job starts. This module does no I/O.
+A job's *table* lists the assignments of its tasks to nodes, and the *view* is the table's version number. Reconciling
+brings the table up to date after nodes have come, gone or begun to leave. A job begins after its *preflight*, the check
+of data, code and resources that each worker makes. An `entry` holds a job with its parsed job file and this process's
+bookkeeping. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -57,10 +59,12 @@ class Reconciler:
     def reconcile(self, now: float, job: Job, nodes: Collection[str] = ()) -> None:
         """Bring a placed job's table up to date and, if the job is preparing, see whether it can begin.
 
-        Only the assignments on `nodes`, the nodes that have changed, and the unsettled ones are examined. Setting
-        `entry.unsettled_assignments` to None makes the next pass examine all of them.
+        This examines only the assignments on `nodes`, the nodes that have changed, and the unsettled ones: all but the
+        running tasks with data that have no move or timeout pending. Setting `entry.unsettled_assignments` to None
+        makes the next pass examine all of them.
         """
         entry, fleet_state = self._fleet_state.job_table[job.id], self._fleet_state
+        # A sealed job is encrypted end to end, and nodes may have gained or lost the right to its key.
         if job.sealed and fleet_state.desired_state.has_membership_changed(
             job, job.participants() if entry.unsettled_assignments is None else nodes
         ):
@@ -96,6 +100,7 @@ class Reconciler:
             fleet_state.log(now, job, text)
         if view_raised or log_lines:
             fleet_state.write_job(job)
+        # The root task, which makes rounds final, may repeat rounds after a restart.
         root = job.assignment_of(job.root)
         if view_raised and root is not None and root.live_since_view == job.view:
             entry.history.last_reported_round = 0
@@ -109,6 +114,7 @@ class Reconciler:
             or assignment.successor
             or assignment.checkpoint_source
         ]
+        # Reindexing updates what each node is told to run, which is needed only if one of these has changed.
         indexed_state = (job.state, job.view, moves)
         if indexed_state != entry.indexed_state:
             fleet_state.reindex_job(now, job)
@@ -167,7 +173,8 @@ class Reconciler:
             fix_shared_facts(job, fleet_state.node_table)
             recompute_layout(entry)
             if (text := agree_on_base(job, fleet_state.node_table)) and not entry.method.shared(plan_of(entry.file)[1]):
-                # With `method.layers`, the frozen base model has no bearing on which tensors are sent.
+                # The text says whether the base (the frozen weights) is sent. That is moot if the method names the
+                # layers to share.
                 fleet_state.log(now, job, text)
             for text in flattened_column_warnings(job, fleet_state.node_table):
                 fleet_state.log(now, job, text)

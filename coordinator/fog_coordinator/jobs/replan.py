@@ -1,8 +1,11 @@
-"""Improves the plan of a placed job, which says where its *free* tasks (those not tied to data or a tree) run.
+"""Improves the plan of a placed job, which says on which nodes its free tasks run, and at what predicted cost.
 
-Before the start, the plan is revised with the workers' measurements. While the job runs, a task moves if another node
-has been better for long enough. Throughout, `busy_nodes` maps each occupied node to the job that occupies it. This
-module does no I/O.
+A *free* task, such as the server, is tied neither to a node's data nor to the aggregation tree. Before the start, the
+plan is revised with the workers' measurements of their nodes and of the model's blocks (groups of layers). While the
+job runs, a task moves if another node has been better for long enough.
+
+Throughout, `file` is the job file, and `busy_nodes` maps each occupied node to the job that occupies it. This module
+does no I/O.
 """
 
 from __future__ import annotations
@@ -28,7 +31,8 @@ from fog_learning.models import is_custom_model
 def replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> str:
     """Replace the plan if the workers' measurements show that another one is clearly better.
 
-    A job with a custom module or Learner gets its first plan here, because only now have the workers measured it.
+    A job with the user's own model code or training code (a Learner) gets its first plan here, because only now have
+    the workers measured it.
 
     Returns:
         A line for the job's log, or '' if nothing changes.
@@ -63,7 +67,8 @@ def _replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy
             job.runner_up = None  # its cost was estimated before the measurements
         return ""
     job.runner_up, job.plan = current_plan, better_plan
-    # Keys that the job file fixes are not in `planned_settings`.
+    # `planned_settings` holds the method's settings that the job file leaves to the plan. If they change, the current
+    # worker processes, identified by their incarnation numbers, must be replaced.
     if job.planned_settings and better_plan.settings != job.planned_settings:
         job.planned_settings = dict(better_plan.settings)
         job.stale_incarnations = {name: worker.incarnation for name, worker in workers_of(job, node_table).items()}
@@ -90,6 +95,7 @@ def relocate(
     assignments = [assignment for assignment in job.assignments if assignment.binding == "free"]
     if not assignments or file.placement is None or not planner.can_plan(file, job.blocks):
         return ""
+    # Wait while a task is not running or is already moving.
     if any(
         not assignment.incarnation or assignment.successor or assignment.preferred_node for assignment in assignments
     ):

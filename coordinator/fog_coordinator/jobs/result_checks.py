@@ -1,7 +1,8 @@
-"""Checks that a delivered result is plausible for its job.
+"""Checks that the result which a node delivers to the coordinator is plausible for its job.
 
 A job's root task, such as the FedAvg server, is trusted to compute the model. What it reports about the rounds, the
-metrics and the model's tensors is checked. This module does no I/O.
+metrics (`numbers` in a round's record) and the model's tensors is checked. An `entry` holds the job with its job file
+and the history of its reported rounds. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -75,6 +76,7 @@ def _rounds_problem(now: float, entry: JobEntry, reported_rounds: set[int], ran_
     last = max([entry.last_round, *reported_rounds])
     if ran_all_rounds and last < job.rounds:
         return f"it ends after round {last} of {job.rounds}"
+    # An adopted job was recovered from its nodes after the coordinator lost its state, and with it the early rounds.
     first = min(reported_rounds, default=0) if job.adopted and not newest else newest + 1
     missing_count = sum(round_number not in reported_rounds for round_number in range(first, last))
     if missing_count and missing_count > _max_unreported_rounds(now, entry):
@@ -96,7 +98,8 @@ def _max_unreported_rounds(now: float, entry: JobEntry) -> float:
 
 
 def _metrics_problem(entry: JobEntry, all_metrics: Iterable[Mapping[str, float]]) -> str | None:
-    """Describe the first of the method's primary metrics (`headline_of`) that exceeds its maximum (`most`), if any."""
+    """Describe the first of the method's primary metrics that exceeds its maximum, if any."""
+    # `headline_of` lists the primary metrics, and `most` is a metric's maximum, such as 1.0 for an accuracy.
     limits = {metric.name: metric.most for metric in entry.method.headline_of(entry.file) if metric.most is not None}
     for metrics in all_metrics:
         for name, limit in limits.items():

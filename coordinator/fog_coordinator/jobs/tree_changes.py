@@ -1,6 +1,8 @@
-"""Replaces the aggregation tree of a running job with `topology: auto` after one of its rounds (ADR 71).
+"""Replaces the aggregation tree of a running job with `topology: auto` if a cheaper one exists (ADR 71).
 
-This module does no I/O.
+The coordinator calls this after a round has closed. The tree's inner nodes are cluster heads, and its root makes each
+round final. An assignment gives the node of one task, and the view is the version number of a job's assignments. This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -19,7 +21,10 @@ from fog_learning.job.sections import PlacementSection
 NEW_TREE: Final = "new tree"
 """The start of the line in the job's log that reports a change of tree."""
 SEARCHES_PER_HOLD: Final = 4
-"""How often a better tree is searched for within `placement.hold_s`. There is at most one search a second."""
+"""The number of searches within `placement.hold_s`, the time for which another tree must stay cheaper before a change.
+
+There is at most one search a second.
+"""
 
 
 def change_tree_if_cheaper(now: float, entry: JobEntry, fleet_state: FleetState) -> None:
@@ -32,6 +37,7 @@ def change_tree_if_cheaper(now: float, entry: JobEntry, fleet_state: FleetState)
     if job.tree_view is UNSET or job.state != RUNNING or job.stop_reason or now < entry.next_tree_search_at:
         return
     rounds_left = job.rounds - entry.history.newest_round
+    # Wait while a task without data, such as a head, is not running (incarnation 0) or is moving to another node.
     if rounds_left < 2 or any(
         not assignment.incarnation or assignment.successor or assignment.preferred_node
         for assignment in job.assignment_index.without_slot

@@ -1,8 +1,12 @@
-"""Pins a new job to exact versions of the models, base weights and code that it names in the registry.
+"""Pins a newly submitted job to exact versions of the models, weights and code that its job file names.
 
-A tag that moves, or a newer version, then changes no existing job. A job's *parent* is the version that it retrains. A
-*base* is a set of pretrained weights, and *shipped* code is code that the coordinator stores and sends to the nodes. A
-version's *card* describes its model and inputs. This module does no I/O.
+They are in the coordinator's model registry, where a version's `ref` is `NAME:N`, its `source` is its stored file, and
+its *card* describes its model and inputs. Once a job is pinned, a tag that moves or a newer version no longer changes
+it.
+
+A job may name a *parent*, the version that it retrains, and a *base*, a set of pretrained weights. Its code may be
+*shipped*, that is, stored by the coordinator and sent to the nodes: a module that builds the model, or a project (a
+folder of code) with a Learner, the user's own training code, or with an aggregation strategy. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -55,7 +59,7 @@ def pin_versions(file: JobFile, method: Method, models: ModelRegistry) -> tuple[
     file = _pin_learner(
         replace(file, model=_pin_base(_with_module(file.model, module), models), models=groups), method, models
     )
-    if file.strategy is not UNSET:
+    if file.strategy is not UNSET:  # only the root role, which aggregates the updates, needs the strategy's code
         file = replace(file, strategy=replace(file.strategy, roles=(method.root,) if file.strategy.shipped else ()))
     projects = (stored for each in job_projects(job_spec(file)).values() for stored in each.files)
     return file, tuple(dict.fromkeys((*files, *parent, *code, *pinned_base_files(file.model).values(), *projects)))
@@ -138,7 +142,7 @@ def _with_module(model: dict[str, Any], module: ShippedModule | None) -> dict[st
 
 
 def _shipped_module(file: JobFile, method: Method, models: ModelRegistry) -> ShippedModule | None:
-    """Return the shipped module that the job runs, if any. A serving job runs an export, and so needs none."""
+    """Return the shipped module that the job runs, if any. A serving job runs an ONNX export, and so needs none."""
     if (requested := registered_model(file)) is not None:
         version = models.resolve(requested.registry)
         if version.module is not None:
@@ -159,6 +163,7 @@ def _module_of_section(model: dict[str, Any], models: ModelRegistry) -> ShippedM
 
 
 def _pin_version(file: JobFile, method: Method, models: ModelRegistry) -> tuple[JobFile, tuple[StoredFile, ...]]:
+    """Pin the job that serves or exports the version in `model.registry`. Return it with the files that it needs."""
     if (requested := registered_model(file)) is None:
         return file, ()
     version = models.resolve(requested.registry)
@@ -194,7 +199,10 @@ def _exporting_learner(version: ModelVersion, override: dict[str, Any] | None) -
 
 
 def unpinned_spec(spec: dict[str, Any]) -> dict[str, Any]:
-    """Strip from a spec what `pin_versions` changes, so that a job can be compared with its pinned form."""
+    """Strip what `pin_versions` changes from a spec, a job file as plain values.
+
+    This lets a job be compared with its pinned form.
+    """
     spec = with_local_weights(spec)
     if retrain := spec.get("retrain"):
         spec["retrain"] = {**retrain, "model": retrain["model"].partition(":")[0], "source": None}

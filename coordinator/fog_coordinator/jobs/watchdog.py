@@ -1,7 +1,9 @@
-"""Periodic checks for what no event announces: silent nodes, overdue tasks and moves, free slots and budgets.
+"""Runs the coordinator's periodic checks for what no event announces, such as silent nodes and overdue tasks.
 
-One pass of these checks is a *sweep*. A *slot* is a share of a job's training data, and to *reconcile* a job is to
-bring its placement table up to date. This module does no I/O.
+One pass of these checks is a *sweep*. It also enforces budgets, and hands out free *slots*, the numbered parts of a
+job's training data, whose nodes `job.roster` lists. To *reconcile* a job is to bring its placement table up to date,
+that is, the assignments of its tasks to nodes; the table's version is the job's *view*. An `entry` holds a job with its
+job file and this process's bookkeeping. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ class Watchdog:
         self._sweeps = 0
 
     def sweep(self, now: float) -> None:
-        """Check for silent nodes, overdue tasks, budgets, free slots, and nodes whose Desired is unconfirmed."""
+        """Check for silent nodes, overdue tasks, budgets, free slots, and unconfirmed desired states of nodes."""
         fleet_state, rules = self._fleet_state, self._fleet_state.rules
         self.next_sweep_at = now + rules.sweep_s
         if self.connected:
@@ -60,9 +62,11 @@ class Watchdog:
         is_full_check = self._sweeps >= max(SWEEPS_PER_FULL_CHECK, sweep_stride)
         if is_full_check:
             self._sweeps = 0
-        for entry in fleet_state.job_table.placed:  # this version may be unable to read the file of an ended job
+        # Ended jobs are skipped, because an older release may have written their job files.
+        for entry in fleet_state.job_table.placed:
             job = entry.job
             if job.state == PREPARING or is_full_check or needs_reconcile(entry, fleet_state.node_table):
+                # None examines all assignments, and '' only those with a move or a timeout pending.
                 fleet_state.schedule_reconcile(now, job, None if is_full_check else "")
             enforce_budgets(now, entry, fleet_state)
             if (
@@ -97,14 +101,14 @@ class Watchdog:
                 self._fleet_state.schedule_admission(now)
 
     def on_drain_changed(self, now: float, node: Node) -> None:
-        """Handle the start or the end of a node's drain."""
+        """Handle the start or the end of a node's drain, the orderly removal of its tasks."""
         node.leaving_since = now
         self.on_node_changed(now, node)
-        # A forced Desired makes the node's workers report their current round.
+        # Sending the node its desired state again makes its workers report their current round.
         self._fleet_state.desired_state.mark_changed(node.node, force=True)
 
     def on_node_announced(self, now: float, node: Node) -> None:
-        """Handle a node that has announced itself or has a new operator's record, and so may now take a slot."""
+        """Handle a node that has announced itself or that an operator has edited, and so may now take a slot."""
         if node.certificate_holder is not None:
             self._fleet_state.revocations.record_certificate(node.certificate_holder)
         self.on_node_changed(now, node)
@@ -163,7 +167,7 @@ class Watchdog:
         return {name for name, text in texts.items() if not text}
 
     def _relocate(self, now: float, entry: JobEntry) -> None:
-        """Start an orderly move of the job's free tasks to nodes that have been clearly better for long enough."""
+        """Start to move tasks that are not tied to data to nodes that have been clearly better for long enough."""
         job, fleet_state = entry.job, self._fleet_state
         if text := relocate(
             now, job, entry.file, entry.method, fleet_state.node_table, fleet_state.occupied_by_others(job)
@@ -173,7 +177,7 @@ class Watchdog:
 
 
 def has_root_finished(job: Job, node_table: NodeTable) -> bool:
-    """Whether the root task has finished, and its node is available to deliver the result."""
+    """Whether the root task, which delivers the job's result, has finished and its node is available."""
     assignment = job.assignment_of(job.root)
     node = node_table.get(assignment.node) if assignment is not None else None
     worker = worker_of(job, node)
@@ -192,6 +196,7 @@ def needs_reconcile(entry: JobEntry, node_table: NodeTable) -> bool:
     job, assignments = entry.job, entry.watched_assignments
     if any(assignment.gone_since is not None or assignment.drain_round is not None for assignment in assignments):
         return True
+    # A movable task has no data. An inheritable one has data that a neighbouring node can take over.
     if any(
         (assignment.movable or assignment.inheritable)
         and (

@@ -1,4 +1,4 @@
-"""The layer between the broker and the core, which validates and dispatches messages and encodes outgoing ones.
+"""The layer between the MQTT broker and the coordinator's core, which holds its state and makes its decisions.
 
-Read `exchange.py` first.
+It validates and dispatches incoming messages, and encodes outgoing ones. Read `exchange.py` first.
 """

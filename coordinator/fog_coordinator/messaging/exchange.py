@@ -1,7 +1,9 @@
-"""Validates what arrives from the broker, hands it to the core, and encodes the core's messages. It does no I/O.
+"""Validates what reaches the coordinator from the MQTT broker, hands it to the core, and encodes the core's messages.
 
-The core holds the coordinator's state and makes its decisions. An effect describes I/O that the caller must perform. A
-frame is the payload of one MQTT message, and a Desired is the message that tells a node what it should run.
+The core holds the coordinator's state, which a database called the journal makes durable, and makes its decisions.
+Neither it nor this module does I/O: an effect describes I/O that the caller must perform. A frame is the payload of one
+MQTT message, a blob is a file named by its digest, and a Desired is the message that tells a node what it should run. A
+user is an account at the broker, of a node or of an operator.
 
 The live service and the simulator drive the exchange in the same way. They call a handler, then perform in order what
 `take_effects()` returns until it returns nothing, and call `on_timer(now)` when `next_timer()` is reached.
@@ -150,7 +152,7 @@ class Exchange:
         self._current_request: tuple[str, str, str] | None = None
         """(user, session, id) of the request that is being answered."""
 
-    # -- out ---------------------------------------------------------------------------------
+    # -- outgoing ----------------------------------------------------------------------------
 
     def take_effects(self) -> list[Effect]:
         """Return the effects to perform now, in order."""
@@ -215,7 +217,7 @@ class Exchange:
         times = (self._core.next_timer(), self._result_intake.next_timer(), self._core.broker_users.next_timer())
         return min((time for time in times if time is not None), default=None)
 
-    # -- in ----------------------------------------------------------------------------------
+    # -- incoming ----------------------------------------------------------------------------
 
     def on_bus(self, now: float, event: BusEvent) -> None:
         """Handle an event of the broker connection. Raise WireError, with a `reason`, for a message that is dropped."""
@@ -253,7 +255,7 @@ class Exchange:
         if due_at is not None and due_at <= now:
             if self._core.files.uploads.active_digests():
                 self._core.files.uploads.payload_bytes = self._payload_limit
-            step_loops(self._core, now)
+            step_loops(self._core, now)  # the loops that retrain served models
             self._core.on_timer(now)
             self._send_files(self._core.files.uploads.take_outgoing())
         due_at = self._result_intake.next_timer()
@@ -279,7 +281,7 @@ class Exchange:
             self._effects.append(ResultRefused(result.job, node, reason))
             self._queue_acknowledgement(received, reason)
         else:
-            self._queue_acknowledgement(received)  # stored already: the acknowledgement was lost
+            self._queue_acknowledgement(received)  # the job has ended already, so the acknowledgement was probably lost
 
     def on_stored(self, now: float, received: ReceivedResult) -> None:
         """Report a result to the core, now that it is durable."""
@@ -305,7 +307,7 @@ class Exchange:
             effect.received.accept()
         self._result_intake.flush()
 
-    # -- inside ------------------------------------------------------------------------------
+    # -- internals ---------------------------------------------------------------------------
 
     def _queue_acknowledgement(self, received: ReceivedResult, refusal: str | None = None) -> None:
         self._collect_core_effects()
@@ -346,8 +348,10 @@ class Exchange:
         )
 
     def _root_site_and_tier(self, job: str, node: str) -> tuple[str, str] | None:
-        """Return the node's (site, tier) if it runs the job's root task, which alone may deliver a result, or else
-        None.
+        """Return the node's (site, tier) if it may deliver the job's result, or else None.
+
+        Only the node of the root task, such as the FedAvg server, may. If the job is sealed (encrypted end to end),
+        that node must also be entitled to its key.
         """
         entry, known_node = self._core.job_table.get(job), self._core.node_table.get(node)
         root = entry.job.assignment_of(entry.job.root) if entry is not None else None
@@ -368,6 +372,7 @@ class Exchange:
         core = self._core
         if core.refused_senders.is_quarantined(now, route.sender):
             raise WireError(f"{route.sender!r} is in quarantine: its messages caused internal errors", "quarantined")
+        # A route is a parsed topic. Its `kind` is the last level, with a job or an operator's session after a '~'.
         if route.kind.startswith(f"{topics.BULK}~"):
             self._on_result_frame(now, route, payload)
             return
@@ -421,6 +426,7 @@ class Exchange:
             self._current_request = None
             return
         if (node := core.node_table.get(route.sender)) is not None:
+            # A delta is a heartbeat that is compressed against the node's last full one, the keyframe.
             if isinstance(message, HeartbeatDelta) and message.data:
                 message = heartbeat_delta.expand_heartbeat(message, node.keyframe) or message
             elif isinstance(message, Heartbeat) and len(payload) <= heartbeat_delta.MAX_KEYFRAME_BYTES:
@@ -434,8 +440,10 @@ class Exchange:
             and message.term
             and not core.node_table.records.exclusion_reason(message.node)
         ):
+            # As in Raft, the term rises with each start or takeover of a coordinator. A heartbeat of an earlier term
+            # confirms a Desired that this process has not sent.
             core.term.on_claim(now, message.node, message.term)
-            if message.term < core.term.term_for(message.node):  # the number that it confirms is one of an earlier term
+            if message.term < core.term.term_for(message.node):
                 message = replace(message, desired_number=0)
         self._dispatch_node_message(now, route, message)
 

@@ -1,8 +1,10 @@
-"""The exchange of a coordinator whose journal cannot be written (ADR 56). It does no I/O.
+"""Handles the broker's messages while the coordinator's database, the journal, cannot be written (ADR 56).
 
-Its core is freshly built from the journal and decides nothing, so it shows nothing that a restart would lose. To the
-nodes the coordinator looks down: they keep their round records and results, and send them again later. The coordinator
-listens to them only so that operators can see which are online.
+This replaces the normal Exchange, which passes messages to the core (the coordinator's state and logic) and collects
+effects (I/O for the caller to perform). The core is freshly built from the journal and decides nothing, so it shows
+nothing that a restart would lose. To the nodes the coordinator looks down: they keep their round records and results,
+and send them again later. The coordinator listens to them only so that operators can see which are online. This module
+does no I/O.
 """
 
 from __future__ import annotations
@@ -75,7 +77,7 @@ class ReadOnlyExchange(Exchange):
     def _dispatch_node_message(self, now: float, route: topics.Route, message: ControlMessage) -> None:
         node_table = self._core.node_table
         match message:
-            case Presence() if route.plane == "node":
+            case Presence() if route.plane == "node":  # the plane is the family of topics
                 node_table.on_presence(now, message)
             case Announce() if route.kind == topics.CONTROL:
                 node_table.on_announce(now, message)
@@ -84,11 +86,11 @@ class ReadOnlyExchange(Exchange):
                     node.workers = {worker.job: worker for worker in message.workers}
                 elif not node_table.is_current_connection(message):
                     self._request_announcement(now, message.node, message.site)
-            case HeartbeatDelta() if route.kind == topics.CONTROL:
+            case HeartbeatDelta() if route.kind == topics.CONTROL:  # a heartbeat relative to the last full one
                 if not node_table.mark_alive(now, route.sender) or message.data:
                     self._request_announcement(now, route.sender, message.site)
             case Goodbye() if route.kind == topics.CONTROL:
-                pass  # the next heartbeat says it too
+                pass  # the node's next heartbeat also says that it is leaving
             case EnrolRequest() if route.kind == topics.ENROL:
                 if not message.certificate_stored:
                     self._effects.append(
@@ -100,6 +102,7 @@ class ReadOnlyExchange(Exchange):
                 super()._dispatch_node_message(now, route, message)
 
     def _request_announcement(self, now: float, name: str, site: str = "") -> None:
+        """Ask a node to announce itself, at each site (local network) where it may be."""
         self._effects += [
             SendToNode(name, candidate_site, Identify())
             for candidate_site in self._unknown_nodes.sites_to_ask(now, name, self._core.node_table, site)

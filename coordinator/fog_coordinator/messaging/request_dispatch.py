@@ -1,6 +1,8 @@
-"""Authorises an operator's request, passes it to its handler, and writes the audit log. It does no I/O.
+"""Authorises an operator's request to the coordinator, passes it to its handler, and writes the audit log.
 
-An invalid argument is answered with a one-line error and exit code 2.
+Requests come from the command-line tool `fogctl` and other API clients. An invalid argument is answered with a one-line
+error and exit code 2. `core` holds the coordinator's state. This module does no I/O: replies are queued in the core as
+effects, which the caller performs.
 """
 
 from __future__ import annotations
@@ -103,9 +105,8 @@ def with_unix_times(body: Struct, wall_clock: WallClock, now: float) -> Struct:
                 if name in EVENT_TIME_FIELDS
                 else value
             )
-        if (
-            isinstance(value, tuple) and value and isinstance(value[0], Struct) and name != "history"
-        ):  # rounds are many, and in job time
+        # A job's `history` is skipped: it has many rounds, and their times count from the start of the job.
+        if isinstance(value, tuple) and value and isinstance(value[0], Struct) and name != "history":
             return tuple(convert_times(name, each) for each in value)
         if isinstance(value, Struct) and type(value).__module__.startswith(_REPLY_MODULE_PREFIX):
             return replace(
@@ -121,8 +122,9 @@ def with_unix_times(body: Struct, wall_clock: WallClock, now: float) -> Struct:
 
 
 def handle_request(core: Core, now: float, user: str, session: str, request: Request) -> None:
-    """Carry out a request and queue the reply among the core's effects. Bad input gives an error reply, not an
-    exception.
+    """Carry out a request and queue the reply among the core's effects.
+
+    Bad input gives an error reply, not an exception.
     """
     core.ensure_started(now)
     reply, result = _build_reply(core, now, user, request)
@@ -143,20 +145,17 @@ def _build_reply(core: Core, now: float, user: str, request: Request) -> tuple[R
         if core.disk_status.writable and (
             isinstance(error, Forbidden) or (request_type is not None and request_type.required_role != "read")
         ):
-            command = (
-                request.command if request_type is not None else "unknown"
-            )  # names that a user makes up would push out the other entries
+            # Unknown commands share one name, or a user could make up enough of them to flood the audit log.
+            command = request.command if request_type is not None else "unknown"
             core.audit.record_refusal(now, user, command, _audit_subject(request), str(error))
         return Reply(request.id, exit_code=error.exit_code, error=str(error)), None
     if api_request.required_role != "read" and not (isinstance(body, NodeRevoked) and body.repeated):
-        subject = (
-            body.job if isinstance(body, JobSubmitted) else _audit_subject(request)
-        )  # a name that was used before gets a number
-        request_id = (
-            api_request.token if isinstance(api_request, EnrolNodes) else request.id
-        )  # fogctl asks until the broker has the users
+        # A new job's id comes from the reply, because a name that was used before gets a number appended.
+        subject = body.job if isinstance(body, JobSubmitted) else _audit_subject(request)
+        # fogctl repeats an enrolment with the same token until the broker has the nodes' accounts. Log it only once.
+        request_id = api_request.token if isinstance(api_request, EnrolNodes) else request.id
         core.audit.record_change(now, user, request_id, request.command, subject)
-        core.files.sweep(now)
+        core.files.sweep(now)  # the change may have left stored files unused
     return Reply(request.id, body), ShareResult(body.job, body.digest, body.round) if isinstance(
         body, JobResult
     ) and body.digest else None
@@ -249,6 +248,7 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
             if core.storage_problems and status.state not in ENDED_STATES:
                 return replace(status, problems=(*core.storage_problems, *status.problems))
             return status
+        # Adoption recovers jobs that nodes still run, but that the coordinator has lost.
         case CancelJob(keep=False) if core.adoption.discard_job(request.job):
             return JobStateReply(job=request.job, state=CANCELLED)
         case CancelJob():
@@ -338,7 +338,7 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
             return start_rollout(core, now, user, request_id, request)
         case ControlRollout():
             return control_rollout(core, now, user, request_id, request)
-        case StartLoop():
+        case StartLoop():  # a loop retrains a served model as labels arrive
             return start_loop(core, now, user, request)
         case ReadLoops():
             return read_loops(core, now, request.model)

@@ -1,4 +1,9 @@
-"""Receives the results of jobs, which arrive in chunks. Each job has its own transfer endpoint. It does no I/O."""
+"""Receives the results that nodes send to the coordinator when their jobs end.
+
+A result is a message with blobs, files such as the weights that are named by their digest. It arrives in many frames
+(MQTT payloads), which each job's own transfer endpoint reassembles. A frame's route is its parsed topic, whose `kind`
+ends in `~JOB`. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +55,7 @@ class ReceivedResult:
 
     @property
     def kept_models(self) -> dict[int, Blob]:
-        """The models of the earlier rounds that the job keeps, by round."""
+        """The models of the earlier rounds that the job keeps, by round. In `refs`, their name is the round."""
         return {int(name): ref for name, ref in self.result.refs.items() if name.isdecimal()}
 
     @property
@@ -99,7 +104,8 @@ class ResultIntake:
             publish: Sends an outgoing frame, given as topic and payload.
             address_of: Given a job and a node, returns the node's (site, tier) if it may deliver the result, or else
                 None.
-            sealer_of: Returns the object that encrypts and decrypts a job's frames, or None if the job is not sealed.
+            sealer_of: Returns the object that encrypts and decrypts a job's frames, or None if they are not encrypted.
+            space: Where large incoming blobs are kept.
         """
         self._fleet = fleet
         self._address_of, self._sealer_of = address_of, sealer_of
@@ -108,8 +114,10 @@ class ResultIntake:
         self._inboxes: dict[str, JobInbox] = {}
 
     def on_frame(self, now: float, route: topics.Route, payload: bytes) -> list[ReceivedResult]:
-        """Return the results that this frame completes. Raise WireError if it is dropped, as for an unknown job or
-        sender.
+        """Return the results that this frame completes.
+
+        Raises:
+            WireError: The frame is dropped, as for an unknown job or sender.
         """
         if route.kind not in self._inboxes:
             if self._sender_address(route.kind, route.sender) is None:

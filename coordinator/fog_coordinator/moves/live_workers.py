@@ -1,8 +1,12 @@
-"""Decides whether a task counts as live, and how long a task with data may take to return or to finish its round.
+"""Decides whether the coordinator counts a job's task as live, so that rounds wait for it.
 
-A worker's *incarnation* is a number that rises each time it is started. An assignment holds the incarnation that runs
-its task, or 0 if the task is not live. An *instance* of a task is its run in one incarnation on one node. A node
-*drains* when it leaves in an orderly way. This module does no I/O.
+A task with training data gets time to return after an outage, or to finish its round when its node *drains* (leaves in
+an orderly way). A *movable* task, one without data, gets neither.
+
+A worker's *incarnation* is a number that rises each time it is started. An assignment, the record of a task's node,
+holds the incarnation that runs the task, or 0 if the task is not live. An *instance* of a task is its run in one
+incarnation on one node. It is identified by the *view*, the version of the job's assignments, in which it went live.
+`rules` holds the coordinator's timeouts. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -64,8 +68,8 @@ def incarnation_with_grace(now: float, job: Job, assignment: Assignment, node: N
     its node or worker is gone. A new instance counts at once. A draining node keeps its task until the round is
     finished.
     """
-    # After the loss of the journal, a node that computes part of a served model may not have reported yet. Its
-    # assignment is dropped if it stays silent.
+    # After the coordinator has lost its database, a node that computes part of a served model (a task without a data
+    # slot) may not have reported yet. Its assignment is dropped if it stays silent.
     if node is None and job.serves and assignment.slot < 0:
         return assignment.incarnation
     incarnation = _live_incarnation(job, assignment, node)
@@ -142,7 +146,8 @@ def _outage_wait_s(job: Job, node: Node, rules: Rules) -> float:
     """Return how long to wait for a node whose link has probably broken, and 0 for any other node.
 
     The link is suspected if the node vanished during a slow transfer, or if it has had a recent outage. If rounds went
-    on without that node at every outage, none of its updates might ever count.
+    on without that node at every outage, none of its updates might ever count. A node that keeps reconnecting without
+    progress (`stalled_connections`) gets no extra time.
     """
     link = node.link
     if (

@@ -1,16 +1,17 @@
-"""Moves a job's tasks away from nodes that fail or drain.
+"""Moves a job's tasks away from nodes that fail, or that drain (leave in an orderly way).
 
-A task with data normally waits for its node. The exception is an *inheritable* task, whose samples other nodes can
-read: a neighbour takes over its slot, or share of the data. Any other task is *movable*, including that of a slot
-without data (`Assignment.dataless_slot`, ADR 51):
+An assignment records the node of one task. A task with a *slot*, a numbered part of the training data, normally waits
+for its node. The exception is an *inheritable* task, whose samples other nodes can read: a neighbour takes over its
+slot. Any other task is *movable*, including that of a slot without data (`Assignment.dataless_slot`, ADR 51):
 
 - If its node drains, the worker on its *successor* node is prepared first, and then the task moves.
 - If its node has been gone for `move_after_s`, it resumes elsewhere from a replica of its newest checkpoint.
 - If all replicas are gone too, it waits for its node.
 - If no replica was ever made, it restarts from scratch elsewhere after `orphan_after_s`.
 
-Throughout, `busy` maps each node that is occupied to the other job that occupies it. Only cluster heads have a `home`,
-the site and tier where they belong. This module does no I/O.
+Throughout, `busy` maps each node that is occupied to the other job that occupies it, and `rules` holds the timeouts. An
+assignment's `incarnation` identifies the worker process that runs the task, and is 0 if none does. This module does no
+I/O.
 """
 
 from __future__ import annotations
@@ -43,8 +44,6 @@ from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.timeouts import Rules
 
-# -- places --------------------------------------------------------------------------------
-
 
 def move_tasks(
     now: float,
@@ -71,7 +70,7 @@ def move_tasks(
                 if moved and assignment.slot >= 0:
                     log_lines += _reassign_parent(job, assignment)
                     if node.awaits_heartbeat or assignment.gone_since is not None:
-                        assignment.incarnation = 0  # an instance does not continue at another site
+                        assignment.incarnation = 0  # the task must restart at its new site
         # A serving task does not move. Requests are routed through other tasks instead.
         if job.serves:
             continue
@@ -103,9 +102,10 @@ def move_tasks(
 
 
 def place_root_elsewhere(job: Job, node_table: NodeTable, busy: Mapping[str, str]) -> str:
-    """Before a job begins, move its root task off a node whose policy forbids the job's strategy.
+    """Before a job begins, move its root task off a node whose policy forbids the job's aggregation strategy.
 
-    Only nodes of the same tier without other tasks of the job are tried, each once.
+    The root is the task that makes each round final. Only nodes of the same tier (thing, edge, fog or cloud) without
+    other tasks of the job are tried, each once.
 
     Returns:
         A line for the job's log, or '' if the root stays.
@@ -130,7 +130,7 @@ def place_root_elsewhere(job: Job, node_table: NodeTable, busy: Mapping[str, str
 
 
 def _reassign_parent(job: Job, assignment: Assignment) -> list[str]:
-    """Give a task with data whose node has changed site a parent at the new site.
+    """Give a task with data whose node has changed site (local network) a parent in the aggregation tree there.
 
     Nothing changes if the job has no cluster heads, names its parents, or forms its tree automatically.
     """
@@ -304,7 +304,7 @@ def _switch_checkpoint_source(
     name = newest_holder(replicas)
     assignment.checkpoint_source = name if name != assignment.node else ""
     job.assignment_index.reindex(assignment)
-    # This makes the task start as a new instance, which fetches again.
+    # Forgetting the node on which the task last ran makes it restart, and so fetch again.
     assignment.last_instance = ("", assignment.last_instance[1])
     action = f"asks {name} for its replica" if name else "restarts from scratch"
     return [f"{assignment.task} {action}: the node with its latest checkpoint is gone"]

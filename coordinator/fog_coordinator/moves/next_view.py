@@ -1,8 +1,8 @@
-"""Computes the next view of a job's placement table: which tasks are live, and on which nodes.
+"""Computes the next version, or *view*, of a job's placement table: which tasks are live, and on which nodes.
 
-The *view* is the table's version. A worker's *incarnation* rises each time it is started, and a task whose assignment
-has incarnation 0 is not live. An *instance* of a task is its run in one incarnation on one node. This module does no
-I/O.
+The table has an assignment for each task, and the coordinator sends it to the job's nodes. A worker's *incarnation*
+rises each time it is started, and a task whose assignment has incarnation 0 is not live. An *instance* of a task is its
+run in one incarnation on one node. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -45,11 +45,13 @@ def update_table(
         node_table: All nodes.
         rules: The coordinator's timeouts.
         busy: Maps each occupied node to the other job that occupies it.
-        assignments: The assignments that may have to change. All others must be settled.
+        assignments: The assignments that may have to change. All others must be live, with no move or timeout pending.
 
     Returns:
         Whether the view was raised, and lines for the job's log.
     """
+    # What the nodes see of the table: a row (Peer) for each task, who holds the replicas of checkpoints, which outside
+    # clients may send requests (ingress), and the terms on which each node shares rows of its data.
     old_table = (
         {assignment.task: assignment.peer() for assignment in assignments},
         job.replica_holders,
@@ -107,7 +109,7 @@ def update_table(
             node = node_table.get(assignment.node)
             assignment.live_link = NodeLink.of(node.profile) if node is not None else NodeLink()
             worker = node.workers.get(job.id) if node is not None else None
-            if worker is not None and worker.examples is not None:
+            if worker is not None and worker.examples is not None:  # its counts are by slot, a part of the job's data
                 assignment.examples = assignment.examples or worker.examples.rows.get(assignment.slot, 0)
                 assignment.has_no_examples = worker.examples.rows.get(assignment.slot) == 0 and "learner" in job.spec
                 assignment.class_counts = worker.examples.class_counts.get(assignment.slot, ())
@@ -141,7 +143,7 @@ def _absence_suffix(now: float, node: Node | None, rules: Rules) -> str:
 
 
 def _fetch_root_replica(job: Job, assignment: Assignment, node_table: NodeTable) -> list[str]:
-    """Make a root task that restarts on a node without its checkpoints fetch the newest replica."""
+    """Make the root task, which makes rounds final, fetch a replica if it restarts on a node without checkpoints."""
     if assignment.task != job.root or assignment.checkpoint_source or newest_label(job, assignment) != NO_CHECKPOINT:
         return []
     assignment.checkpoint_source = newest_holder(

@@ -1,7 +1,8 @@
-"""Decides when, and from which checkpoint, a task whose node is gone resumes elsewhere.
+"""Decides when, and from which checkpoint, a job's task resumes elsewhere after its node is gone.
 
-A checkpoint's *label* is the number by which a task's checkpoints are ordered. The *root* is the task whose checkpoints
-make a round final. This module does no I/O.
+A checkpoint's *label* is the number by which a task's checkpoints are ordered, and a *replica* is its copy on another
+node. The *root* is the task whose checkpoints make a round final. An assignment records a task's node, and `rules`
+holds the coordinator's timeouts. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -46,7 +47,8 @@ def available_replicas(job: Job, task: str, node_table: NodeTable, exclude: str 
             newest_labels[name] = labels[-1]
     if newest_labels and convert(job.spec.get("privacy") or {}, Privacy).forbids_repeated_rounds:
         best = max(labels[-1] for name, labels in job.checkpoints[task].items() if labels and name != exclude)
-        # A label is checkpointed twice, and an earlier holder may have only the first of the two.
+        # Two checkpoints are written under each label, and a former holder may have only the first. So the current
+        # holder is preferred.
         holder = job.replica_holders.get(task, "")
         if newest_labels.get(holder) == best:
             return {holder: best}
@@ -73,10 +75,11 @@ def plan_recovery(
 ) -> RecoveryPlan:
     """Plan the recovery of a task whose node has been gone since `gone_since`.
 
-    A cluster head may restart from scratch after `move_after_s`, because its members keep the inputs that they gave it.
-    So may the evaluator, which has no state. Any other task that has run needs a replica of its checkpoint. If none was
-    ever made it restarts from scratch, a stateful task only after `orphan_after_s`. The task of a slot waits for that
-    longer time even with a replica, because its log stays on its node.
+    A cluster head (an inner node of the aggregation tree) may restart from scratch after `move_after_s`, because its
+    members keep the inputs that they gave it. So may the evaluator, which has no state. Any other task that has run
+    needs a replica of its checkpoint. If none was ever made it restarts from scratch, a stateful task only after the
+    longer `orphan_after_s`. A training task that needs no data set (`dataless_slot`) waits that long even with a
+    replica, because its log stays on its node.
     """
     can_restart_fresh = assignment.binding == "tree" or assignment.role == job.evaluator_role
     if assignment.has_run and any(job.checkpoints.get(assignment.task, {}).values()):

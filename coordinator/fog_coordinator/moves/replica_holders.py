@@ -1,4 +1,8 @@
-"""Chooses the node that holds the replica of each task's checkpoints. This module does no I/O."""
+"""Chooses, for each task of a job, another node to keep a replica of its checkpoints in case its own node is lost.
+
+An assignment records a task's node, with that node's site (local network) and tier (thing, edge, fog or cloud). Its
+`incarnation` is 0 while no worker runs the task. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -57,13 +61,13 @@ def choose_replica_holders(
     """Choose, for each stateful task, another node of the job to hold a replica of its checkpoints.
 
     A current holder stays for as long as it is usable. Otherwise nodes of the same site are preferred, and then those
-    with the best `disk_rank`, the same tier and the fewest replicas. For the root task, `disk_rank` matters more than
-    the site.
+    with the best `disk_rank`, the same tier and the fewest replicas. For the root task, which makes each round
+    final, `disk_rank` matters more than the site.
 
     Args:
         job: The job, with its current holders.
         is_usable: Whether a node runs a live task of the job.
-        may_hold_replica: Whether a node may hold the replica of a task of the given role.
+        may_hold_replica: Whether a node may hold the replica of a task of the given role, such as server.
         refusers: For each task, the nodes that did not keep its replicas. They are chosen last.
         bandwidth: A node's bandwidth. In a job with compression, a replica is much larger than an update, so nodes with
             less than a tenth of the best bandwidth rank behind the others.
@@ -77,7 +81,7 @@ def choose_replica_holders(
 
     @cache
     def candidates_by_site(role: str) -> dict[str, list[Assignment]]:
-        """Site -> one seat of each node there that may keep a copy."""
+        """Return, by site, one assignment of each node that may hold a replica for this role."""
         sites: dict[str, list[Assignment]] = {}
         for name, assignment in {assignment.node: assignment for assignment in job.assignments}.items():
             if is_usable(name) and may_hold_replica(name, role):

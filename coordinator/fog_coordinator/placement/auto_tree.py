@@ -1,6 +1,11 @@
 """Implements `topology: auto`: finds the best aggregation tree for a job, assigns its tasks and explains the choice.
 
-A head is an inner node of the tree, which averages the updates of its cluster. This module does no I/O.
+A tree maps each node to its parent, and its first key is the root. A head is an inner node, which averages the updates
+of its cluster; a tree without heads is a star. The leaves train on the slots, the numbered parts of the data, whose
+nodes `job.roster` lists.
+
+An assignment records the node of one task. Its `binding` says what ties the task there: a "slot", the "tree", or
+nothing ("free"). Throughout, `file` is the job file. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -153,7 +158,7 @@ def assign_tree(job: Job, parents: Parents, node_table: NodeTable) -> None:
             )
             used_task_ids.add(task)
         heads.append(assignment)
-    task_ids = [*(assignment.task for assignment in heads), job.root]  # tree.ROOT is the last
+    task_ids = [*(assignment.task for assignment in heads), job.root]  # so that index tree.ROOT, -1, is the root
     for assignment, head in zip(heads, tree_plan.heads, strict=True):
         assignment.parent = task_ids[head.parent]
     for assignment in job.assignments:
@@ -169,11 +174,15 @@ def assign_tree(job: Job, parents: Parents, node_table: NodeTable) -> None:
 
 
 def assign_first_tree(job: Job, file: JobFile, node_table: NodeTable, taken: Mapping[str, str]) -> None:
-    """Replace the initial star of a job that has not started with the best tree."""
+    """Replace the initial star of a job that has not started with the best tree.
+
+    `taken` maps each occupied node to the other job that occupies it.
+    """
     parents, root = best_tree(job, file, node_table, taken)[0], job.assignment_index.by_task[job.root]
     if (node := node_table.get(next(iter(parents)))) is not None:
         root.node, root.site, root.tier = node.node, node.profile.site, node.profile.tier
     assign_tree(job, parents, node_table)
+    # `tree_view` is the version of the placement in which the tree was formed. UNSET keeps the tree from changing.
     job.tree_view = UNSET if key_that_pins_tree(file) else 0
 
 

@@ -1,12 +1,15 @@
-"""Chooses the nodes of a job's free tasks, and where its model is cut. Does no I/O.
+"""Chooses the nodes of a job's free tasks and, in split learning, the cut at which its model is divided.
 
-A free task, such as a server, is not tied to a node's data. The choice follows the planner's cost model if the costs
-are known, and otherwise the nodes' rank and memory. It is made at three points:
+A free task, such as a server, is not tied to a node's data. A data task trains on a slot, one node's part of the data,
+and the roster lists the node of each slot. The choice, called a plan, follows the planner's cost model if the costs are
+known, and otherwise the nodes' rank (`node_sort_key`) and memory. It is made at three points:
 
 - `choose_placement` decides before the job starts.
-- `replan_before_start` decides again once the workers have measured their nodes. Nothing has been trained yet, so the
-  cut may change too.
-- `moves_while_running` decides while the job runs. Only tasks can move then, by an orderly handover as in a drain.
+- `replan_before_start` decides again once the workers have measured their nodes and the model's blocks (groups of
+  layers). Nothing has been trained yet, so the cut may change too.
+- `moves_while_running` decides while the job runs. Only tasks can move then, by an orderly handover.
+
+Throughout, `file` is the job file. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -167,9 +170,8 @@ def choose_placement(
         return PlacementChoice(reason=shortage)
     if file.placement is None:  # keep the best-ranked nodes, and only compute their cost
         candidates_by_task = {task: [node] for task, node in ranked_nodes.items()}
-    data_profiles = _lift_memory_limits(
-        node_profiles(roster, nodes_by_name), set(roster) if file.models else set()
-    )  # a plan knows the memory of the job's model only
+    # With `models`, data nodes may train other models than the default one, which is all that the planner can size.
+    data_profiles = _lift_memory_limits(node_profiles(roster, nodes_by_name), set(roster) if file.models else set())
     result = planner.best_plans(
         file,
         method,
@@ -267,7 +269,7 @@ def moves_while_running(
 ) -> dict[str, str]:
     """Return the tasks that should move now, each with its new node.
 
-    A better plan must win by the job's margin for its hold time, which `job.hysteresis` tracks.
+    A better plan must stay cheaper by the fraction `margin` for `hold_s` seconds, which `job.hysteresis` tracks.
     """
     if file.placement is None or job.plan is None:
         return {}

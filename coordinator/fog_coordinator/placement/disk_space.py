@@ -1,4 +1,8 @@
-"""Estimates the disk space that the tasks of a job with a large model need on a node. Does no I/O."""
+"""Estimates the disk space that a job with a large model needs, so that placement avoids nodes that lack it.
+
+Two nodes matter: that of the root, the task that aggregates the updates, and the replica holder, which keeps a copy of
+the root's checkpoints. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +30,7 @@ class DiskRequirement(NamedTuple):
 
 def disk_requirement(job: Job) -> DiskRequirement:
     """Return zeros for a small model, for one whose size is not known yet, and for a root that does not average."""
+    # The result depends on the model's blocks (groups of layers) as measured, and on the number of data nodes.
     cache_key = (job.blocks, len(job.roster))
     if (cached := vars(job).get("disk_requirement")) is None or cached[0] != cache_key:
         cached = vars(job)["disk_requirement"] = cache_key, _compute_requirement(job)

@@ -1,8 +1,11 @@
-"""Decides whether a node may take a task. Does no I/O.
+"""Decides whether a node may take one of a job's tasks. A task is one instance of a role, such as server or trainer.
 
-Admission, late joins, recovery, draining, relocation, the choice of cluster heads, dry runs and status all ask here, so
-that they agree. `refusals` returns every reason against, each with a fixed kind and a text for the user. An empty
-result means that the node is eligible.
+All parts of the coordinator that place or move tasks ask here, so that they agree. `refusals` returns every reason
+against, each with a fixed kind and a text for the user. An empty result means that the node is eligible.
+
+A node's profile is what it has announced about itself, such as its site (local network) and tier (thing, edge, fog or
+cloud). All of a job's tasks on one node share one worker process, whose incarnation number rises with each start. An
+assignment records the node of a placed task. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -81,6 +84,11 @@ RefusalKind = Literal[
     "refused",
     "data",
 ]
+"""The cause of a refusal.
+
+"unheard" is a known node that has not reported yet, "record" concerns its rights or certificate, "scale" a missing
+input normalisation, and "refused" its worker's own refusal.
+"""
 TaskBinding = Literal["slot", "free", "tree"]
 """What ties a task to a node: a data slot (a share of the training data), nothing, or a place in the aggregation tree.
 """
@@ -142,6 +150,7 @@ def constraints_of(file: JobFile, role: str) -> NodeConstraints | None:
     """Return the job file's placement constraints for a role, or None if it has no `placement` section."""
     if file.placement is None:
         return None
+    # A role that `rates` is one that evaluates the model.
     return file.placement.constraints_for(
         role, any(method_role.rates and method_role.name == role for method_role in method_of(file).roles)
     )
@@ -245,7 +254,7 @@ def capability_refusal(node: Node, role: str, job: Job) -> Refusal | None:
 
 
 def _disk_refusal(node: Node, job: Job) -> Refusal | None:
-    """Refuse a node with too little disk for the root, unless it holds the root's checkpoints already."""
+    """Refuse a node with too little disk for the root (the aggregating task), unless it has its checkpoints already."""
     free_bytes = free_disk_bytes(node)
     if (
         free_bytes is None
@@ -257,7 +266,7 @@ def _disk_refusal(node: Node, job: Job) -> Refusal | None:
 
 
 def version_refusal(node: Node, served: ServedVersion, job: Job) -> Refusal | None:
-    """Refuse a serving node that cannot load this version beside the active one."""
+    """Refuse a serving node that cannot load this model version's export (its ONNX files) beside the active one."""
     memory = job.serving.memory.get(node.node) if job.serving is not None else None
     rows = (memory.max_batch if memory else 0) or job.max_batch
     active_bytes = job.serving.active.export.session_bytes(rows) if job.serving is not None else 0
@@ -365,7 +374,7 @@ def _has_changed_since(old_refusal: WorkerRefusal, node: Node, worker: WorkerSta
     has_newer_worker = worker is not None and worker.incarnation > old_refusal.incarnation
     return (
         has_newer_worker
-        or node.nonce != old_refusal.nonce
+        or node.nonce != old_refusal.nonce  # the nonce identifies the agent's connection
         or _profile_digest(node.profile) != old_refusal.profile_digest
     )
 
@@ -406,6 +415,8 @@ def occupied_nodes(jobs: Iterable[Job], rules: Rules, exclude_job: str = "") -> 
 
 
 class _OccupiedNodes(Mapping[str, str]):
+    """A lazy mapping from each fully occupied node to the last of the jobs that it runs."""
+
     def __init__(self, jobs: list[Job], max_jobs: int) -> None:
         self._jobs, self._max_jobs = jobs, max_jobs
 
@@ -442,7 +453,7 @@ def memory_needs_by_role(file: JobFile, method: Method) -> dict[str, int]:
 def _role_memory_bytes(file: JobFile, method: Method) -> dict[str, int]:
     if declared_bytes := planner.declared_memory(file, method):
         return declared_bytes
-    if method.demands is None:
+    if method.demands is None:  # the method does not declare its resource requirements
         return planner.estimate_memory(file, method)
     if not planner.can_plan(file):
         return {}
@@ -460,8 +471,8 @@ def _role_memory_bytes(file: JobFile, method: Method) -> dict[str, int]:
 def slot_task_needs(file: JobFile, method: Method, group: str | None = None) -> TaskNeeds:
     """Return the combined requirements of a slot's data tasks, which share a worker.
 
-    The result carries the role that needs most memory. `group` is the slot's model group; None picks the group that
-    needs least.
+    The result carries the role that needs most memory. In a job with several models, `group` names the slot's; None
+    picks the one that needs least.
     """
     if group is None:
         return min(

@@ -1,5 +1,6 @@
-"""Decides which model each data slot trains, in a job whose `models` section gives groups of nodes different models.
+"""Decides which model each node trains, in a job whose `models` section gives groups of nodes different models.
 
+The choice is made per slot, one node's numbered part of the training data, and the roster lists the node of each slot.
 A slot keeps the model that it got with its first node (ADR 44). This module does no I/O.
 """
 

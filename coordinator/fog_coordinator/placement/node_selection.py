@@ -1,8 +1,9 @@
-"""Selects a job's data nodes, ranks nodes for its free tasks, and builds the assignments. Does no I/O.
+"""Selects the nodes for a new job, and builds its assignments, each of which puts one task on one node.
 
-A slot is a numbered share of the training data, and the roster lists the node of each slot. A free task, such as a
-server, is not tied to data. No tier is required for it: without a cloud node it goes to the best node without data, and
-failing that to a data node.
+A task is one instance of a role of the training method, such as trainer or server. A data task trains on a slot, a
+numbered part of the training data, and the roster lists the node of each slot. A free task, such as a server, is not
+tied to data. No tier (thing, edge, fog or cloud) is required for it: without a cloud node it goes to the best node
+without data, and failing that to a data node. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -68,8 +69,9 @@ def describe_selector(nodes: Nodes) -> str:
 def best_node(
     candidates: Iterable[Node], data_nodes: Collection[str], replica_holder: str = "", site: str = ""
 ) -> Node | None:
-    """Return the best node for a free task, or None. The task's current `site` comes first, then `node_sort_key`
-    decides.
+    """Return the best node for a free task, or None.
+
+    The task's current `site` (local network) comes first, then `node_sort_key` decides.
     """
     data_nodes = set(data_nodes)
     return min(
@@ -107,10 +109,10 @@ def build_assignments(
     nodes_by_name: Mapping[str, Node],
     node_by_task: Mapping[str, Node],
 ) -> list[Assignment]:
-    """Build an assignment for each data task on `nodes`, and for each of the free `tasks` on its node in
-    `node_by_task`.
+    """Build the assignments of the data tasks on `nodes`, and of the free `tasks` on their nodes in `node_by_task`.
 
-    The assignments of cluster heads are added by `placement.tree`.
+    Every task gets the root, the task that makes each round final, as its parent. The inner nodes of an aggregation
+    tree are added later by `placement.tree`.
     """
     result: list[Assignment] = []
     root = next(role for role in method.roles if role.name == method.root)
@@ -152,8 +154,9 @@ def data_task_id(role: str, slot: int) -> str:
 def data_assignment(
     role: str, slot: int, node: str, known_node: Node | None, stateful: bool, parent: str
 ) -> Assignment:
-    """Build a data task's assignment. For a node that was never seen, site and tier are defaults until it announces its
-    own.
+    """Build a data task's assignment.
+
+    For a node that was never seen, site and tier are defaults until it announces its own.
     """
     site, tier = (known_node.profile.site, known_node.profile.tier) if known_node else ("home", "edge")
     return Assignment(data_task_id(role, slot), role, slot, node, site, tier, stateful=stateful, parent=parent)

@@ -1,6 +1,8 @@
-"""Works out between which nodes of a job data rows may be sent, by the rules in `fog_common.wire.data.consent`.
+"""Works out between which nodes of a job rows of training data may be sent, in methods that offload samples.
 
-A node's terms are its policy for sharing and receiving rows. This module does no I/O.
+A node's terms are its policy for sharing and receiving rows; the rules are in `fog_common.wire.data.consent`. An
+assignment puts one of the job's tasks on a node, and has a `slot` of 0 or more if that task holds training data. This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -24,9 +26,8 @@ def row_terms(job: Job, node_table: NodeTable) -> dict[str, RowTerms]:
     terms_by_node: dict[str, RowTerms] = {}
     for name in {assignment.node: None for assignment in job.assignments} if job.shared_dataset else ():
         node = node_table.get(name)
-        adopted_terms = job.row_terms.get(
-            name, RowTerms()
-        )  # from a job table recovered from the nodes, for a node that has not reported yet
+        # A node may be unknown if the coordinator has recovered the job from other nodes. Its recorded terms then hold.
+        adopted_terms = job.row_terms.get(name, RowTerms())
         terms = (
             adopted_terms
             if node is None

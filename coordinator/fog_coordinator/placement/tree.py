@@ -1,9 +1,11 @@
 """Builds a job's aggregation tree: which nodes head clusters, and which cluster each node belongs to. Does no I/O.
 
-The tree comes from one of three sources:
+A head averages its cluster's updates and sends the result up, towards the root task. The leaves are the slots, the
+numbered parts of the training data, whose nodes the roster lists. Each node has a site (its local network) and a tier
+(thing, edge, fog or cloud, from the lowest). The tree comes from one of three sources:
 
 - `topology.parents` names every inner node.
-- `topology.layers` gives the tier of each layer's heads and the size of its clusters.
+- `topology.layers` gives the tier of each layer's heads (`on`) and the size of its clusters.
 - Otherwise it follows from what the nodes announced. Every tier between the data nodes and the cloud becomes a layer.
   If members of several sites would report to the root, each site gets its own head, so that device-to-device traffic
   stays inside a site.
@@ -80,6 +82,7 @@ class _Member(Struct):
     site: str
     slot: int = -1
     head: int = -1
+    """The index in `Tree.heads`, or -1 for a slot."""
 
 
 def connectivity_sort_key(node: Node) -> tuple[Any, ...]:
@@ -188,9 +191,8 @@ def _build_layer(
     for site in sorted({member.site for member in pending_members}):
         group = [member for member in pending_members if member.site == site]
         local_heads = [node for node in heads if node.profile.site == site]
-        if len(group) > 1 and (
-            local_heads or layer_number == 1 or not heads
-        ):  # the lowest clusters are those of sites, wherever their heads are
+        # In the lowest layer each site forms its own clusters, even if their heads are at another site.
+        if len(group) > 1 and (local_heads or layer_number == 1 or not heads):
             next_layer += _form_clusters(
                 tree, group, layer, layer_number, local_heads or heads, bool(local_heads), candidates, clusters_headed
             )
@@ -216,7 +218,8 @@ def _form_clusters(
     """Group these members into clusters, and return the members of the next layer.
 
     If the layer sets no size, they are spread over all heads when `use_all_heads` is true, and otherwise form one
-    cluster.
+    cluster. Without `heads`, a member that is among the `candidates` heads each cluster. `clusters_headed` counts the
+    clusters of each head in this layer, and is updated.
     """
     cluster_count = (
         -(-len(pending_members) // layer.size)
@@ -281,8 +284,9 @@ def _split_evenly(pending_members: list[_Member], cluster_count: int) -> list[li
 
 
 def named_root(topology: Topology, nodes: Mapping[str, Node]) -> str:
-    """Return the node that the user chose for the root, the single cloud node at the top of `parents`, or an empty
-    string.
+    """Return the node that the user chose for the root, or an empty string.
+
+    That is the node at the top of `parents`, if there is only one and it is in the cloud.
     """
     top_nodes = sorted(set(topology.parents.values()) - topology.parents.keys())
     clouds = [name for name in top_nodes if name in nodes and nodes[name].profile.tier == "cloud"]
@@ -312,7 +316,7 @@ def _tree_from_parents(parents: Mapping[str, str], roster: Sequence[str], nodes:
     return Tree(heads, [index.get(head_of[name], ROOT) for name in roster])
 
 
-# -- assignments ---------------------------------------------------------------------------
+# -- assignments: the records that put each task on a node ---------------------------------
 
 
 def add_tree_assignments(

@@ -1,4 +1,4 @@
-"""The cost models and searches behind placement. They see only node profiles, never the fleet's state.
+"""The cost models and searches with which the coordinator chooses the nodes for a job's tasks.
 
-Read `planner.py` first, then `training_cost.py`.
+They see only node profiles, never the fleet's state. Read `planner.py` first, then `training_cost.py`.
 """

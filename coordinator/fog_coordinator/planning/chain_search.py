@@ -1,8 +1,9 @@
 """Finds the cheapest ways to spread a sequence of blocks over locations, exactly, by dynamic programming.
 
-Blocks 0..n-1 are cut into segments of consecutive blocks. The segments go to stages in order. Each stage offers some
-locations, and may be skipped. A segment's price may depend on its location, its blocks and the previous segment's
-location, so that the transfer between them is priced exactly. A chain's price is the sum over its segments.
+Split inference uses this to divide a model's layers between nodes. Blocks 0..n-1 are cut into segments of consecutive
+blocks, which together form a chain. The segments go to stages in order. Each stage offers some locations, and may be
+skipped. A segment's price may depend on its location, its blocks and the previous segment's location, so that the
+transfer between them is priced exactly. A chain's price is the sum over its segments.
 
 To find the best `keep` chains, it is enough to keep the `keep` cheapest prefixes for each (blocks placed, last
 location), because the rest of a chain does not depend on how that state was reached. That takes O(n² k² keep) prices

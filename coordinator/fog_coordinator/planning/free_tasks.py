@@ -1,7 +1,8 @@
-"""Lists a job's free tasks, and estimates the memory of tasks that share a worker. Does no I/O.
+"""Lists the tasks of a job for which placement must choose a node, and estimates the memory of a worker.
 
-A free task, such as a server, is not tied to a node's data, so placement can choose its node. All tasks of one job on
-one node run in a single worker process.
+A training method consists of roles, such as trainer and server, and a task is one instance of a role. A free task, such
+as a server, is not tied to a node's data. All tasks of one job on one node run in a single worker process. This module
+does no I/O.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ def free_tasks(file: JobFile, method: Method) -> tuple[FreeTask, ...]:
     tasks: list[FreeTask] = []
     for role in method.roles:
         if role.bound == "free":
+            # The count may be a function of the job file and of its parsed `method` section.
             count = role.count if isinstance(role.count, int) else role.count(file, plan_of(file)[1])
             tasks += [
                 FreeTask(role, index, role.name if count == 1 else f"{role.name}-{index}") for index in range(count)

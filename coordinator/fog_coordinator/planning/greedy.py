@@ -49,7 +49,7 @@ def find_feasible_assignment(
     order = sorted(tasks, key=lambda task: len(candidates[task]))
     chosen: dict[T, P] = {}
     stack = [iter(candidates[order[0]])]
-    steps = -len(order)
+    steps = -len(order)  # the first try of each task does not count
     while stack:
         task = order[len(stack) - 1]
         chosen.pop(task, None)

@@ -1,4 +1,7 @@
-"""Prevents thrashing: a new plan must win by a margin, and keep winning for some time, before anything moves."""
+"""Keeps the coordinator from moving a running job's tasks back and forth between nodes.
+
+A new placement plan must be cheaper by a margin, and stay so for some time, before anything moves.
+"""
 
 from __future__ import annotations
 

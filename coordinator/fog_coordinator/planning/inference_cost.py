@@ -1,12 +1,15 @@
 """Models the cost of one input row in split inference, and finds the cheapest chain of nodes. Does no I/O.
 
-This is Neurosurgeon, generalised to any number of segments. The entry is the node that takes the request, and helpers
-compute later segments of the model's blocks. The latency is the sum, over the segments, of the transfer to the segment,
-the fixed overhead of one op (tensor computation), its blocks, and the transfer of the scores back to the entry.
+This is Neurosurgeon (Kang et al. 2017), generalised to any number of segments. The model is a sequence of blocks
+(groups of layers), and a segment is a run of blocks that one task computes on its node. The entry is the task that
+takes the request, and helpers compute later segments. The model is given as an export, its ONNX files, whose `borders`
+are the cut points after each block.
 
-Each term is weighted by the fraction of rows that get that far, which early exits reduce. Energy counts busy cores and
-the bytes at both ends of a transfer, but not idle power, because the nodes are on anyway. The search itself is in
-`chain_search`.
+The latency is the sum, over the segments, of the transfer to the segment, the fixed overhead of one op (a call of a
+tensor computation), its blocks, and the transfer of the scores back to the entry. Each term is weighted by the fraction
+of rows that get that far, which early exits reduce. Energy counts busy cores (`core_w`, in watts) and the bytes at both
+ends of a transfer (`byte_j`, in joules per byte), but not idle power, because the nodes are on anyway. A price is a
+cost reduced to one number by the job's objective. The search itself is in `chain_search`.
 """
 
 from __future__ import annotations
@@ -37,9 +40,10 @@ from fog_learning.serving.inference.split_settings import (
 ENVELOPE_BYTES: Final = 266
 """The overhead of one message, including its acknowledgement.
 
-It is half of `cut_bytes` in `python -m bench --only cut`, without the scores.
+It was measured as half of `cut_bytes` in `python -m bench --only cut`, less the bytes of the scores.
 """
 MAX_UTILISATION: Final = 0.95
+"""Caps the queueing factor 1 / (1 - utilisation), so that a fully busy helper has a finite cost."""
 LOW_BATTERY_TIE_WEIGHT: Final = 1e-6
 """If any node has a low battery, the energy of those nodes is minimised, and the job's objective has only this weight.
 """
@@ -82,7 +86,14 @@ class ChainCostModel:
         placement: PlacementSection,
         byte_inputs: bool,
     ) -> None:
-        """`tasks` lists the entry first, then its helpers in the order in which rows may pass them."""
+        """Prepare the per-block costs.
+
+        Args:
+            tasks: The entry first, then its helpers in the order in which rows may pass them.
+            plan: The job's settings for cuts and for the encoding of activations.
+            placement: The job's `placement` section, which has its objective.
+            byte_inputs: Whether the model's inputs are integers from 0 to 255, and so can be sent as bytes.
+        """
         self._version, self._export, self._placement, self._low_battery = version, export, placement, plan.low_battery
         self._tasks, self._entry = {each.task: each for each in tasks}, tasks[0]
         self._blocks, self._fixed_boundaries = (
@@ -154,6 +165,7 @@ class ChainCostModel:
         return list(zip(segments, [None, *segments], strict=False))
 
     def _allowed_price(self, segment: Segment[str], previous: Segment[str] | None) -> float | None:
+        """Return the segment's price, or None if the fixed cuts, or its node's policy or memory, rule it out."""
         task = self._tasks[segment.location]
         if self._fixed_boundaries:
             spans = list(pairwise(self._fixed_boundaries))

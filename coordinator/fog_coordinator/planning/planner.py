@@ -1,13 +1,15 @@
-"""Turns a job and the available nodes into placement plans, best first. All costs are modelled, and there is no I/O.
+"""Turns a job file and the available nodes into placement plans, best first. Costs are modelled, and there is no I/O.
 
-A plan gives a node to each free task (one that is not tied to data), and picks one option: a way to run the method,
-such as a cut of the model. Its price is its cost under the job's objective.
+A training method consists of roles, such as trainer and server, and a task is one instance of a role. A data task runs
+on the node of a slot, a numbered part of the training data; the roster lists those nodes. A plan gives a node to each
+of the other, free tasks. It also picks one option: a way to run the method, such as a cut between two of the model's
+blocks (groups of layers) in split learning. Its price is its cost under the job's objective.
 
 - With one free task, every candidate node is priced with every cut, so the choice is exact.
 - With several, every assignment is priced if there are few. Otherwise a greedy assignment is improved by moving one
   task at a time. The result is then good but not proven best, and an assignment may be missed if it is the only one of
   many that fits into memory.
-- A method that declares no costs (`Method.demands`) is not planned here. It is placed by tier and memory.
+- A method that declares no costs (`Method.demands`) is not planned here. It is placed by kind of node and memory.
 """
 
 from __future__ import annotations
@@ -114,6 +116,7 @@ class PlacementPlan(Struct, frozen=True):
     )
     """Seconds by phase."""
     round_steps: NonNegativeInt = 1
+    """The number of training steps in a round."""
     unmeasured: Names = field(default=(), name="guessed")
     """The node properties that were assumed instead of measured, such as 'pi-1: flops'."""
     assumed_energy: Names = field(default=(), name="assumed")
@@ -168,7 +171,7 @@ def requirement_options(file: JobFile, slots: int, block_reports: BlockReports =
     if method.demands is None:
         raise ConfigError(f"the costs of method {method.name} are not known")
     options = method.demands(file, plan, model_spec_of(file, block_reports), slots, count_test_examples(file))
-    if file.learner is not UNSET:  # its steps are unknown, so a round counts as one
+    if file.learner is not UNSET:  # the steps of the user's own code are unknown, so a round counts as one
         options = tuple(replace(option, steps=1) for option in options)
     declared_bytes = declared_memory(file, method)
     return tuple(replace(option, memory=declared_bytes) for option in options) if declared_bytes else options
@@ -207,7 +210,11 @@ def estimate_memory(file: JobFile, method: Method) -> dict[str, int]:
 
 
 def model_spec_of(file: JobFile, block_reports: BlockReports = ()) -> ModelSpec:
-    """Describe the job's model. For a custom model or Learner, the blocks are those that a worker reported (`told`)."""
+    """Describe the job's model.
+
+    For a custom model or a Learner (the user's own training code), the blocks are those that a worker has reported. The
+    ModelSpec holds them in its field `told`.
+    """
     if file.learner is not UNSET:
         blocks = tuple(
             BlockFacts(block.name, (), (), block.parameters, 4 * block.parameters, block.flops, 0)
@@ -394,6 +401,7 @@ class _PlanSearch:
             prices[key] = price, assignment
 
     def _role_flops(self, option: Requirements, role: str) -> float:
+        """Return the role's FLOPs over all phases, each weighted by how often it occurs."""
         return sum(
             phase.flops * phase.often for phase in (*option.cycle, *option.beside, *option.round) if phase.role == role
         )

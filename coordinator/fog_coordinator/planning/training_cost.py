@@ -1,17 +1,20 @@
-"""Models the seconds, joules and bytes of one training step on given nodes, from a method's `Requirements`.
+"""Models the seconds, joules and bytes of one training step on given nodes, so that placements can be compared.
 
-A step consists of phases, in each of which one role computes, may write checkpoints, and may send to another role:
+A training method's `Requirements` describe a repeating cycle of phases, phases that run `beside` the cycle's first one,
+and phases that occur once a `round`. In a phase, all tasks of one role (such as trainer) compute, may write
+checkpoints, and may send to another role:
 
 - A phase takes as long as the slowest task that is waited for: ops x overhead + FLOPs / speed + checkpoints + transfer.
   An op is one call of a tensor computation.
-- A transfer takes the latency + the fixed cost of a message at both ends + bytes / the slowest hop's rate. A relayed
-  one adds one chunk / the faster hop's rate (see `fog_common.wire.facts.LinkMatrix`).
-- Energy is the idle power of every participating node over the whole step, plus busy power while it computes, plus
-  joules per byte at both ends.
+- A transfer takes the latency + the fixed cost of a message at both ends (`message_end_s`) + bytes / the slowest hop's
+  rate. One that the broker relays adds one chunk / the faster hop's rate (see `fog_common.wire.facts.LinkMatrix`).
+- Energy is the idle power of every participating node over the whole step, plus busy power while it computes
+  (`core_w`), plus joules per byte at both ends (`byte_j`).
 
-Nodes on one machine share its cores, for ops and for messages. A hub, a node that exchanges messages with many, moves
-their bytes one after another over its link. Tasks on one node do not use the network. In a `Phase`, `rates` means that
-it evaluates, `saves` counts checkpoints, `cast` means a broadcast, and `often` is how often it occurs.
+Nodes on one physical machine share its cores, for ops and for messages. A hub, a node that exchanges messages with
+many, moves their bytes one after another over its link. Tasks on one node do not use the network. In a `Phase`, `rates`
+means that it evaluates, `saves` counts checkpoints, `cast` means a broadcast, and `often` is the fraction of cycles in
+which it occurs.
 """
 
 from __future__ import annotations
@@ -58,10 +61,9 @@ def compute_s(phase: Phase, profile: NodeProfile) -> float:
 
 
 def finish_times(work: Sequence[tuple[NodeProfile, float]], active_fraction: float = 1.0) -> list[float]:
-    """Return when each (node, CPU seconds) item finishes, if all start together and share their machine's cores
-    equally.
+    """Return when each (node, CPU seconds) item finishes, if all start together.
 
-    `active_fraction` is the fraction of them that works in any one round.
+    Items on one machine share its cores equally. `active_fraction` is the fraction of them that works in any one round.
     """
     end_times = [seconds for _, seconds in work]
     machines: dict[str, list[int]] = {}
@@ -217,6 +219,7 @@ class _CostAccumulator:
         )
         phase_s = max([arrived_at, *end_times[len(role_profiles) :]])
         if phase_s > arrived_at and self.requirements.head_start:
+            # The concurrent work has already begun during these last phases of the previous cycle.
             head_start = _CostAccumulator(self.requirements, self.profiles_by_role, self.links)
             phase_s = max(arrived_at, phase_s - sum(map(head_start.add_phase, self.requirements.head_start)))
         self._add_seconds(f"{phase.role} {'evaluates' if phase.rates else 'computes'}", fraction * computed_at)
@@ -235,7 +238,7 @@ class _CostAccumulator:
         self.phase_seconds[name] = self.phase_seconds.get(name, 0.0) + seconds
 
     def _active_fraction(self, tasks: int) -> float:
-        """Return the fraction of a role's tasks that work in a cycle."""
+        """Return the fraction of a role's tasks that work in a cycle, for which `chosen` of them are sampled."""
         return min(1.0, (self.requirements.chosen or tasks) / tasks)
 
     def _quorum_time(self, times: Sequence[float]) -> float:
@@ -246,7 +249,7 @@ class _CostAccumulator:
         if not times:
             return 0.0
         participants = min(len(times), self.requirements.chosen or len(times))
-        if self.requirements.buffered:
+        if self.requirements.buffered:  # asynchronous: a cycle ends whenever enough updates have arrived
             return max(
                 buffer_period(times, participants),
                 sampled_period(times, participants, self.requirements.concurrency or len(times)),
@@ -276,6 +279,7 @@ class _CostAccumulator:
             sent_bytes, fraction * active_fraction, [(profile, size) for profile in remote], (hub, sent_bytes)
         )
         sending_s = _handling_s(hub, others, active_fraction, phase.cast) + active_fraction * seconds
+        # The hub computes in `parts` equal parts and sends after each, so computing and sending overlap.
         queue_end = max(start_at / phase.parts + sending_s, start_at + sending_s / phase.parts)
         return max(
             start_at + self._quorum_time([transfer_s(size, hub, profile, self.links) for profile in others]), queue_end

@@ -1,8 +1,11 @@
-"""Models the cost of one training round over an aggregation tree. Does no I/O.
+"""Models the cost of one federated round over an aggregation tree, so that trees can be compared. Does no I/O.
 
 A node with children heads a cluster, to which its own trainer belongs. The model goes down each hop, and an update
-comes back. Hops that share their head's network interface or a site's uplink queue behind each other. The round lasts
-as long as the slowest path from the root to a trainer and back.
+comes back. Hops that share their head's network interface, or the uplink of a site (a local network), queue behind each
+other. The round lasts as long as the slowest path from the root to a trainer and back.
+
+A node's `effective_facts` are its measured and declared properties, with defaults for the rest. Suffixes give units:
+`_s` seconds, `_bytes_s` bytes per second, `_j` joules and `_w` watts. `d2d` stands for device to device.
 """
 
 from __future__ import annotations
@@ -69,9 +72,9 @@ class TreeCosts:
     def __init__(
         self, work: RoundWork, profiles: Iterable[NodeProfile], roster: Sequence[str], assumed_links: LinkCosts
     ) -> None:
-        """`profiles` covers every node that a tree may contain, and `roster` lists the node of each data slot.
+        """`profiles` covers every node that a tree may contain, and `roster` the node of each data slot.
 
-        `assumed_links` describes the links that nobody measures.
+        A slot is one trainer's part of the data. `assumed_links` describes the links that nobody measures.
         """
         self.work, self.profiles, self.assumed_links = (
             work,
@@ -156,8 +159,9 @@ class TreeCosts:
         return tree
 
     def cost(self, tree: Parents) -> tuple[Cost, float]:
-        """Return the cost of a tree from `pruned_tree`, and its trainers' mean finishing time. Only uplink bytes are
-        counted.
+        """Return the cost of a tree from `pruned_tree`, and its trainers' mean finishing time.
+
+        Only the bytes that cross uplinks are counted.
         """
         hops, load = {name: self.hop(name, head) for name, head in tree.items() if head}, defaultdict[str, float](float)
         for hop in hops.values():
@@ -199,6 +203,7 @@ def round_work(file: JobFile, slots: int, block_reports: planner.BlockReports = 
             DEFAULT_MODEL_BYTES, Phase("trainer", 0.0, 1), Phase("head", DEFAULT_MODEL_BYTES, 1), Phase("root", 0.0, 0)
         ), False
     steps = file.method.get("local_steps")
+    # Take the phases of plain FedAvg, in which all trainers report directly to the server.
     (star,) = requirements(file, StarSettings(local_steps=steps) if steps else StarSettings(), spec, slots, 0)
     training, averaging = star.cycle
     flops = file.evaluation.at_root * spec.flops * planner.count_test_examples(file) / file.evaluation.every

@@ -1,7 +1,11 @@
-"""Searches for a cheap aggregation tree with bounded effort. Does no I/O.
+"""Searches with bounded effort for a cheap aggregation tree for a federated job. Does no I/O.
 
-It starts from a star and from greedy clusterings for each likely root, then from random trees, and improves each by
-local search. A tree's price is its modelled cost under the job's objective.
+A tree is given as `Parents`, which maps each node to its parent and the root to ''. An inner node heads a cluster,
+whose updates it averages. A tree's price is its modelled cost under the job's objective, and pruning it drops the nodes
+that have no data at or below them.
+
+The search starts from a star (all nodes directly below the root) and from greedy clusterings for each likely root, then
+from random trees, and improves each by local search.
 """
 
 from __future__ import annotations
@@ -22,6 +26,7 @@ MAX_EFFORT: Final = 40_000
 MAX_START_ROOTS: Final = 8
 """The number of nodes that are tried as the root of a starting tree. A large fleet gets fewer."""
 RESTARTS: Final = 60
+"""The maximum number of random starting trees."""
 SMOOTHING: Final = 0.3
 """The weight of the trainers' mean time, added to that of the slowest.
 
@@ -97,7 +102,8 @@ class TreeSearch:
     def _greedy_clusters(self, root: str, min_rate_fraction: float) -> Parents:
         """Build clusters around a greedy dominating set of the graph of local links.
 
-        A node's declared links are ignored if they are slower than `min_rate_fraction` of its fastest.
+        All nodes of a site in `lan_sites` share a local network, and so are neighbours. A node's declared links are
+        ignored if they are slower than `min_rate_fraction` of its fastest.
         """
         profiles, unclustered = self._costs.profiles, set(self._costs.training_s) - {root}
         sites: dict[str, set[str]] = {site: set() for site in self._costs.lan_sites}

@@ -1,7 +1,9 @@
 """Checks that all workers of a job agree on the facts that they must share, and records those facts. Does no I/O.
 
-They are the meaning of columns and labels, the input scaling, the public data (`data.public`) and the initial weights.
-A layout is a digest of the names, shapes and types of a model's arrays.
+The coordinator does this with the workers' reports before training begins, and again for each worker that joins late.
+The facts are the meaning of columns and labels, the input scaling, the public data (`data.public`) and the initial
+weights. A layout is a digest of the names, shapes and types of a model's arrays. `job.spec` is the job file as plain
+values. A job with a Learner, the user's own training code, is checked in `learners.py` instead.
 """
 
 from __future__ import annotations
@@ -66,7 +68,7 @@ def fix_shared_facts(job: Job, node_table: NodeTable) -> None:
         and (sets := example_sets(job, node_table))
         and not any(example_set.columns for example_set in sets.get("", {}).values())
     ):
-        job.inputs = raw_inputs(job, sets)  # those with columns need a vocabulary: see vocabulary.py
+        job.inputs = raw_inputs(job, sets)  # inputs with `columns` need a vocabulary first: see vocabulary.py
 
 
 def raw_inputs(job: Job, sets: Mapping[str, Mapping[str, ExampleSummary]]) -> Inputs:
@@ -83,7 +85,7 @@ def raw_inputs(job: Job, sets: Mapping[str, Mapping[str, ExampleSummary]]) -> In
 
 
 def _majority_layout(reported_layouts: Mapping[str, str], root: str) -> str:
-    """Return the layout that most nodes report. The root's node breaks a tie.
+    """Return the layout that most nodes report. `root`, the node that will deliver the result, breaks a tie.
 
     Results are checked against it, so a single node must not be able to make a good result look wrong, or its own look
     right.
@@ -116,7 +118,7 @@ def flattened_column_warnings(job: Job, node_table: NodeTable) -> list[str]:
 
 def record_node_scales(job: Job, node_table: NodeTable, nodes: Iterable[str]) -> None:
     """Record each node's own input statistics (`data.scale: per_node`) for the job's result."""
-    if job.inputs is not None and not job.inputs.shift:
+    if job.inputs is not None and not job.inputs.shift:  # an empty shift means that there is no common scaling
         node_examples = (
             pair for examples in example_sets(job, node_table, nodes).values() for pair in examples.items()
         )
@@ -209,6 +211,11 @@ def _examples_mismatch(job: Job, node_table: NodeTable) -> str | None:
 
 
 def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | None:
+    """Return how the nodes' examples of data set `data` differ in form, or None.
+
+    This compares their shape and columns, the kinds of the columns, the windows into which a time series is cut, the
+    decoding of images or texts, and the data set's fixed scaling (`shift`).
+    """
     shape_groups = group_by_value(
         {name: (example_set.shape, example_set.features) for name, example_set in examples.items()}
     )
@@ -276,8 +283,9 @@ def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | 
 
 
 def _classes_mismatch(job: Job, node_table: NodeTable) -> str | None:
-    """Return a problem unless labels mean the same on all nodes. Each numbers its class names itself, so all need the
-    same.
+    """Return a problem unless labels mean the same on all nodes.
+
+    Each node numbers its class names itself, so all need the same names.
     """
     classes = {name: worker.classes for name, worker in workers_of(job, node_table).items() if worker.classes}
     outputs, meanings = (
@@ -329,8 +337,9 @@ def _format_nodes_have(nodes: list[str]) -> str:
 
 
 def _describe_shape(examples: ExampleSummary | Inputs, *others: ExampleSummary | Inputs) -> str:
-    """Describe how `examples` differs from `others`, as in 'columns c, d besides the common ones' or 'shape (1, 28,
-    28)'.
+    """Describe how `examples` differs from `others`.
+
+    The text is like 'columns c, d besides the common ones' or 'shape (1, 28, 28)'.
     """
     if not examples.features:
         return f"shape {examples.shape}"
@@ -350,7 +359,8 @@ def example_sets(
 ) -> dict[str, dict[str, ExampleSummary]]:
     """Return the workers' example summaries by data set and node.
 
-    The data set of the job's `data.name` comes first, and its key is the empty string.
+    The data set of the job's `data.name` comes first, and its key is the empty string. The others are those named in
+    `data.views`, where each view is the features of one source.
     """
     by_dataset: dict[str, dict[str, ExampleSummary]] = {
         data: {} for data in ("", *(view.data for view in _data_section(job).resolved_views.values() if view.data))

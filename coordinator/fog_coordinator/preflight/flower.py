@@ -1,6 +1,8 @@
-"""Adds a Flower app's strategy to its job.
+"""Adds the aggregation strategy of an app written for the Flower framework to the job that runs this app.
 
-Only the nodes can read the app, so this happens after their preflight (ADR 80). This module does no I/O.
+Only the nodes can read the app's code, so the coordinator learns the strategy from the reports that their workers send
+before training begins (ADR 80). An `entry` holds the job with its parsed job file, whose `learner` section names the
+user's training code. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -33,11 +35,12 @@ def apply_flower_strategy(entry: JobEntry, node_table: NodeTable) -> str | None:
         return None
     try:
         amended = with_flower_strategy(file, strategy)
-    except ConfigError:  # the nodes have found the same, and warned
+    except ConfigError:  # the nodes have hit the same error, and have warned about it
         return None
     if amended is None:
         return None
     entry.replace_spec(job_spec(amended))
+    # An incarnation number identifies a worker process. Marking it as stale has the worker replaced.
     job.stale_incarnations = {name: worker.incarnation for name, worker in workers_of(job, node_table).items()}
     return f"the workers start again with the ServerApp's strategy, {describe_strategy(amended)}"
 
@@ -55,6 +58,7 @@ def _agreed_strategy(job: Job, node_table: NodeTable) -> FlowerStrategy | None:
     """Return the strategy that the nodes agree on, if any. Older nodes, and those without the app, report none."""
     groups: list[tuple[FlowerStrategy, list[str]]] = []
     for name, worker in workers_of(job, node_table).items():
+        # The strategy is reported as part of the summary of the worker's training examples.
         if worker.examples is None or (strategy := worker.examples.flower) is UNSET:
             continue
         try:

@@ -1,7 +1,7 @@
 """Decides whether a job leaves its frozen base, the weights that are not trained, out of messages and checkpoints.
 
-The coordinator decides once, when the job starts, and records the base's digest in `Inputs.frozen`. A job without that
-digest sends full models. This module does no I/O.
+That is safe only if all workers have the same base. The coordinator decides once, when the job starts, and records the
+base's digest in `job.inputs.frozen`. A job without that digest sends full models. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -50,7 +50,8 @@ def base_mismatch(job: Job, worker: WorkerState) -> str | None:
     """Return why a worker that joined late lacks the job's frozen base, or None if it has it."""
     if job.inputs is None or job.inputs.frozen is UNSET or worker.frozen_digest == job.inputs.frozen:
         return None
-    if job.spec["method"].get("layers"):  # such a job leaves nothing out, and has the digest only for its result
+    # A job whose job file names the layers to share uses the digest only to describe its result.
+    if job.spec["method"].get("layers"):
         return None
     return (
         f"its frozen base is {worker.frozen_digest or 'unknown'}, but the job began with {job.inputs.frozen}; "

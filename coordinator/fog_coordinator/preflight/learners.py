@@ -1,8 +1,9 @@
-"""Evaluates what workers report about a job's Learner, the user's own training code. Does no I/O.
+"""Evaluates what workers report to the coordinator about a job's Learner, the user's own training code.
 
-They must agree on the shared arrays and on the frozen base (the weights that are not trained), and they report measured
-costs. The layout is a digest of the arrays' names, shapes and types. A worker that does not run the Learner has no
-layout, and reports none of this.
+Before training begins, they must agree on the shared arrays (the weights that are exchanged) and on the frozen base
+(the weights that are not trained), and they report measured costs. The layout is a digest of the arrays' names, shapes
+and types. A worker's `weights_digest` is that of its base, and its `examples` carry the rest of the report. A worker
+that does not run the Learner has no layout, and reports none of this. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ _T = TypeVar("_T")
 
 
 class LearnerReport(NamedTuple):
-    """What one worker has found out about the Learner during preflight."""
+    """What one worker has found out about the Learner in its checks before the start."""
 
     shared: SharedWeights
     base_digest: str
@@ -66,7 +67,7 @@ def _learner_workers(job: Job, node_table: NodeTable) -> dict[str, WorkerState]:
 
 
 def _reports(job: Job, node_table: NodeTable) -> dict[str, LearnerReport]:
-    """Return the reports by node. Workers send them only until their tasks are live."""
+    """Return the reports by node. Workers send them only until training begins on their node."""
     return {
         name: LearnerReport(examples.shared, worker.weights_digest, examples.costs)
         for name, worker in _learner_workers(job, node_table).items()
@@ -120,7 +121,8 @@ def agree_on_learner(job: Job, node_table: NodeTable) -> None:
     if job.inputs is None and (reports := _reports(job, node_table)):
         majority = _majority_report(reports)
         _compare_declarations(job, node_table)
-        if job.initial_weights_digest not in ("", majority.base_digest):  # until now, the base of `retrain.model`
+        # In a job that retrains a model, the digest so far is that of the base on which that model was trained.
+        if job.initial_weights_digest not in ("", majority.base_digest):
             for name in reports:
                 record_warnings(job, name, [BASE_MISMATCH_WARNING])
         job.inputs, job.layout, job.initial_weights_digest = (
@@ -160,9 +162,8 @@ def _versions(job: Job, node_table: NodeTable) -> dict[str, str]:
         libraries = examples.libraries if examples is not None and examples.libraries is not UNSET else {}
         for library, version in {"foglearn": node.profile.version, **libraries}.items():
             counts[library][version] += 1
-    common_first = sorted(
-        counts, key=lambda library: -counts[library].total()
-    )  # so one node cannot crowd out the libraries of the others
+    # Common libraries come first, so that one node cannot crowd out those of the others.
+    common_first = sorted(counts, key=lambda library: -counts[library].total())
     return {library: _format_versions(counts[library]) for library in common_first[: 1 + MAX_LIBRARIES]}
 
 
@@ -193,8 +194,9 @@ def late_learner_problem(job: Job, worker: WorkerState) -> str | None:
 
 
 def learner_blocks(job: Job, file: JobFile, node_table: NodeTable) -> tuple[BlockReport, ...]:
-    """Describe the Learner to the planner as a model of one block, sized to match the slowest node's measured round
-    time.
+    """Describe the Learner to the placement planner, which knows models only as blocks (groups of layers).
+
+    The result is a single block, sized to match the slowest node's measured round time.
     """
     if not (reports := _reports(job, node_table)):
         return ()
@@ -214,9 +216,10 @@ def learner_blocks(job: Job, file: JobFile, node_table: NodeTable) -> tuple[Bloc
 
 
 def record_memory_needs(job: Job, file: JobFile, method: Method, node_table: NodeTable) -> str:
-    """Set each role's memory need, which later moves of tasks rely on, and return a line for the job's log.
+    """Set the memory need of each role, such as trainer or server, and return a line for the job's log.
 
-    It uses the median of the reports, so that one node's report cannot keep tasks off all the others.
+    Later moves of tasks between nodes rely on it. It uses the median of the reports, so that one node's report
+    cannot keep tasks off all the others.
     """
     if not (reports := _reports(job, node_table)):
         return ""
