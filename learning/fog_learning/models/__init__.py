@@ -1,8 +1,11 @@
-"""The catalogue of models, and the parsing of a job's `model:` section into a `ModelSpec`.
+"""The catalogue of models, and the parsing of a job's `model:` section into a `ModelSpec` that describes the network.
 
-Read `spec.py` first. This module does not import torch, and `build.py` makes the torch modules. The built-in models are
-called the zoo. A custom module is a user's `nn.Module`, which is either installed on the nodes (`import`) or shipped to
-them from the coordinator's registry (`module`).
+The built-in models are called the *zoo*. They are sequences of *blocks* (named groups of layers), and may have *side
+heads*, which are extra classifiers for early exit. A *custom module* is a user's `nn.Module`, which is either installed
+on the nodes (`import`) or shipped to them from the coordinator's registry (`module`). A shipped module is *pinned* once
+its name has been resolved to an exact version.
+
+Read `spec.py` first. This module does not import torch, and `build.py` makes the torch modules.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ class ModelEntry(Struct, frozen=True):
 
     title: str
     parameters: type[Struct]
-    """Type of the `model` section without `name`, `classes` and `input_shape` (frozen, strict)."""
+    """The frozen struct that holds this model's keys of the `model` section, such as its layer sizes."""
     make_spec: Callable[[Any, Shape, int], ModelSpec]
     example_shape: Shape = (1, 28, 28)
     """The input shape for which the model is designed, and the default of `fogctl models show`."""
@@ -88,7 +91,7 @@ def is_custom_model(model: Mapping[str, Any]) -> bool:
 
 
 def needs_torch_to_export(model: Mapping[str, Any]) -> bool:
-    """Whether only a node with torch can export the model of this section."""
+    """Whether only a node with torch can export the model of this section to ONNX."""
     return is_custom_model(model) or is_pretrained(model)
 
 
@@ -134,7 +137,7 @@ def resolve_model(
         raise ConfigError(
             "the shape of the data is not known here; set model.input_shape and model.classes in the job file"
         )
-    if "module" in model:  # whether it may run is asked when it is built
+    if "module" in model:  # whether the node trusts a shipped module is checked later, when it is built
         name = model_name(model)
         return ModelSpec(
             name, shape, outputs, factory=name, arguments=dict(parameters), shipped=pinned_module(model) or name
@@ -143,7 +146,8 @@ def resolve_model(
         factory = str(model["import"])
         if allow_models is not None and not is_factory_allowed(factory, allow_models):
             allowed, module = ", ".join(sorted(allow_models)) or "none", factory.partition(":")[0]
-            if any(entry.partition("@")[0] in (factory, module) for entry in allow_models):  # so it has a digest
+            # If the factory is listed but not allowed, it is listed with a digest that does not match.
+            if any(entry.partition("@")[0] in (factory, module) for entry in allow_models):
                 digest = _file_digest(module) or "unknown, as it cannot be found"
                 raise Refused(
                     f"model {factory}: the file of {module} is not the one that allow_models of the agent allows; "
@@ -192,13 +196,17 @@ def placeholder_spec(model: dict[str, Any]) -> ModelSpec:
 
 
 def _parse_model_section(model: dict[str, Any]) -> tuple[ModelEntry | None, Any, Shape | None, int | None]:
+    """Validate a `model:` section, and return its catalogue entry, parameters, input shape and number of classes.
+
+    For a custom module, the entry is None and the parameters are its `arguments`. The last two are None if not set.
+    """
     remaining_keys = dict(model)
     classes, input_shape, weights = (
         remaining_keys.pop("classes", None),
         remaining_keys.pop("input_shape", None),
         remaining_keys.pop("weights", None),
     )
-    remaining_keys.pop("weights_file", None)
+    remaining_keys.pop("weights_file", None)  # set by the coordinator, not by the user
     if isinstance(weights, str) and ":" in weights:
         config.convert(weights, ModelReference, key="model.weights")
     elif weights is not None and not (isinstance(weights, str) and is_id(weights)):

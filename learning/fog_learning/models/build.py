@@ -1,7 +1,9 @@
-"""Build torch modules from model specs.
+"""Builds torch modules from model specs, which describe a model without importing torch.
 
-Initial weights depend only on the seed and the block's name, so the parts of a split model start with the same weights
-as the full model.
+A built-in model is a sequence of *blocks* (named groups of layers), and a node may build only some of them if the model
+is split across nodes. Its initial weights depend only on the seed and the block's name, so the parts of a split model
+start with the same weights as the full model. A spec with a `factory` stands for a pretrained network or for a *custom
+module*, which is a user's `nn.Module`.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from fog_learning.models.user_code import import_factory
 
 
 class BranchedNetwork(nn.Module):
-    """A model with side heads for early exit. `forward` returns the output of the main head.
+    """A model with side heads (extra classifiers) for early exit. `forward` returns the output of the main head.
 
     `parts` maps names to the blocks of the model and of its side heads.
     """
@@ -66,11 +68,11 @@ def build_module(
         last: The index after the last block, or None to build to the end.
         seed: The seed of the initial weights.
         dtype: The dtype of the parameters.
-        training: The mode in which a custom module is split. Its parts stay in that mode.
+        training: Whether a custom module is split in training or in eval mode. Its parts stay in that mode.
 
     Raises:
         ConfigError: The range is invalid, or a custom module cannot be imported, built or split.
-        Refused: The module is shipped, and this process does not trust it.
+        Refused: The module's code was sent by the coordinator, and this process does not trust it.
     """
     if spec.factory:
         module = (_build_pretrained if is_full_pretrained_network(spec) else _build_custom)(spec, seed).to(dtype)
@@ -79,11 +81,11 @@ def build_module(
         from fog_learning.models.module_cuts import extract_segment
 
         return extract_segment(module, spec.input_shape, first, last, training)
-    if dtype == torch.bfloat16:  # which numpy lacks
+    if dtype == torch.bfloat16:  # the initial weights are written through numpy, which lacks bfloat16
         return build_module(spec, first, last, seed, torch.float64).to(dtype)
     shape, blocks = spec.shape_before(first), OrderedDict[str, nn.Module]()
-    # modules draw weights that are overwritten below; the meta device would avoid this, but imports sympy (1.5 s, 35
-    # MB)
+    # The layers draw random weights that are overwritten below. Building on the meta device would avoid that, but it
+    # imports sympy, which costs 1.5 s and 35 MB.
     with torch.random.fork_rng(devices=[]):
         for block in spec.span(first, last):
             layers = OrderedDict[str, nn.Module]()

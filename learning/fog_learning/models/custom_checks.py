@@ -1,6 +1,6 @@
-"""The checks that a custom `nn.Module` must pass for any training method. Imports torch.
+"""Checks that a user's `nn.Module` can be trained across nodes, which send and average its tensors. Imports torch.
 
-The error messages are meant to follow the words `model NAME`.
+The error messages have no subject, because the caller puts "model NAME" in front of them.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def prepare_custom_module(module: nn.Module, input_shape: Shape) -> None:
 
 
 def takes_integer_inputs(module: nn.Module) -> bool:
-    """Whether the module takes whole numbers only, such as token ids."""
+    """Whether the module takes integers only, such as token ids."""
     return any(hook is _cast_inputs_to_long for hook in module._forward_pre_hooks.values())
 
 
@@ -94,3 +94,4 @@ DTYPES: dict[str, torch.dtype] = {
     "U8": torch.uint8,
     "BOOL": torch.bool,
 }
+"""The dtypes that can be sent between nodes, by their names in the safetensors format."""

@@ -1,4 +1,7 @@
-"""Find the tensors of a custom module that training never changes. Imports torch."""
+"""Finds the tensors of a user's `nn.Module` that training never changes, so that nodes need not send them.
+
+Imports torch.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,8 @@ def frozen_names(module: nn.Module, input_shape: Shape, initial_weights: Mapping
         torch.manual_seed(0)
         examples = probe_examples(module, input_shape, 2)
         for batch in (torch.zeros_like(examples), examples):
-            with suppress(Exception):  # the module may refuse made-up values; the preflight tries it on real rows
+            # The module may refuse made-up values. A separate check runs it on real examples before the job starts.
+            with suppress(Exception):
                 module.train()(batch)
     state, buffers = module.state_dict(), {name for name, _ in module.named_buffers(remove_duplicate=False)}
     changed = {

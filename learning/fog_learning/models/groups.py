@@ -1,6 +1,8 @@
-"""The job's `models` section, which gives groups of nodes a different model from the job's (ADR 44).
+"""Reads and checks a job's `models` section, which gives groups of nodes a different model from the job's (ADR 44).
 
-This module does no I/O and does not import numpy.
+A group selects nodes by name, tier (such as edge or cloud), site, labels or *slot*, which is the number of the part of
+the training data that a node holds. A *fleet* is a coordinator with its nodes. This module does no I/O and does not
+import numpy.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from fog_learning.job.sections import GroupSelector, JobFile
 from fog_learning.models import check_model
 
 MODEL_GROUP_PARAM: Final = "model_group"
-"""The op parameter that names the task's model group. It is absent if the task uses the job's model."""
+"""The parameter that tells a computation which group's model to use. It is absent for the job's default model."""
 SHARED_MODEL_KEYS: Final = ("input_shape", "classes")
 """Keys of the job's `model` that hold for all groups."""
 
@@ -48,7 +50,7 @@ def model_sections(job: JobFile) -> dict[str, dict[str, Any]]:
 
 
 def check_groups(job: JobFile) -> None:
-    """Raise `ConfigError` if the groups are invalid for any fleet."""
+    """Raise `ConfigError` if the groups are invalid, whichever nodes the fleet has."""
     if job.models is None:
         return
     if not job.models:

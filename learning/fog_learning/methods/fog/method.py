@@ -1,15 +1,21 @@
 """Fog learning (Hosseinalipour et al. 2020), which aggregates at every layer of a tree of clusters.
 
-The placement defines the tree. Each task names its parent in `Peer.parent`, and trainers without one belong to the
-server. An inner node heads the cluster of its children, and is a member of its parent's cluster. In `vertical` mode,
-all members of a cluster send their updates to the head. In `d2d` (device-to-device) mode, they average among themselves
-and one model goes up. `auto` chooses by cost and reports the reason. Every aggregate carries its slots and its example
-count, and a parent merges only disjoint sets of slots. With `mode: vertical`, the result equals that of flat federated
-averaging, up to rounding.
+This module checks the settings of a job with the method `fog` (`Plan` is the job file's `method` section), and builds
+the state machine of each task. A task is one instance of a role, such as `trainer`, on a node, and a `Peer` describes
+it. `METHOD` is the descriptor that tells the framework the method's roles, messages and ops (named tensor
+computations).
 
-The ops `init`, `train` and `evaluate` are those of fedavg. In addition, the param `without` names the blocks that
-`train` leaves out of its update, and `evaluate` takes those blocks from its input `own`. In `protocols/tree`, `head.py`
-and `consensus_head.py` list the ops of a head, and `consensus_member.py` those of a member.
+Each task names its parent in `Peer.parent`, and trainers without one belong to the server, the root of the tree. An
+inner node (role `aggregator`) is the *head* of the cluster of its children, and a *member* of its parent's cluster. A
+head opens a round by sending each member a *call*, which carries the weights to train from. In `vertical` mode, all
+members send their updates to the head. In `d2d` (device-to-device) mode, they average among themselves and one model
+goes up. `auto` chooses by cost and reports the reason. Every aggregate carries its example count and its slots (each
+one trainer's numbered part of the training data), and a parent merges only disjoint sets of slots. With
+`mode: vertical`, the result equals that of flat federated averaging, up to rounding.
+
+The ops `init`, `train` and `evaluate` are those of fedavg. In addition, the param `without` names the blocks (groups of
+the model's layers) that `train` leaves out of its update, and `evaluate` takes those blocks from its input `own`. In
+`protocols/tree`, `head.py` and `consensus_head.py` list the ops of a head, and `consensus_member.py` those of a member.
 
 Three settings reduce the traffic:
 
@@ -32,7 +38,12 @@ have one below them.
 With `compression`, the clusters that `compressed` names are vertical, and their links carry encoded changes (ADR 41).
 Heads forward the root's changes unaltered, and encode their cluster's mean with their own error feedback. With `up:
 auto`, the root chooses a codec for each of its members, and all links below that member use it. The ops are those of
-`fog_learning.compression.descriptor`.
+`fog_learning.compression.descriptor`. A *channel* is the object that does this encoding, or the masking of secure
+aggregation, for one end of a link.
+
+With `movement`, trainers pass examples to neighbours that process them more cheaply (Tu et al. 2020; `theorem3` is that
+paper's greedy rule), and a `planner` task decides the moves. With `data.shared`, a `keeper` task stores the examples
+that nodes share.
 """
 
 from __future__ import annotations
@@ -145,7 +156,8 @@ def _build_aggregator(job: JobFile, plan: Plan, block_schedule: BlockSchedule, p
         member=_build_member(job, plan, peer),
         period=period,
     )
-    if client := CompressedClientChannel.from_job(job, zlib.crc32(peer.task.encode())):  # the number seeds its codec
+    # A head has no slot, so a hash of its task id seeds its codec.
+    if client := CompressedClientChannel.from_job(job, zlib.crc32(peer.task.encode())):
         client.follower.relays_changes = bool(head.intake.compressed)
         client.first_model_done = job.learner is not UNSET
         aggregator.compressed = CompressedMemberChannel(client)
@@ -159,7 +171,9 @@ def _build_root(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer: P
         head.intake.aggregation = job.root_averaging
         head.mode_chooser.mode = "vertical"
     if job.participation is not None or job.topology == "auto":
-        head.own_lineage = (0, 0, 0)  # Lineage explains the third number
+        # A lineage is a tuple that tells newer calls from older ones. This root may repeat a round, with more
+        # trainers or over a new tree, so it needs a third number that counts the repeats.
+        head.own_lineage = (0, 0, 0)
     return Root(
         plan=plan,
         block_schedule=block_schedule,
@@ -288,7 +302,7 @@ def check(job: JobFile, plan: Plan) -> None:
         raise ConfigError(
             "method.deep_every: name the blocks that are averaged less often in method.deep, or remove the key"
         )
-    # A user's own model is checked on a node, by the preflight.
+    # Only built-in models are checked here. A user's model is checked on a node, by `preflight`.
     if plan.deep and MODELS.get(str(job.model.get("name"))) is not None:
         _check_deep(job, plan)
     uses_d2d = _effective_mode(job, plan) != "vertical" and (job.compression is None or plan.compressed != "all")
@@ -470,7 +484,7 @@ def _check_deep(job: JobFile, plan: Plan) -> None:
 
 
 def preflight(model: ModelFacts, plan: Plan) -> list[str]:
-    """Return the problems of `method.deep` with the model as a node has built it."""
+    """Check `method.deep` against the model that a node has built, before the job starts. Return the problems."""
     if problems := model.unknown_block_errors("deep", plan.deep):
         return problems
     if plan.deep and not set(model.weighted_blocks) - set(plan.deep):
@@ -484,11 +498,12 @@ def preflight(model: ModelFacts, plan: Plan) -> list[str]:
 
 
 def _head_copies(job: JobFile, spec: ModelSpec, is_root: bool = False) -> float:
+    """Return the memory that a head needs, in copies of the model."""
     return averaging_copies(job, spec, is_root=is_root) + _extra_copies(job, joins_consensus=not is_root)
 
 
 def _trainer_copies(job: JobFile, spec: ModelSpec) -> float:
-    """Return how many copies of the model a trainer holds. Two of them are its call and its last update."""
+    """Return how many copies of the model a trainer holds. Two are the weights of its call and its last update."""
     return training_copies(job, spec) + 2 + _extra_copies(job, joins_consensus=True)
 
 
@@ -507,6 +522,10 @@ def variant(job: JobFile) -> Method | None:
     return None if job.compression is None else COMPRESSED
 
 
+# In a Role, `bound` places the tasks: one with each slot, one on each inner node of the tree, or anywhere ("free").
+# `light` tasks run without torch. `stateful` ones have their checkpoints replicated to another node, `clustered` ones
+# know only their parent, siblings and children, and `heritable` ones can be handed to a neighbour when their node
+# leaves. `copies` is a task's memory in copies of the model, and `large_copies` replaces it for a large model.
 METHOD = Method(
     name="fog",
     title="Fog learning: hierarchical averaging, with consensus inside clusters",
@@ -590,13 +609,14 @@ METHOD = Method(
         "topology",
         "compression",
     ),
-    rows=("arrive", "shared"),
-    headline=(EVALUATION_METRICS, LOSS),
+    rows=("arrive", "shared"),  # it supports the keys data.arrive and data.shared
+    headline=(EVALUATION_METRICS, LOSS),  # the primary metrics
     check=check,
     idle=ineffective_keys,
     preflight=preflight,
     variant=variant,
 ).with_inferred_support()
+# The variants. With compression, these roles hold more copies of the model in memory.
 COMPRESSED = METHOD.holding(compression.COMPRESSION_MODEL_COPIES, "server", "aggregator", "trainer")
 SECURE, SECURE_COMPRESSED = secure_variant(METHOD), secure_variant(COMPRESSED)
 ASYNCHRONOUS = asynchronous_variant(METHOD)

@@ -1,4 +1,10 @@
-"""The plan of fog, which is the `method` section of its job file, and its schedule of blocks."""
+"""The settings of the method `fog` (the `method` section of a job file), and which blocks each round averages.
+
+Fog learning averages models up a tree of clusters. The *members* of a cluster are the children of one inner node, its
+*head*, and the top head is the root. The members average through the head (`vertical`), or among themselves in several
+iterations, called turns (`d2d`, device-to-device). A *block* is a named group of the model's layers, whereas a *layer*
+here is a level of the tree. `theorem3` is the greedy rule of Tu et al. 2020 for moving examples between nodes.
+"""
 
 from __future__ import annotations
 
@@ -114,7 +120,7 @@ class BlockSchedule(Struct, frozen=True):
         return not self.deep or root_round % self.deep_every == 0 or root_round >= self.rounds
 
     def last_full_round_before(self, root_round: int) -> int:
-        """Return the last full round before this one, or 0 for the initial weights. The deep blocks descend from it."""
+        """Return the last full round before this one, or 0 if there is none. It last averaged the deep blocks."""
         return (root_round - 1) // self.deep_every * self.deep_every if self.deep else root_round - 1
 
     def excluded_blocks(self, root_round: int) -> str:

@@ -1,4 +1,11 @@
-"""The root of fog's tree. `method.py` describes the protocol and its ops."""
+"""The server at the top of fog learning's tree of clusters, which turns the tree's mean into the next global model.
+
+It is a pure state machine: it receives events and returns commands, such as running an *op* (a named tensor
+computation, whose result comes back under the op's tag). Weights are passed as refs, which are references to stored
+values. The root is the *head* (the aggregating parent) of the top cluster, whose *members* are trainers or the heads
+of lower clusters. It opens a round by sending each member a *call* with the weights. Each trainer holds one *slot*, a
+numbered part of the training data. `method.py` describes the protocol and its ops.
+"""
 
 from __future__ import annotations
 
@@ -75,13 +82,18 @@ class Root(MultiTimerMachine, kw_only=True):
     overlap the next round. With federated evaluation, each round evaluates the model of the one before, and an extra
     round evaluates the result.
 
-    After a crash, the root resumes from its checkpoint and calls the open round again under a newer lineage, so that
-    answers to its earlier instance do not count. If it resumes from a replica without models, it first rebuilds them.
+    After a crash, the root resumes from its checkpoint and calls the open round again under a newer *lineage* (a tuple
+    of counters that each call carries and each answer echoes), so that answers to its earlier instance do not count. If
+    it resumes from a replica (a copy of the checkpoint on another node) without models, it first rebuilds them.
+
+    With `method.deep`, most rounds leave out the *deep blocks*, some named groups of the model's layers. Ops then take
+    those blocks from the newest full model, as their input `own`.
     """
 
     plan: Plan
     block_schedule: BlockSchedule = field(name="blocks")
     round_log: RoundLog = field(name="ledger")
+    """The record of the open round, and of the closed rounds that await their evaluation (`unrated`)."""
     task_id: str = field(name="me")
     head: ClusterHead
     sampler: ClientSampler | None = None
@@ -97,15 +109,16 @@ class Root(MultiTimerMachine, kw_only=True):
     strategy: ServerStrategy | UnsetType = UNSET
     """The server optimiser or strategy. If it is UNSET, the mean of the tree is the next model."""
     senders: SenderTable | UnsetType = UNSET
-    """Together with `compressed`, the stored state of `channel`."""
+    """The ids of the tasks that send compressed updates. With `compressed`, it is the stored state of `channel`."""
     step_chooser: StepChooser | UnsetType = field(default=UNSET, name="pace")
     contributions: ContributionEstimator | UnsetType = field(default=UNSET, name="valuation")
     """Together with `step_chooser`, the stored state of `hooks`."""
     tree_number: int | UnsetType = field(default=UNSET, name="tree")
-    """The number from the last TreeChanged event."""
+    """The version of the tree, from the last TreeChanged event."""
 
     @property
     def channel(self) -> RootChannel:
+        """The object that decides how models travel to the members: in full, or as compressed changes."""
         member_links = self.head.intake.compressed
         return (
             CompressedRootChannel(self.compressed, self.senders, member_links, self.head)
@@ -115,11 +128,12 @@ class Root(MultiTimerMachine, kw_only=True):
 
     @property
     def hooks(self) -> RoundHooks:
+        """The optional work around a round: choosing the number of local steps, and estimating contributions."""
         return RoundHooks(self.step_chooser, self.contributions)
 
     @property
     def evaluates_federated(self) -> bool:
-        """Whether the trainers evaluate the models on their held-out rows."""
+        """Whether the trainers evaluate the models on their held-out examples."""
         return self.round_log.evaluation.where == "federated"
 
     @property
@@ -244,6 +258,7 @@ class Root(MultiTimerMachine, kw_only=True):
         )
 
     def _member_tasks(self, roster: tuple[Peer, ...]) -> tuple[str, ...]:
+        """Return the task ids of the members, given the roster (all live tasks of the job)."""
         return tuple(peer.task for peer in roster if self._is_member(peer))
 
     def _track_membership(self, event: Event) -> None:
@@ -285,12 +300,18 @@ class Root(MultiTimerMachine, kw_only=True):
         return self._call_members(now)
 
     def _advance_lineage(self) -> None:
-        """Raise the lineage, so that answers to the calls so far no longer count."""
+        """Raise the lineage, so that answers to the calls so far no longer count.
+
+        Its other two numbers rise when the root is placed anew (the view) or restarted (the incarnation).
+        """
         view, incarnation, call_count = self.head.own_lineage
         self.head.own_lineage = (view, incarnation, call_count + 1)
 
     def _call_members(self, now: float) -> list[Command]:
-        """Call the members to the open round."""
+        """Send the members the calls of the open round.
+
+        A call may ask the trainers to evaluate its weights before they train ("first"), or instead of it ("only").
+        """
         assert self.weights is not None
         round_number = self.round_log.round
         evaluate: EvaluationMode | UnsetType = (
@@ -321,7 +342,8 @@ class Root(MultiTimerMachine, kw_only=True):
             self.block_schedule.excluded_blocks(round_number),
             evaluate,
         )
-        return self._after_head_step(calls, now)  # it may be that no chosen trainer has a live head
+        # The round stalls at once if no chosen trainer has a live head.
+        return self._after_head_step(calls, now)
 
     def _after_head_step(self, commands: list[Command], now: float) -> list[Command]:
         """Append to the head's `commands` whatever follows if its round has stalled, failed or produced a result."""
@@ -368,6 +390,7 @@ class Root(MultiTimerMachine, kw_only=True):
         """Return the op that makes the next weights from the tree's mean. Only single-slot updates name their slot."""
         assert self.weights is not None
         self.phase = "stepping"
+        # The rule "each" gives the strategy every member's model, and not only their mean.
         member_models = (result.member_models or ()) if self.head.intake.aggregation.rule == "each" else ()
         models = [(model, float(member_input.examples)) for model, member_input in member_models]
         run = strategy.step_op(
@@ -443,7 +466,7 @@ class Root(MultiTimerMachine, kw_only=True):
 
     def _round_record(self, result: ClusterResult, now: float) -> RoundRecord:
         """Tell the sampler and the hooks how the round went, and return its record."""
-        unchosen = b""
+        unchosen = b""  # a bitmap of the slots that the sampler left out
         if self.sampler is not None:
             self.sampler.record_round(self.head.intake.observations_for(result.slots))
             unchosen = self.sampler.unchosen().bits()
@@ -463,7 +486,8 @@ class Root(MultiTimerMachine, kw_only=True):
     def _evaluates_before_checkpoint(self) -> bool:
         """Whether the evaluation op must precede the checkpoint.
 
-        An op that follows it would put the weights into a replica that is meant to leave them out.
+        A checkpoint includes the inputs of the ops that follow it, so the weights would end up in a replica that is
+        meant to leave them out.
         """
         return self.channel.server.rebuilds_models and self.remote_evaluation is None
 
@@ -503,6 +527,7 @@ class Root(MultiTimerMachine, kw_only=True):
         if self.full_model is None or self._has_all_blocks:
             return [*skipped_evaluations, Finish({"weights": self.result_weights}, self.latest_metrics())]
         self.phase = "stopping"
+        # The op `mean` takes missing blocks from `base`, so the mean of this one model is the completed model.
         running_sum = Handle("whole")
         add_op = RunOp(
             "accumulate", {"sum": running_sum, "add": self.weights}, ("summed",), {"n": 1}, {"sum": running_sum}
@@ -540,7 +565,10 @@ class Root(MultiTimerMachine, kw_only=True):
         return ops
 
     def _ops_after_restore(self, label: int) -> list[Command]:
-        """Return the ops to run after a restore: the rebuild, and an evaluation that preceded the checkpoint."""
+        """Return the ops to run after a restore: the rebuild, and an evaluation that preceded the checkpoint.
+
+        `label` is the round after which the checkpoint was saved.
+        """
         commands = self._rebuild_weights()
         is_due = (
             self._evaluates_before_checkpoint

@@ -1,6 +1,10 @@
-"""How the root's models reach its cluster: in full, or as compressed changes (ADR 41).
+"""How the root of a fog learning tree sends its models down: in full, or as compressed changes (ADR 41).
 
-`protocols/tree/compressed.py` explains reference models and receipts.
+The root is the *head* (the aggregating parent) of the top cluster. The *members* of that cluster are trainers or the
+heads of lower clusters, and each round begins with a *call* that brings them the model. Each trainer holds one *slot*,
+a numbered part of the training data. With compression, every node rebuilds the same *reference model* from the encoded
+changes, and a *receipt* tells a sender which of its updates were counted, for its error feedback. The encoding is done
+by *ops*, tensor computations that the root requests by returning commands.
 """
 
 from __future__ import annotations
@@ -87,7 +91,7 @@ class RootChannel(Struct):
         """Record that the round has counted the updates that the head accepted."""
 
     def state_for_replica(self) -> CompressedServerChannel | None:
-        """Return the channel's state for the replica of a checkpoint, or None if replicas hold the full state."""
+        """Return the state for a checkpoint's replica on another node, or None if replicas hold the full state."""
         return None
 
     def rebuild(self, weights: Ref | None) -> tuple[Ref | None, list[Command]]:
@@ -100,9 +104,9 @@ class RootChannel(Struct):
 
 
 class CompressedRootChannel(RootChannel):
-    """Encodes the changes of the model, and is the ModelSource for the links to the root's members.
+    """Encodes the changes of the model, and supplies them to `member_links`, the links to the root's members.
 
-    With `up: auto`, it also chooses a codec for each of those links.
+    With the job setting `compression.up: auto`, `server.chooser` also chooses a codec for each of those links.
     """
 
     server: CompressedServerChannel
@@ -132,7 +136,8 @@ class CompressedRootChannel(RootChannel):
             self.server.add_peer(
                 replace(peer, slot=self.senders.client_id(sender_key(peer.slot, peer.task)), examples=examples)
             )
-        if not self.server.running_encodings:  # a reference model that began now would miss this round's change
+        # A reference model that was created during an encoding would miss this round's change.
+        if not self.server.running_encodings:
             self.server.assign_new_clients()
 
     def open_round(self, chosen_slots: Slots | None) -> None:
@@ -143,14 +148,16 @@ class CompressedRootChannel(RootChannel):
         )
 
     def downlink(self, member: str) -> Downlink:
+        """Return the member's reference model, the log of its changes, and the codec chosen for the member, if any."""
         client_id = next(iter(self._client_ids([member])), -1)
         reference = self.server.reference_for(client_id)
         schemes = self.server.schemes.get(client_id)
         return Downlink(reference.current, reference.log, schemes[0] if schemes else None)
 
     def record_sent(self, member: str, model: ModelDelivery | None) -> None:
-        """Record the size of a call. Answers are timed from the round's start, so only a call sent then measures a
-        link.
+        """Record the size of a call, from which the speed of the link is estimated.
+
+        Answers are timed from the start of the round, so the size counts only if the call was sent at that moment.
         """
         self.server.record_call_size(
             self._client_ids([member]), model if self.now == self.head.closing_policy.opened_at else None

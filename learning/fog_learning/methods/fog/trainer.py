@@ -1,4 +1,10 @@
-"""The trainer of fog, a leaf of the tree that holds data. `method.py` describes the protocol and its ops."""
+"""The trainer of fog learning: a leaf of the tree of clusters, which trains on one node's data.
+
+That data is the trainer's *slot*, a numbered part of the job's training rows (examples). Its parent, the cluster's
+*head*, opens each round with a *call* that carries the weights. The trainer is a pure state machine: it receives events
+and returns commands, such as running an *op* (a named tensor computation, whose result comes back under the op's tag).
+Weights are passed as refs, which are references to stored values. `method.py` describes the protocol and its ops.
+"""
 
 from __future__ import annotations
 
@@ -63,14 +69,20 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
     update is late and is not sent. Ops are tagged with `training_count`, so that the results of abandoned work are
     ignored.
 
-    With `method.deep`, most rounds leave the *deep blocks* of the model on the trainers. Ops take and return them under
-    the name `own`. A *full round* is one that averages all blocks.
+    With `method.deep`, most rounds leave the *deep blocks* (some named groups of the model's layers) on the trainers.
+    Ops take and return them under the name `own`. A *full round* is one that averages all blocks.
+
+    A call's *lineage* is a tuple of counters that rises whenever a head above is restarted or repeats a round. Its
+    `round_number` counts the cluster's rounds, of which there may be several in one `root_round`.
     """
 
     plan: Plan
     block_schedule: BlockSchedule = field(name="blocks")
     slot: int
     member: ClusterMember
+    """The trainer's side of the cluster protocol. It stores the round's update (its "input") and sends it to the head,
+    or first averages it with the neighbours in d2d (device-to-device) mode.
+    """
     newest_round: int = field(default=0, name="newest")
     current_call: Call | None = field(default=None, name="doing")
     training_count: int = field(default=0, name="begun")
@@ -98,11 +110,13 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
     compressed: CompressedMemberChannel | UnsetType = field(default=UNSET, name="coding")
     """The state of compression, which is a part of `channel`."""
     learner_state: LearnerState | UnsetType = field(default=UNSET, name="state")
+    """What a Learner (the user's training code) keeps on this node from round to round."""
     evaluation_metrics: Metrics | UnsetType = field(default=UNSET, name="scores")
     """The evaluation of the weights of `current_call` on the held-out rows."""
 
     @property
     def channel(self) -> MemberChannel | SecureMemberChannel:
+        """The object that decides how models and updates travel: plain, compressed or masked."""
         link = self.compressed or PLAIN_MEMBER_CHANNEL
         return SecureMemberChannel(link, self.member.secure_sum) if self.member.secure_sum else link
 
@@ -133,12 +147,12 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         match event:
             case Started():
                 self.waiting_since = now
-            case Restored(_, roster):
+            case Restored(_, roster):  # the roster lists the live tasks
                 self.waiting_since = now
                 self.member.update_parent(peer for peer in roster if peer.slot == self.slot)
             case TreeChanged(tree_number, tasks):
                 self.member.on_tree_changed(tree_number, (peer for peer in tasks if peer.slot == self.slot))
-            case Nearby(seconds):
+            case Nearby(seconds):  # how long each neighbour of a mobile node will stay in range
                 self.member.contacts = seconds
             case Delivered(sender, message) if not self.member.accepts_from(sender, message):
                 return [ReportMetric("updates", 1, "bad")]
@@ -162,7 +176,7 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
                 training_count == self.training_count and self.current_call is not None
             ):
                 call = self.current_call
-                self.newest_round = call.round_number - 1  # another call of this round tries again
+                self.newest_round = call.round_number - 1  # so that a repeated call of this round is accepted
                 reason = f"{'evaluation' if op_kind == 'evaluated' else 'training'} failed: {reason}"
                 cancellations = (
                     [Cancel((op, call.round_number, training_count)) for op in ("trained", "encoded")]
@@ -223,15 +237,15 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         ):
             return []  # a copy of an older call, relayed by a slow neighbour
         match self.member.classify_call(call, self.current_call, self.newest_round):
-            case "elsewhere":
+            case "elsewhere":  # another cluster already has this node's update
                 return self.member.decline_duplicate(call)
-            case "again":
+            case "again":  # the stored update answers the call
                 self.newest_round = call.round_number
                 self.current_call = None
                 self.next_call = None
                 self.training_count += 1
                 return self.channel.send_input(call, self.member)
-            case "adopt":
+            case "adopt":  # the running training will answer this call too
                 self.current_call = call
                 self.next_call = None
             case "begin" if self.current_call is None:
@@ -346,7 +360,8 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
             call, weights, examples, Slots.of(self.slot), reported_metrics(metrics), (), generation, borrowed_rows
         )
         answer_commands = self.channel.send_input(call, self.member)
-        # Do not spool a large update that can be computed again, because the spool would hold the last two in memory.
+        # A message with `keep` is retained for resending, which would hold the last two updates in memory. That is not
+        # worth it for a large update that can be computed again.
         if self._is_repeatable and isinstance(call.weights, Blob) and is_large(call.weights.size):
             answer_commands = [
                 replace(each, keep=None, latest=True) if isinstance(each, Send) else each for each in answer_commands

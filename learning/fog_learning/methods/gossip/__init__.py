@@ -1,1 +1,4 @@
-"""Decentralised SGD: peers average with their neighbours, and an observer keeps the history. Read `method.py` first."""
+"""Decentralised SGD: peers average their models with their neighbours, without a server.
+
+An observer, which takes no part in training, records the metrics of each round. Read `method.py` first.
+"""

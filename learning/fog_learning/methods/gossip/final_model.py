@@ -1,8 +1,10 @@
-"""How gossip's observer collects the peers' last models, whose mean weighted by examples is the job's result.
+"""Collects the peers' last models at the end of decentralised SGD. Their mean, weighted by examples, is the result.
 
-The observer asks a few peers at a time, in the order of their slots, and adds their models in that order. It therefore
-holds only a few models however many peers there are, and the rounding of the sum does not depend on the network. None
-of this is checkpointed. The peers keep their models, and a restored observer collects them again.
+This runs in the *observer*, the task that records the job's progress without training. It asks a few peers at a time,
+in a fixed order, and adds their models in that order. It therefore holds only a few models however many peers there
+are, and the rounding of the sum does not depend on the network. The arithmetic is done by *ops*, named tensor
+computations that the observer requests with a `RunOp` command, and a `Ref` refers to a stored model. None of this is
+checkpointed. The peers keep their models, and a restored observer collects them again.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ class FinalModelCollector(Struct):
     template_from_peer: bool = field(name="borrows")
     """Whether a peer's model serves as `template`, because the observer cannot create the job's initial weights.
 
-    That model is first checked against the layout that the preflight found.
+    That model is first checked against the tensor names and shapes that the nodes reported before the job began.
     """
     waiting_since: float = field(name="since")
     queue: list[str] = field(default_factory=list, name="due")
@@ -48,7 +50,7 @@ class FinalModelCollector(Struct):
     return_deadlines: dict[str, float] = field(default_factory=dict, name="away")
     """The time until which each peer that has left is expected back."""
     outcomes: dict[str, PeerModelOutcome] = field(default_factory=dict, name="parts")
-    """What became of each peer's model so far."""
+    """What became of each peer's model. It is "away" if the peer left, and "silent" if its request timed out."""
     first_refusal: str = field(default="", name="refusal")
     """Why the first refused model was refused, or an empty string."""
     template: Ref | None = field(default=None, name="like")
@@ -160,6 +162,7 @@ class FinalModelCollector(Struct):
         if self.is_op_running or self.is_closed:
             return []
         if not self.queue and not self.return_deadlines and self.running_sum is not None:
+            # `off_grid` turns off the op's rounding of the mean to multiples of 2^-32.
             run = RunOp("mean", {"sum": self.running_sum}, (RESULT_TAG, "mean"), {"off_grid": 1})
             self.is_closed = True
             self.template = None

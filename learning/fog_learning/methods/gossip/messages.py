@@ -1,6 +1,10 @@
-"""The plan of gossip (the `method` section of its job file), and the messages of its peers and its observer.
+"""The settings (the job file's `method` section) and the messages of gossip, which is decentralised SGD.
 
-`method.py` explains memberships and syncs.
+In each round, every peer trains on its *slot* (its numbered part of the data) and then does an *exchange*: for a few
+iterations (`turns`), it sends its neighbours its current model, called its *share*, and averages. An *observer* task
+records the progress. It measures how far the models differ from their *sketches*, which are small random projections.
+The *membership* is the set of live peers and the dead links between them. Whenever it changes, all peers *sync*, that
+is, they agree on the round from which to continue. `method.py` has the details.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from fog_learning.protocols.tree.consensus_member import ContactTimes, Epoch
 from fog_learning.protocols.tree.messages import Consensus
 
 MAX_SPOOLED_SKETCHES: Final = 32
-"""How many of the newest unsent reports keep their sketches in a peer's spool."""
+"""Of the reports that a peer has spooled (retained for resending), how many of the newest keep their sketches."""
 
 
 class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -51,7 +55,7 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
 # -- messages ------------------------------------------------------------------------------
 
 PeerInstance = tuple[ShortStr, NonNegativeInt, NonNegativeInt]
-"""One run of a peer: its task id, the view in which it was placed, and its incarnation (restart count)."""
+"""One run of a peer: its task id, the version of the placement that put it on its node, and its restart count."""
 DeadLink = tuple[PeerInstance, PeerInstance]
 """The two ends of a dead link, sorted. The link stays dead as long as both instances live."""
 
@@ -79,7 +83,9 @@ class ContactReport(Struct, frozen=True, tag="InRange"):
     """Mobile peer -> all peers: who is in range. It precedes each exchange, so that all derive the same graph."""
 
     epoch: Epoch
+    """The id of the exchange."""
     contacts: ContactTimes
+    """For each peer in range, how many seconds the contact is expected to last."""
     share_s: NonNegativeFloat = 0.0
     """The seconds that the sender needs to send its model to one neighbour."""
 
@@ -112,11 +118,12 @@ class RoundReport(ExpiringMessage, frozen=True, tag="Report"):
     metrics: Metrics = field(name="numbers")
     sketch: Ref | None = None
     is_exact: bool = field(default=False, name="exact")
+    """Whether the model is so small that the sketch is the model itself."""
     first_skipped_round: Round = field(default=0, name="first")
     """The first of the skipped rounds, which end with `round`. It is 0 if the report covers only `round`."""
 
     def expired_form(self, newer_count: int, keep: int) -> RoundReport:
-        """Return the report without its sketch if it is old. The history needs every round, but few sketches."""
+        """Return the report without its sketch if it is old. The observer needs every round, but few sketches."""
         return self if self.sketch is None or newer_count < MAX_SPOOLED_SKETCHES else replace(self, sketch=None)
 
 
@@ -140,4 +147,4 @@ class ModelReply(Struct, frozen=True, tag="Told"):
     last_trained_round: Round = field(name="at")
     """The last round in which the sender trained this model, or 0 if it never has."""
     examples: NonNegativeInt = 0
-    """The sender's example count. It is 0 from a release that does not report it."""
+    """The sender's example count. It is 0 from an older foglearn release that does not report it."""

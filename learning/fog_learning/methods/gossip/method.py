@@ -1,10 +1,15 @@
 """Decentralised SGD without a server (Lian et al. 2017, and Hosseinalipour et al. 2020).
 
-Every peer has its own model. It trains on its own data, and then averages with its neighbours for a few iterations.
-Neighbours are chosen inside a site, and adjacent sites are linked by one pair of peers (`graphs.multi_site_graph`). The
-observer does not take part in training. It keeps the history, and now and then asks one peer for its model to evaluate
-it. The result is the mean of the peers' last models, weighted by their examples (`final_model.py`), and the last
-round's evaluation is that of the result.
+This module checks the settings of a job with the method `gossip` (`Plan` is the job file's `method` section), and
+builds the state machine of each task, which is one instance of a role on a node. `METHOD` tells the framework the
+method's roles, messages and ops (named tensor computations).
+
+Every peer has its own model. It trains on its slot (its numbered part of the data), and then averages with its
+neighbours for a few iterations, which the settings call `turns`. Neighbours are chosen inside a site (a local network),
+and adjacent sites are linked by one pair of peers (`graphs.multi_site_graph`). The observer does not take part in
+training. It records each round's metrics, and now and then asks one peer for its model to evaluate it. The result is
+the mean of the peers' last models, weighted by their examples (`final_model.py`), and the last round's evaluation is
+that of the result.
 
 **Membership.** A membership is the set of live peer instances together with the dead links between them. If a neighbour
 is silent for `stall_s`, a peer broadcasts that to all peers. If the neighbour sent its share (its model for this
@@ -12,12 +17,13 @@ iteration) long ago, the link between the two is dead and is left out. Whenever 
 *sync*. Each announces its next round, all continue from the newest round, and a newcomer takes the model of an older
 peer. The exchange that was running restarts from its inputs. Messages of another membership are ignored.
 
-**Weighting.** Together the peers minimise sum_i n_i f_i, where n_i is the example count of peer i. Its mass is y_i =
-(n_i + mean of all n) / 2, and x_i = y_i w_i. A round adds n_i (w_i' - w_i) to x_i, where w_i' are the trained weights.
-It then mixes w_i <- sum_j W_ij x_j / y_j, with `graphs.metropolis_weights` for these masses. Since y_i W_ij = y_j W_ji,
-mixing preserves sum_i x_i and every y_i. A peer's training therefore does not count for more where its neighbours have
-more examples. A new membership needs no fresh start either, because y follows from the announced n_i, and x from the
-models. On a full graph, one iteration is federated averaging.
+**Weighting.** Together the peers minimise sum_i n_i f_i, where peer i has n_i examples, the loss f_i and the weights
+w_i. Its mass is y_i = (n_i + mean of all n) / 2, and x_i = y_i w_i. A round adds n_i (w_i' - w_i) to x_i, where w_i'
+are the trained weights. It then mixes w_i <- sum_j W_ij x_j / y_j, where W is the matrix of Metropolis weights for
+these masses (`graphs.metropolis_weights`). Since y_i W_ij = y_j W_ji, mixing preserves sum_i x_i and every y_i. A
+peer's training therefore does not count for more where its neighbours have more examples. A new membership needs no
+fresh start either, because y follows from the announced n_i, and x from the models. On a full graph, one iteration is
+federated averaging.
 
 The masses lie between two extremes. A peer moves by n_i / y_i times its training step, which drives the peers apart if
 it is above 2. With equal masses that could happen to a peer with many examples, whereas here the factor is always below
@@ -28,21 +34,24 @@ is left out. With `aggregation: {rule: clipped, clip: C}`, a neighbour can move 
 iteration. But a hostile peer can end the job (`PeerFailed`), cut links between others, and move the result by giving
 the observer any finite model of the right shape.
 
-**Gradient tracking** is K-GT with eta_s = 1 (Liu et al. 2023, "Decentralized gradient tracking with local steps"). A
-peer takes K local steps of size lr along g_i + c_i, from w_i to w_i', and sets z_i = (w_i - w_i') / (K lr). The tracked
-quantity is n_i z_i. With a_i = n_i / y_i it is mixed as a_i z_i, and c_i += sum_j W_ij a_j z_j / a_i - z_i. The sum of
-the n_i c_i stays 0, so the peers come to rest only where sum_i n_i grad f_i = 0. When the membership changes or a peer
-skips a round, all reset the correction c_i to 0.
+**Gradient tracking** is K-GT (Liu et al. 2023, "Decentralized gradient tracking with local steps"), with the global
+step size eta_s = 1. A peer takes K local steps of size lr along g_i + c_i (its gradient plus a correction), from w_i to
+w_i', and sets z_i = (w_i - w_i') / (K lr). The tracked quantity is n_i z_i. With a_i = n_i / y_i it is mixed as a_i
+z_i, and c_i += sum_j W_ij a_j z_j / a_i - z_i. The sum of the n_i c_i stays 0, so the peers come to rest only where
+sum_i n_i grad f_i = 0. When the membership changes or a peer skips a round, all reset the correction c_i to 0.
 
-**Compression.** The peers exchange encoded changes of public copies of their models (CHOCO-Gossip, in
-`protocols.tree.share_channel`). The copies restart in every sync. They start from the initial weights if all peers
-announce the same digest, and otherwise with one uncompressed iteration.
+**Compression.** The peers exchange encoded changes of *public copies*, the approximations of their models that their
+neighbours also hold (CHOCO-Gossip, Koloskova, Stich and Jaggi 2019; see `protocols.tree.share_channel`). The copies
+restart in every sync. They start from the initial weights if all peers announce the same digest, and otherwise with one
+uncompressed iteration.
 
 **Ops.**
 
 - `init`, `train`, `evaluate`, `evaluate_local`, `accumulate` and `mean` are those of fedavg. Given the param `slot`,
   `init` also reports `examples`.
 - `pair` (with n = 1 and gain = a_i), `mix`, `settle`, `sketch` and `spread` are in `protocols.tree.ops.consensus`.
+  The first three prepare the value to exchange, do one iteration, and turn the outcome into weights. The last two make
+  a small random projection of a model, and measure from those how far the peers' models differ.
 - With tracking, `train` also takes the input `correction` (c_i, or 0 if it is absent) and the param `tracking`, and its
   `weights` include z_i. The op `track` takes `settled`, `trained`, `correction` and the param `gain`. It returns
   `weights` without z, and the new `correction`.
@@ -205,13 +214,19 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
 
 
 def variant(job: JobFile) -> Method | None:
+    """Return the descriptor that replaces METHOD for this job, if any."""
     return None if job.compression is None else COMPRESSED
 
 
 def _peer_copies(job: JobFile, spec: ModelSpec) -> float:
+    """Return the memory that a peer needs for a large model, in copies of the model."""
     return training_copies(job, spec) + MIXING_COPIES + 4  # 4 for shares of neighbours that are a round ahead
 
 
+# In a Role, `bound` places the tasks: one with each slot, or anywhere ("free"). `light` tasks run without torch.
+# `stateful` ones have their checkpoints replicated to another node, and `heritable` ones can be handed to a neighbour
+# when their node leaves. `copies` is a task's memory in copies of the model, and `casts_to` names the roles to which
+# it broadcasts.
 METHOD = Method(
     name="gossip",
     title="Decentralised SGD: neighbours average their models, without a server",
@@ -256,10 +271,10 @@ METHOD = Method(
         *ops_named("init", "train", "track", "evaluate", "evaluate_local", "accumulate", "mean"),
         *ops_named("pair", "mix", "settle", "sketch", "spread", "first_reference", "public_pair", "public_mix"),
     ),
-    root="observer",
+    root="observer",  # the task that ends the job
     build=build,
     sections=("data", "train", "aggregation", "evaluation", "compression"),
-    headline=(EVALUATION_METRICS, LOSS),
+    headline=(EVALUATION_METRICS, LOSS),  # the primary metrics
     check=check,
     idle=ineffective_keys,
     variant=variant,
@@ -275,4 +290,5 @@ METHOD = Method(
         "asynchrony": "keeps the mean of the models only because both ends of a link mix the models of the same turn",
     },
 ).with_inferred_support()
+# With compression, a peer holds more copies of the model in memory.
 COMPRESSED = METHOD.holding(COMPRESSION_MODEL_COPIES, "peer")

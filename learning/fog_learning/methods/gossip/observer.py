@@ -1,4 +1,11 @@
-"""The observer of gossip, which keeps the history, evaluates a peer's model now and then, and builds the result."""
+"""The observer of gossip (decentralised SGD), which records the rounds, evaluates models, and builds the job's result.
+
+The peers train and average among themselves, each on its *slot* (a numbered part of the data), and report every round
+to the observer. A report may include a *sketch*, a small random projection of the peer's model. From the sketches the
+observer estimates the *consensus error*, the largest distance of a model from the mean. The observer is a pure state
+machine: it receives events and returns commands, such as running an *op* (a named tensor computation, whose result
+comes back under the op's tag). Models are passed as refs, which are references to stored values.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +51,7 @@ from fog_learning.protocols.rounds.strikes import MAX_EXAMPLES
 from fog_learning.protocols.rounds.train_metrics import LOSS, mean_metrics, train_metrics
 
 MAX_SKETCHES: Final = 128
-"""How many sketches (small random projections of the peers' models) the observer keeps for future rounds.
+"""How many sketches the observer keeps for future rounds.
 
 It keeps more if the peers' graph lets one peer run further ahead of another. After an outage, the reports of hundreds
 of rounds arrive in any order. Rounds further ahead then get no consensus error, which keeps the state small.
@@ -69,7 +76,7 @@ class PeerData(Struct, array_like=True):
 
     slot: int
     declared_rows: int
-    """The row count in the placement, or 0 if it is unknown."""
+    """The number of training examples that its node declared before the job began, or 0 if it is unknown."""
     reported_examples: int = 0
     """The example count in the peer's newest report that had any."""
 
@@ -82,11 +89,12 @@ class PeerData(Struct, array_like=True):
 
 
 class Observer(Machine):
-    """The root task of gossip, which records the peers' progress. No peer ever waits for it.
+    """The task that records the peers' progress. No peer ever waits for it.
 
     It closes a round and saves a checkpoint once all live peers have reported that round. It then measures the
     consensus error from the peers' sketches. If the round is due for evaluation, it asks a random peer for its model
-    and evaluates that (the op tag "rated"). Until then the round's record stays in `round_log.unrated`.
+    and evaluates that (the op tag "rated"). Until then the round's record, whose `numbers` are its metrics, stays in
+    `round_log.unrated`.
 
     After the last round, `collector` averages the models of all peers. The job finishes when that result has been
     evaluated. After a crash, the observer repeats its open model requests and starts the final collection again.
@@ -102,10 +110,11 @@ class Observer(Machine):
     """For each peer, the (first, last) rounds of reports that overtook earlier ones, as they may after an outage."""
     reports: dict[int, dict[str, RoundReport]] = field(default_factory=dict)
     model_requests: dict[int, str] = field(default_factory=dict, name="asked")
-    """The peer that was asked for its model, for each round before the last. It is empty if no peer was live."""
+    """For each round before the last, the peer whose model is awaited, or "" if there was no live peer to ask."""
     result: Ref | None = None
     waiting_since: float = field(default=0.0, name="since")
     remote_evaluation: RemoteEvaluation | None = field(default=None, name="remote")
+    """If another node runs the central evaluations, the requests to it."""
     wait_s: float = Plan().wait_s
     peer_data: dict[str, PeerData] = field(default_factory=dict, name="owners")
     """What is known about the data of every peer so far."""
@@ -113,6 +122,7 @@ class Observer(Machine):
     """Identifies this instance of the observer in the ids of its evaluation requests."""
     collector: FinalModelCollector | None = field(default=None, name="collection")
     evaluations: PeerEvaluations | None = None
+    """The open federated evaluations, in which every peer evaluates one model on its held-out examples."""
 
     @property
     def round(self) -> int:
@@ -152,7 +162,8 @@ class Observer(Machine):
                 self.waiting_since = now
             case Restored(_, roster):
                 self._set_roster(roster)
-                self.model_requests.pop(self.round_log.rounds, None)  # an earlier release asked one peer for the result
+                # In a checkpoint of an older foglearn release, one peer may have been asked for the last round's model.
+                self.model_requests.pop(self.round_log.rounds, None)
                 self.evaluations = None
                 repeated_requests = [
                     command
@@ -219,7 +230,7 @@ class Observer(Machine):
                     round_number
                 ):
                     return self._on_evaluated(round_number, {})
-                # This only labels whose model is evaluated, so no metric is reported for it.
+                # These values only say whose model is evaluated, so the commands that would report them are dropped.
                 self.round_log.add_metrics(
                     round_number, result_origin.encode_single_peer(self.peer_data[sender].slot, last_trained_round)
                 )
@@ -283,6 +294,7 @@ class Observer(Machine):
         return self.round
 
     def _set_roster(self, roster: tuple[Peer, ...]) -> None:
+        """Record the roster, the list of the job's live tasks."""
         self.live_peer_progress = {
             peer.task: self._reported_up_to(peer.task)
             for peer in sorted(roster, key=lambda peer: peer.task)
@@ -292,6 +304,7 @@ class Observer(Machine):
             if peer.role == "peer":
                 self._add_peer(peer)
             elif peer.role == "observer":
+                # `since` changes when the task is placed anew, and `incarnation` when its process restarts.
                 self.instance_id = zlib.crc32(f"{peer.since}/{peer.incarnation}".encode())
 
     def _add_peer(self, peer: Peer) -> None:
@@ -332,7 +345,7 @@ class Observer(Machine):
                     for i, report in enumerate(sketched_reports)
                     if report.sketch is not None
                 }
-                # The sketches are of the models themselves, so every mass is 1.
+                # The op divides sketch i by the param m{i}. These sketches are of unscaled models, so that is 1.
                 params: dict[str, float | int | str] = {f"m{i}": 1 for i in range(len(sketched_reports))}
                 params["exact"] = int(all(report.is_exact for report in sketched_reports))
                 commands.append(RunOp("spread", refs, ("spread", self.round), params))
@@ -375,6 +388,7 @@ class Observer(Machine):
 
     def _start_final_collection(self, now: float) -> None:
         """Start collecting the result. Peers that finished the last round and then left are awaited for a while."""
+        # A Learner is the user's training code. The observer can run it only if it evaluates on its own node.
         has_learner = self.round_log.metrics is not UNSET and self.round_log.metrics.has_learner
         template_from_peer = has_learner and not self.round_log.evaluation.at_root
         self.collector = FinalModelCollector(self.round, self.wait_s, template_from_peer, now)
@@ -434,7 +448,7 @@ class Observer(Machine):
                 return self._on_evaluated(round_number, {})
 
     def _on_evaluated(self, round_number: int, metrics: Metrics) -> list[Command]:
-        # If no model was evaluated, the record must not name a peer as its source.
+        # If no model was evaluated, drop the breakdowns (per-node details), which name the peer whose model it was.
         if not metrics and (record := self.round_log.unrated.get(round_number)) is not None:
             self.round_log.unrated[round_number] = replace(record, numbers=without_breakdowns(record.numbers))
         commands = self.round_log.record_evaluation(round_number, metrics)

@@ -1,4 +1,11 @@
-"""A peer of gossip, which trains on its own data and averages with its neighbours. `method.py` has the protocol."""
+"""A peer of gossip (decentralised SGD), which trains on its own data and averages its model with its neighbours'.
+
+Its data is its *slot*, a numbered part of the job's training examples. The averaging of one round is an *exchange* of a
+few iterations. Afterwards the peer reports to the *observer*, the task that records the job's progress, and may attach
+a *sketch* (a small random projection of its model). The peer is a pure state machine: it receives events and returns
+commands, such as running an *op* (a named tensor computation, whose result comes back under the op's tag). Weights are
+passed as refs, which are references to stored values. `method.py` describes the protocol and its mathematics.
+"""
 
 from __future__ import annotations
 
@@ -78,6 +85,7 @@ _OP_DESCRIPTIONS = {
 
 
 def instance_of(peer: Peer) -> PeerInstance:
+    """Identify one run of a peer. `since` rises when its task is placed anew, and `incarnation` when it restarts."""
     return (peer.task, peer.since, peer.incarnation)
 
 
@@ -144,12 +152,13 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
     unmixed_weights: Ref | None = field(default=None, name="input")
     """The trained weights of the round after `rounds_done`, before they are averaged with the neighbours."""
     correction: Ref | None = None
-    """With gradient tracking, the correction c_i that is added to each gradient. None stands for zero."""
+    """With gradient tracking (Liu et al. 2023), the correction that is added to each gradient. None means zero."""
     examples: int = 0
-    """The number of training rows in this peer's slot, n_i."""
+    """The number of training examples in this peer's slot."""
     loss: float | None = 0.0
     training_count: int = field(default=0, name="begun")
     consensus: ConsensusState = field(default_factory=ConsensusState, name="mixing")
+    """The state of the running exchange, whose id is called its epoch. Its `channel` may compress the shares."""
     dead_links: list[DeadLink] = field(default_factory=list, name="cuts")
     """The dead links, including those of instances that this peer does not know yet."""
     timed_iteration: tuple[int, int, int] = field(default=(0, 0, 0), name="waited")
@@ -161,8 +170,9 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
     initial_digest: int = field(default=0, name="first")
     """With compression, the digest of the initial weights. It is 0 once an exchange has changed them."""
     metrics: Metrics | UnsetType = UNSET
-    """The `train_NAME` metrics that a Learner reported in the last training."""
+    """The `train_NAME` metrics that a Learner (the user's training code) reported in the last training."""
     learner_state: LearnerState | UnsetType = field(default=UNSET, name="state")
+    """What a Learner keeps on this node from round to round. Ops take it as their input `own`."""
     skipped_rounds: int = field(default=0, name="skipped")
     """How many rounds, up to `rounds_done`, have passed since this peer last trained its model."""
     nearby: Nearby | UnsetType = UNSET
@@ -327,6 +337,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         return min(self.rounds_done + 1, self.rounds)
 
     def _set_roster(self, roster: tuple[Peer, ...]) -> None:
+        """Record the roster, the list of the job's live tasks."""
         self.peers = {peer.task: peer for peer in sorted(roster, key=lambda peer: peer.task) if peer.role == "peer"}
         self.observer = next((peer.task for peer in roster if peer.role == "observer"), self.observer)
 
@@ -407,7 +418,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         if self.rounds_done + 1 < target_round:
             first_skipped_round = self.rounds_done + 1
             self.rounds_done = target_round - 1
-            # With tracking, the unmixed weights also hold z_i, so their training step is discarded.
+            # With tracking, the unmixed weights also hold the tracked gradient, so they cannot serve as a model.
             trained_weights = None if self.plan.tracking else self.unmixed_weights
             self.weights = trained_weights or self.weights
             self.unmixed_weights = None
@@ -591,18 +602,18 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
     def _epoch(self) -> Epoch:
         """Return the id of the current exchange, which its shares carry.
 
-        With compression or mobile peers, the id includes the sync number. Each sync restarts the public copies and may
-        change the links, so a share is valid only in its own sync.
+        With compression or mobile peers, the id includes the sync number. Each sync resets the copies of the models
+        against which changes are encoded, and may change the links, so a share is valid only in its own sync.
         """
         if self.consensus.channel.is_stateless and not self.nearby:
             return (self.rounds_done + 1, self.membership_id)
         return (self.rounds_done + 1, self.sync_number, self.membership_id)
 
     def _masses(self) -> list[float]:
-        """Return the mass y_i of every peer, in the order of `peers`.
+        """Return every peer's mass, which is its weight in the mean that mixing preserves, in the order of `peers`.
 
         Half of the total is divided in proportion to the example counts, and the other half evenly. An announced count
-        is capped at the one in the placement.
+        is capped at the one that the node declared before the job began.
         """
         examples = [
             min(self.announcements[name].examples, peer.examples or MAX_EXAMPLES) for name, peer in self.peers.items()
@@ -610,7 +621,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         return [(n + sum(examples) / len(examples)) / 2 for n in examples]
 
     def _gain(self) -> float:
-        """Return this peer's n_i / y_i, the factor that scales its training step. It is below 2."""
+        """Return the factor that scales this peer's training step: its example count over its mass. It is below 2."""
         return self.announcements[self.task_id].examples / self._masses()[list(self.peers).index(self.task_id)]
 
     def _after_consensus_step(self, commands: list[Command], now: float) -> list[Command]:
@@ -624,6 +635,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         if self.consensus.phase != "settled" or self.phase != "mixing" or self.consensus.value is None:
             return commands
         self.phase = "settling"
+        # The op divides the mixed value by the mass `m`. Part 0 of 1 is the full model, as opposed to a slice.
         settle = RunOp(
             "settle",
             {"value": self.consensus.value},

@@ -1,1 +1,4 @@
-"""Per-FedAvg: a shared model that each node adapts in one step. Read `method.py` first."""
+"""Per-FedAvg (Fallah et al. 2020): trains a shared model that each node personalises with one gradient step.
+
+Read `method.py` first.
+"""

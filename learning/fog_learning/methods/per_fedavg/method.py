@@ -1,8 +1,10 @@
-"""Per-FedAvg (Fallah et al. 2020, Algorithm 1 and section 5), which is federated meta-learning.
+"""Per-FedAvg (personalised federated averaging; Fallah et al. 2020, Algorithm 1 and section 5).
 
-Nodes average a model that becomes good after one gradient step on a node's local data. That step derives a node's
-personalised model from the shared one, so a trainer stores no model. The protocol is that of
-`fog_learning.protocols.star`.
+This is federated meta-learning: nodes average a model that becomes good after one gradient step on a node's local data.
+That step derives a node's personalised model from the shared one, so a trainer stores no model. The protocol is the
+*star*, one server with its trainers (`fog_learning.protocols.star`). This module takes the star's descriptor and
+substitutes its own settings (`Plan`, the job file's `method` section) and ops, the named tensor computations that the
+trainers run.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ GRADIENTS_PER_STEP: Final = {"first_order": 2, "hessian_free": 4}
 
 
 class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """`train.lr` is the paper's beta."""
+    """The settings of Per-FedAvg. The outer learning rate (beta in the paper) is the job's `train.lr`."""
 
     adapt_lr: Positive = 0.05
     """The learning rate of the one step with which a node adapts the model (alpha in the paper). The paper's beta is
@@ -51,7 +53,7 @@ TRAIN_OP: Final = replace(
     OPS["train"],
     name="train_meta",
     function="fog_learning.methods.per_fedavg.ops:train_meta",
-    trial="",
+    trial="",  # no dry run before the job starts
     flops=lambda workload, params: (
         3.0 * workload.batch * steps_from_params(params) * GRADIENTS_PER_STEP[str(params["form"])]
     ),
@@ -77,6 +79,7 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
 
 
 def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
+    """Return the resources that the job needs, where `slots` is the number of nodes with data."""
     return star_demands(job, plan, spec, slots, test_examples, passes=GRADIENTS_PER_STEP[plan.form])
 
 
@@ -91,8 +94,9 @@ SYNCHRONOUS = replace(
     check=check,
     idle=ineffective_keys,
     demands=requirements,
-    own=lambda plan: "derived",
-    summed=TRAIN_OP.name,
+    own=lambda plan: "derived",  # the personalised models are derived from the shared one
+    summed=TRAIN_OP.name,  # the server needs only the weighted mean of this op's outputs
+    # A Learner is training code that the user supplies.
     refuses={
         "learner": (
             "takes each gradient at weights that another gradient has moved, and a Learner does not show its gradients"

@@ -1,5 +1,8 @@
-"""The op that trains a model to be good after one more step (Fallah et al. 2020, Algorithm 1; its two approximations
-are in section 5).
+"""The local training of Per-FedAvg, which makes a model good after one further gradient step on a node's data.
+
+It follows Fallah et al. 2020, Algorithm 1, with the two approximations of section 5. `train_meta` is an *op*: a tensor
+computation that a trainer requests by name, and that gets the model and the data from a backend. The trainer's *slot*
+is its numbered part of the training data.
 """
 
 from __future__ import annotations
@@ -20,14 +23,15 @@ from fog_learning.training.ops import train
 
 OUTER_STREAM: Final = "outer"
 HESSIAN_STREAM: Final = "curved"
-"""The names of the random streams from which the batches D' and D'' are drawn."""
+"""The names of the random streams from which the batches D' and D'' of `train_meta` are drawn."""
 
 
 def train_meta(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Train as `train` does, but with the meta-gradient g = ∇f(w - adapt_lr ∇f(w; D); D').
 
-    The loss is measured at the same adapted weights, and the batches D, D' and D'' are drawn independently. With `form:
-    hessian_free`, the gradient is g - adapt_lr (∇f(w + delta g; D'') - ∇f(w - delta g; D'')) / (2 delta).
+    Here f is the loss, w the weights, and D, D' and D'' are independently drawn batches. The loss is reported at the
+    adapted weights. With `form: hessian_free`, a finite difference estimates the Hessian term, and the gradient is
+    g - adapt_lr (∇f(w + delta g; D'') - ∇f(w - delta g; D'')) / (2 delta).
     """
     slot, steps, round_number = backend.slot_of(task, params), int(params["steps"]), int(params["round"])
     alpha, delta, module = float(params["adapt_lr"]), float(params["delta"]), backend.models.training_module()

@@ -1,1 +1,4 @@
-"""The method that serves a model from the registry. Read `method.py` first, then `entry.py`."""
+"""The job type `serve`, in which nodes answer inference requests with a model from the coordinator's registry.
+
+Read `method.py` first, then `entry.py`.
+"""

@@ -1,4 +1,8 @@
-"""The queue of inference requests that wait on a node, and how batches are formed from it."""
+"""The queue of inference requests that wait on a serving node, and how batches are formed from it.
+
+A request has one or more *rows* (examples), and is bound to one loaded version of the model. It comes either from the
+node's own HTTP server or through the MQTT broker.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +25,14 @@ class Caller(Struct, frozen=True, gc=False):
     id: str
     digest: str
     device: str = ""
-    """The device that sent the request, if any. See RequestReceived.user."""
+    """The name of the device (a broker client that is not a node) that sent the request, if any."""
 
     @property
     def user(self) -> str:
-        """The sender's name, which is the same in all its sessions (USER~SESSION). It is "" for all HTTP clients."""
+        """The sender's name, which is "" for all HTTP clients.
+
+        A remote peer is addressed as USER~SESSION, and only the USER part is the same in all its sessions.
+        """
         return self.reply_to.partition("~")[0] if isinstance(self.reply_to, str) else self.device
 
     @property
@@ -35,7 +42,10 @@ class Caller(Struct, frozen=True, gc=False):
 
 
 class AdmittedRequest(Struct, gc=False):
-    """A request that has passed validation against its version's signature. Its times are on the job's clock."""
+    """A request that has passed validation against its version's signature (the model's inputs and outputs).
+
+    Its times are in seconds on the job's clock.
+    """
 
     caller: Caller
     request: InferRequest

@@ -1,8 +1,11 @@
-"""Decides which blocks of a split model a node loads, times and drops.
+"""Decides which blocks a serving node loads, times and drops, when a model is split across several nodes.
 
-A split model is a sequence of *blocks*. A *span* of consecutive blocks is loaded as one inference session. Each block
-is also timed on its own, so that the coordinator can choose where to cut the model. A *release* describes one model
-version and its files. Loading and timing run one op at a time, concurrently with inference.
+A split model is a sequence of *blocks* (groups of layers). A *span* of consecutive blocks is loaded as one inference
+session. Each block is also timed on its own, so that the coordinator can choose where to cut the model. A *release*
+describes one model version, and its `export` holds the ONNX files. A *row* is one input example.
+
+The loader does no I/O. It returns *ops*, named computations that the worker runs, and is told when each has ended. It
+runs one op at a time, concurrently with inference.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ class BlockSpan(Struct, frozen=True, array_like=True, gc=False):
 
     @classmethod
     def of(cls, chain: SegmentChain, task: str, release: Release) -> BlockSpan:
-        """Return the span that `task` computes in this chain of tasks."""
+        """Return the span that `task` computes in `chain`, the sequence of tasks that together run the model."""
         blocks = chain.blocks_of(task, len(release.export.borders))
         return cls(chain.version, blocks.start, blocks.stop)
 
@@ -60,6 +63,7 @@ class BlockTimes(Struct):
     """
 
     seconds: dict[int, float] = {}
+    """For each block, the time to compute one row, before `slowdown` is applied."""
     op_seconds: dict[int, float] = field(default={}, name="ops_s")
     """For each block, the duration of the op that timed it, including overhead."""
     recent_slowdowns: list[float] = field(default=[], name="paces")
@@ -89,6 +93,7 @@ class BlockLoader(Struct):
     op_is_outdated: bool = field(default=False, name="outdated")
     """Whether the op in progress was started for a release that has since been replaced."""
     attempt: int = 0
+    """The number of the coordinator's current try at rolling out a version."""
 
     def set_desired(self, releases: Mapping[int, Release], desired_spans: Iterable[BlockSpan], attempt: int) -> None:
         """Set the releases and spans that the task needs, and drop the rest.
@@ -154,7 +159,10 @@ class BlockLoader(Struct):
         return [RunOpOnMessage("load_blocks", {}, (BLOCK_OP_TAG, "load"), params, argument=release, concurrent=True)]
 
     def on_op_ended(self, event: OpCompleted | OpFailed) -> bool:
-        """Record the op's result, and return whether to report at once. A report also frees the dropped sessions."""
+        """Record the op's result, and return whether the task should report its state to the coordinator at once.
+
+        A report also frees the inference sessions of dropped spans.
+        """
         assert self.busy_span is not None
         span = self.busy_span
         outdated = self.op_is_outdated

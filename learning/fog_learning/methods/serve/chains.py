@@ -1,9 +1,10 @@
-"""Tracks which chains of a split model are usable, and chooses one for each model version.
+"""Chooses the nodes over which each version of a model is computed, when serving splits it across several nodes.
 
-A *chain* is the sequence of tasks that computes a split model. The entry task, which receives the requests, computes
-the first blocks, and each hop is a helper task on another node that computes later ones. A chain without hops runs
-entirely on the entry. A chain is ready while the entry has loaded its blocks, and each helper is live and has reported
-that it is ready.
+A *chain* is the sequence of tasks that computes a split model. The *entry* task, which receives the requests, computes
+the first blocks (groups of layers), and each *hop* is a *helper* task on another node that computes later ones. A chain
+without hops runs entirely on the entry. The coordinator lists the chains of each *release* (a model version and its
+files) in order of preference. A chain is ready while the entry has loaded its blocks, and each helper is live and has
+reported that it is ready. A *row* is one example in a batch.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ MAX_BACKOFF_S: Final = 30.0
 
 
 class ChainRoute(Struct, frozen=True, gc=False):
-    """A chain whose first blocks are loaded on this node, as `session`."""
+    """A chain whose first blocks are loaded on this node, as the inference session `session`."""
 
     chain: SegmentChain
     session: Ref
@@ -65,8 +66,9 @@ class RouteTable(Struct):
     live_helpers: set[str] = field(default=set(), name="live")
     """The helper tasks that are running."""
     latest_pongs: dict[str, LinkPong] = field(default={}, name="said")
-    """The newest LinkPong from each helper, which lists the chains that it is ready for."""
+    """Each helper's newest LinkPong (its reply to a ping), which lists the chains that it is ready for."""
     health: dict[int, ChainHealth] = field(default={}, name="records")
+    """The health of each chain, by the chain's key."""
     best: dict[int, ChainRoute] = {}
     """For each version, the route that its requests take."""
     local_only: dict[int, ChainRoute] = field(default={}, name="alone")

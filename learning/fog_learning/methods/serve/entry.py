@@ -1,7 +1,11 @@
-"""The entry task, which answers inference requests on one node.
+"""The entry task, which receives and answers the inference requests of one serving node.
 
-During a rollout, a node has an *active* model version and a *standby* one. To *shadow* a request is to run a copy of it
-through both in the background, and to compare their outputs and latencies.
+The task is a pure state machine: it receives events and returns commands, such as running an *op* (a named computation,
+whose result comes back under the op's tag). A request has one or more *rows* (examples). A *release* describes one
+model version: its `export` has the ONNX files, and the signature of their inputs and outputs.
+
+During a rollout of a new version, a node has an *active* model version and a *standby* one. To *shadow* a request is to
+run a copy of it through both in the background, and to compare their outputs and latencies.
 """
 
 from __future__ import annotations
@@ -64,9 +68,9 @@ class ShadowComparison(Struct):
     queue: RequestQueue = field(default_factory=RequestQueue, name="copies")
     requests: int = 0
     agreed: float = 0.0
-    """The sum over all requests of the share of rows on which both versions agreed.
+    """The sum over all requests of the fraction of rows on which both versions agreed.
 
-    Shares are used because a request with many rows would hardly ever agree in full.
+    Fractions are used because a request with many rows would hardly ever agree in full.
     """
     active_errors: int = 0
     standby_errors: int = 0
@@ -79,6 +83,7 @@ class ShadowComparison(Struct):
             self.version_pair, self.queue = pair, RequestQueue()
 
     def offer(self, admitted: AdmittedRequest) -> None:
+        """Queue a request for shadowing, if it ran on the active version and the queue has room."""
         if self.version_pair is None or admitted.running_version != self.version_pair[0]:
             return
         queue = self.queue
@@ -164,6 +169,7 @@ class AnswerCache(Struct):
         return None
 
     def store(self, plan: Plan, caller: Caller, answer: CachedAnswer) -> None:
+        """Cache an answer, and evict others to stay within `plan.remember` answers and `plan.remember_mb` MB."""
         user, key = caller.user, caller.cache_key
         if key in self.answers.get(user, ()):
             self._evict(user, key)
@@ -208,6 +214,7 @@ class EntryTask(Machine, kw_only=True):
     """
 
     plan: Plan
+    """The serving job's settings."""
     versions: NodeVersions = field(default_factory=NodeVersions)
     queue: RequestQueue = field(default_factory=RequestQueue)
     batch: list[AdmittedRequest] = field(default_factory=list)
@@ -222,12 +229,16 @@ class EntryTask(Machine, kw_only=True):
     answer_cache: AnswerCache = field(default_factory=AnswerCache, name="remembered")
     shadow: ShadowComparison = field(default_factory=ShadowComparison, name="shadowing")
     next_shadow_at: float | None = field(default=0.0, name="shadow_at")
-    """The time from which `shadow_budget` allows the next shadow op, or None while one is running."""
+    """The time from which the next shadow op may start, or None while one is running.
+
+    The pauses keep shadowing within the fraction `plan.shadow_budget` of the node's time.
+    """
     is_draining_version: bool = field(default=False, name="retiring")
     """Whether requests or an op may still be using a version that has been dropped."""
     timer_at: float | None = field(default=None, name="alarm")
     counters: dict[str, float] = field(default_factory=dict)
     request_sample: RequestSample = field(default_factory=RequestSample, name="answered")
+    """A sample of the answered requests, which the worker collects with `take_request_sample` to monitor the model."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         was_idle = not (self.batch or self.queue.waiting)
@@ -245,6 +256,7 @@ class EntryTask(Machine, kw_only=True):
         return commands
 
     def serving(self) -> ServingState:
+        """Return the state that is reported to the coordinator."""
         versions = self.versions
         failed = {version: reason for version, (_, reason) in versions.failed.items()}
         return ServingState(
@@ -402,7 +414,8 @@ class EntryTask(Machine, kw_only=True):
         assert self.session is not None
         flops = self.batch[0].running_version.flops * sum(each.rows for each in self.batch)
         inputs = [each.request.inputs for each in self.batch]
-        # 0 declares the cost as unknown, so that media are never decoded inline on the server's thread.
+        # Cheap ops run inline on the server's thread. 0 declares the cost as unknown, so that decoding media (files or
+        # texts) never does.
         flops = 0.0 if self.batch[0].has_undecoded_media else flops
         return RunOpOnMessage(
             "infer",
@@ -435,7 +448,10 @@ class EntryTask(Machine, kw_only=True):
     def _end_batch(
         self, results: list[InferTensors | InferRefusal], now: float, exit_kind: str = "last"
     ) -> list[Command]:
-        """Reply to the requests of the running batch. Its rows are counted under `exit_kind`, a key of ROW_COUNTERS."""
+        """Reply to the requests of the running batch.
+
+        Its rows are counted under `exit_kind`, a key of ROW_COUNTERS that says where in the model they finished.
+        """
         commands = self._expire_if_due(now)
         batch, self.batch, self.session = self.batch, [], None
         pairs = list(zip(batch, results, strict=True))

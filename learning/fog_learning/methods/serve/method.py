@@ -1,10 +1,11 @@
-"""Defines the method `serve`, in which nodes answer requests with a registered model until the job is stopped.
+"""Defines the job type `serve`, in which nodes answer requests with a registered model until the job is stopped.
 
-Each chosen node runs an *entry* task, which receives the requests. If the model is cut into blocks, *helper* tasks on
-other nodes compute the later blocks. Their role is named "segment". Otherwise an entry talks to no other task. No task
-writes checkpoints.
+Each chosen node runs an *entry* task, which receives the requests. If the model is *cut* into blocks (groups of
+layers), *helper* tasks on other nodes compute the later blocks. Their role (kind of task) is named "segment". Otherwise
+an entry talks to no other task. No task writes checkpoints.
 
-The messages and ops are defined in fog_learning.serving.inference. See ADR 29, ADR 32 and ADR 33.
+This module checks the job's settings (`Plan`, the job file's `method` section) and builds each task's state machine.
+The messages and ops (named computations) are defined in fog_learning.serving.inference. See ADR 29, ADR 32 and ADR 33.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ MIN_REQUESTS_PER_PROBE: Final = 5
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
-    """Create the state machine for one task. Entries have a slot, and helpers have none."""
+    """Create the state machine for the task that `peer` describes. Its `slot` numbers the entries; helpers have -1."""
     if not plan.runs_by_blocks:
         return EntryTask(plan=plan)
     probe_interval_s = plan.probe_s if plan.cut == AUTO and _optimises_for_time(job) else 0.0
@@ -84,6 +85,8 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
         )
 
 
+# In a Role, `bound` places the tasks: one on each chosen node ("slot"), or wherever the coordinator puts them ("free").
+# `light` tasks run without torch, and those with `insight` see other nodes' activations, which needs permission.
 METHOD = Method(
     name="serve",
     title="Serve a trained model on the nodes, whole or split between them",

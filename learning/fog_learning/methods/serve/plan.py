@@ -1,4 +1,9 @@
-"""The keys of the `method` section of a serving job."""
+"""The settings of a job that serves a model, which are the keys of the `method` section of its job file.
+
+`CutKeys` adds the keys for splitting the model across nodes. Some keys concern a *rollout*, the switch to a new model
+version. In it a *canary* node tries the new version first, by *shadowing* requests: it runs copies of them through both
+versions and compares the outputs.
+"""
 
 from __future__ import annotations
 

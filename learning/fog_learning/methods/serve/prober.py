@@ -1,4 +1,7 @@
-"""Measures the links from one task of a split model to its helper tasks, one link at a time.
+"""Measures network links for a served model that is split across nodes, so that the coordinator can choose the cut.
+
+Each task that computes a part of the model has a prober. It measures the links to the *helpers*, the tasks on other
+nodes that can compute later layers, one link at a time. It does no I/O, but returns the messages to send.
 
 A sample consists of two pings. An empty LinkPing measures the round-trip time. After its LinkPong, a long LinkPing with
 padding measures the bandwidth towards the helper. They are not sent together, because the long one would delay the
@@ -116,7 +119,7 @@ class LinkProber(Struct):
     min_uses: int = field(default=1, name="least_uses")
     """By how much `uses` must have grown before a link is measured again."""
     uses: int = 0
-    """A count of the task's activity, which the task increments. An unused task does not measure again."""
+    """A count of activity, such as requests, which the task increments. An unused task does not measure again."""
     estimators: dict[str, LinkEstimator] = field(default={}, name="gauges")
     last_ping_number: int = field(default=0, name="number")
     """The sequence number of the last LinkPing."""
@@ -149,7 +152,7 @@ class LinkProber(Struct):
         self.last_ping_number += 1
         self.pending = PendingPing(task, now, size)
         if size:
-            self.estimators[task] = self.estimators.pop(task)  # the others come first next time
+            self.estimators[task] = self.estimators.pop(task)  # move it to the end, so that other links go first
         return [Send(task, LinkPing(self.last_ping_number, bytes(size)), newest=MAX_QUEUED_PINGS)]
 
     def on_pong(self, sender: str, ping_number: int, now: float) -> bool:

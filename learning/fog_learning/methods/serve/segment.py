@@ -1,7 +1,12 @@
-"""The helper task, which computes later blocks of a split model for entry tasks on other nodes (ADR 33).
+"""The helper task, which computes later blocks (groups of layers) of a served model that is split across nodes.
 
-An *entry* task receives requests and computes the model's first blocks. A *chain* is the sequence of tasks that its
-rows then pass through, as chosen by the coordinator. The helper's role is named "segment".
+An *entry* task on another node receives the requests and computes the model's first blocks. A *chain* is the sequence
+of tasks that its *rows* (one example's activations each) then pass through, as chosen by the coordinator. The model's
+outputs are called *scores*. A *release* describes one model version, and its `export` holds the ONNX files.
+
+The helper is a pure state machine: it receives events and returns commands, such as running an *op* (a named
+computation). The op `advance` runs rows through the loaded blocks. The job's placement calls helpers "segment" tasks
+(ADR 33).
 """
 
 from __future__ import annotations
@@ -59,6 +64,7 @@ class QueuedRows(Struct, frozen=True, gc=False):
     loaded: LoadedSpan
     forwarded: ForwardedRows = field(name="onward")
     score_bytes: int
+    """The size of the model's output for one row."""
 
 
 class HelperTask(Machine, kw_only=True):
@@ -74,6 +80,7 @@ class HelperTask(Machine, kw_only=True):
     plan: Plan
     name: str
     prober: LinkProber
+    """Measures the links to the tasks in `probe_targets`, with pings that they answer with a LinkPong."""
     model: str = ""
     probe_targets: tuple[str, ...] = field(default=(), name="links")
     blocks: BlockLoader = field(default_factory=BlockLoader, name="parts")
@@ -96,6 +103,7 @@ class HelperTask(Machine, kw_only=True):
         return commands
 
     def serving(self) -> ServingState:
+        """Return the state that is reported to the coordinator."""
         blocks = self.blocks
         loaded = tuple(sorted({span.version for span in blocks.desired_spans if span in blocks.loaded}))
         split = SplitState(blocks.block_seconds(), self.prober.measurements())
@@ -130,7 +138,7 @@ class HelperTask(Machine, kw_only=True):
                 return [self._served_versions()] if self.prober.on_pong(sender, ping_number, now) else []
             case Deployed(deployment):
                 return self._deploy(deployment)
-            case Started(roster):
+            case Started(roster):  # the roster lists the live tasks
                 self.live_tasks = {peer.task for peer in roster}
             case Joined(peer):
                 self.live_tasks.add(peer.task)
@@ -139,7 +147,7 @@ class HelperTask(Machine, kw_only=True):
                 self.live_tasks.discard(peer.task)
                 self.queue = [each for each in self.queue if each.position.entry != peer.task]
                 return self._on_chains_changed() if peer.slot < 0 else []
-            case RequestReceived(request_id):
+            case RequestReceived(request_id):  # only entries answer clients
                 return [Respond(request_id, None)]
         return []
 

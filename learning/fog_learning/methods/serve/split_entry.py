@@ -1,8 +1,12 @@
-"""The entry task for a model that is split into blocks across nodes (ADR 33).
+"""The entry task, which receives a node's inference requests, for a model that is split across nodes (ADR 33).
 
-The entry computes the first blocks. A row may finish there through an early exit. The other rows are sent along a
-*chain* of helper tasks, which compute the later blocks and return the scores. A *route* is a chain whose first blocks
-are loaded on this node.
+The entry computes the model's first blocks (groups of layers). A *row* (one example of a request) may finish there
+through an early exit. The other rows are sent along a *chain* of *helper* tasks on other nodes, which compute the later
+blocks and return the *scores*, the model's outputs. A *route* is a chain whose first blocks are loaded on this node. A
+*release* describes one model version, with its ONNX files (`export`) and its chains (`split`).
+
+The task is a pure state machine: it receives events and returns commands, such as running an *op* (a named
+computation). The op `advance` runs rows through this node's blocks, and `infer` through the full model.
 """
 
 from __future__ import annotations
@@ -67,7 +71,7 @@ MAX_PROBE_WAIT_S: Final = 1.0
 MAX_REPORTED_VERSIONS: Final = 8
 """How many loaded versions a report may list."""
 BYTE_INPUT_CHECK_EVERY: Final = 64
-"""One in this many batches is inspected to determine SplitState.byte_inputs."""
+"""One in this many batches is inspected to determine `SplitEntryTask.byte_inputs`."""
 
 
 class InFlightBatch(Struct, gc=False):
@@ -91,7 +95,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
     prober that measures its links. After admission, a request passes through these phases:
 
     1. Queued. It waits until its version has a route, and that route can take another batch.
-    2. Decoding. If its inputs are media, they are decoded first, and it returns to the queue.
+    2. Decoding. If its inputs are media (files or texts), they are decoded first, and it returns to the queue.
     3. Running locally. Its batch passes through this node's blocks. If all its rows finish here, it is answered.
     4. In flight. Its remaining rows are on the chain. It is answered when their scores come back.
 
@@ -124,6 +128,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
     """The time since when a link probe has been waiting for the batches in flight, or None."""
     readiness_polled_at: float = field(default=-RETRY_INTERVAL_S, name="asked_at")
     byte_inputs: bool | None = None
+    """Whether the last inspected inputs were integers from 0 to 255, which travel as one byte each. None if unknown."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         commands = super().step(event, now)
@@ -134,6 +139,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
         return commands
 
     def serving(self) -> ServingState:
+        """Return the state that is reported to the coordinator."""
         active_chains = tuple(route.chain.key for route in self.routes.best.values())
         draining = tuple(
             {route.chain.key: None for route in self._routes_in_use() if route.chain.key not in active_chains}
@@ -184,7 +190,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
             case OpCompleted() | OpFailed() if event.tag[0] == BLOCK_OP_TAG:
                 should_report = self.blocks.on_op_ended(event)
                 return self._on_versions_changed(now) if should_report else [*self.blocks.next_op(self.plan)]
-            case Started(roster):
+            case Started(roster):  # the roster lists the live tasks, and only entries have a slot number
                 self.routes.live_helpers = {peer.task for peer in roster if peer.slot < 0}
             case Joined(peer) | Left(peer):
                 if isinstance(event, Joined):
@@ -326,7 +332,10 @@ class SplitEntryTask(EntryTask, kw_only=True):
         return self._end_batch(results, now, self._exit_kind_of(route)) + self._report_if_drained(route, now)
 
     def _exit_kind_of(self, route: ChainRoute) -> str:
-        """Return the key of ROW_COUNTERS under which rows count that reach the last block on this route."""
+        """Return the key of ROW_COUNTERS for rows that reach the last block on this route.
+
+        It is "fallback" if this node computes the model alone only because its preferred chain is unusable.
+        """
         release = self.blocks.releases.get(route.chain.version)
         split = release.split if release is not None else None
         if route.chain.hops or split is None:
@@ -546,7 +555,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
         return commands
 
     def _update_desired_blocks(self) -> bool:
-        """Tell the block loader which spans are needed, and return whether the set of versions has changed.
+        """Tell the loader which spans (ranges of blocks) are needed, and return whether the versions have changed.
 
         These are the spans of the deployed versions, and of older ones that are still the default or have open
         requests.

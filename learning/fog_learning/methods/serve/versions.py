@@ -1,7 +1,9 @@
 """Tracks the model versions on one serving node: which to load next, which answers by default, and which to drop.
 
 The coordinator sends a *deployment*, which names the active version and, during a rollout, a standby version. A
-*release* describes one version and its files. An *attempt* is the number of one try at a rollout.
+*release* describes one version. Its `export` lists the ONNX files, of which `whole` is that of the unsplit model, and
+`is_stored` says whether the node has downloaded them. An *attempt* is the number of one try at a rollout. A *row* is
+one input example, and a `Ref` refers to a loaded inference session.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ class NodeVersions(Struct):
     """The version that answers requests that name none, or 0 if there is none yet."""
     loaded: dict[int, tuple[Release, RunningVersion]] = {}
     failed: dict[int, tuple[Release, str]] = {}
+    """For each version that could not be loaded, its release and the reason."""
     loading: tuple[Release, int] | None = None
     """The release that is being loaded, and the attempt for which the load began."""
 
@@ -106,7 +109,7 @@ class NodeVersions(Struct):
     def set_from_blocks(
         self, releases: Mapping[int, Release], sessions: Mapping[int, Ref | None], failed: Mapping[int, str]
     ) -> None:
-        """Set the loaded and failed versions directly, for a split model whose blocks BlockLoader loads.
+        """Set the loaded and failed versions directly, for a model that is split into blocks across nodes.
 
         `sessions` has a key for each version that can answer. Its value is None if the node has only some of the
         blocks.
@@ -129,6 +132,7 @@ class NodeVersions(Struct):
         )
 
     def _choose_default_version(self) -> None:
+        """Prefer the active version, fall back to the standby if that is allowed, and drop the unneeded versions."""
         assert self.deployment is not None
         active, standby = self.deployment.active, self.deployment.standby
         if active.version in self.loaded:

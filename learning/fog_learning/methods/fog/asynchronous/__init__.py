@@ -1,4 +1,5 @@
-"""Fog with `rounds: {mode: async}`: synchronous clusters under a root that merges updates as they arrive (ADR 63).
+"""Asynchronous fog learning, for jobs with `rounds: {mode: async}` (ADR 63).
 
-Read `descriptor.py` first.
+Each cluster of the tree still runs synchronous rounds, but the server at the root merges the clusters' updates as they
+arrive. Read `descriptor.py` first.
 """

@@ -1,8 +1,14 @@
-"""Asynchronous fog, in which the root is a FedBuff server, and each member of its cluster is one of its trainers.
+"""Builds and checks the asynchronous variant of fog learning, which averages models up a tree of clusters.
 
-A *local round* is the work that a member does for one update. For a member that heads a cluster, it is one round of
-synchronous fog below that member, with `period`, quorum and d2d. The local round that starts from version v of the
-model is round v + 1 in the cluster. The head answers with the change of the model and the slots that contributed to it.
+The root of the tree is a FedBuff server (buffered asynchronous aggregation, Nguyen et al. 2022). It treats each of its
+children, the *members* of its cluster, as one client. A member is a trainer, or the *head* of a lower cluster. A
+`Method` is the descriptor of a learning method: its roles (kinds of task), messages and ops (named tensor
+computations). A `Peer` describes one task, and `Plan` is the job file's `method` section.
+
+A *local round* is the work that a member does for one update. For a head, it is one round of synchronous fog learning
+below it, with the usual sub-rounds, quorum and device-to-device averaging. The local round that starts from version v
+of the model is round v + 1 in the cluster. The head answers with the change of the model and the slots (the trainers'
+numbered parts of the data) that contributed to it.
 
 The root adds server_lr · Σ n (1 + s)^-½ change / Σ n over the clusters, where n is the example count of a cluster's
 slots and s is the staleness. Its aggregation rules, strategies and compression are those of `protocols/buffered`.
@@ -64,6 +70,7 @@ def _synchronous_cluster_job(job: JobFile) -> JobFile:
 
 
 def build(synchronous: Method, job: JobFile, plan: Plan, peer: Peer) -> Machine:
+    """Build one task's state machine. Below the root, it is the synchronous one plus an adapter, the RootBridge."""
     if peer.role == SERVER:
         return AsyncRoot(**asdict(buffered.build_server(job, plan, peer)), subtrees=SubtreeIndex(peer.task))
     machine = synchronous.build(_synchronous_cluster_job(job), plan, peer)

@@ -1,7 +1,11 @@
-"""The aggregators and trainers of asynchronous fog.
+"""The aggregators and trainers of asynchronous fog learning, in which a tree of clusters has a FedBuff server as root.
 
-They are those of synchronous fog, extended so that one directly below the root acts as a trainer of its buffered
-server.
+They are the state machines of synchronous fog learning, extended so that a direct child of the root acts as a FedBuff
+client (buffered asynchronous aggregation, Nguyen et al. 2022). A state machine receives events and returns commands,
+such as running an *op* (a named tensor computation, whose result comes back under the op's tag). An aggregator is the
+*head* of the cluster of its children, the *members*, and opens a round by sending them a *call* with the weights. Each
+trainer holds one *slot*, a numbered part of the training data. A *local round* is the work that a child of the root
+does for one update.
 """
 
 from __future__ import annotations
@@ -64,7 +68,11 @@ class RootBridge(Struct):
     task_id: str = field(name="me")
     trainer: BufferTrainer
     lineage: Lineage = field(default=(0, 0, 0), name="line")
-    """The lineage of the newest Call: this instance's view and incarnation, and the number of Calls so far."""
+    """The counters that identify the newest Call, and that its answer echoes.
+
+    They are the version of the placement that put this task here, the task's incarnation (its restart count), and the
+    number of Calls so far.
+    """
     training_tag: Tag = field(default=(), name="training")
     """The tag of the `train` op that the task is working on, or an empty tuple."""
     other_op_tags: list[Tag] = field(default_factory=list, name="ops")
@@ -72,17 +80,21 @@ class RootBridge(Struct):
     is_cluster_empty: bool = field(default=False, name="empty")
     """Whether the task has no trainer that could work on the Call."""
     recent_updates: list[tuple[int, str, Slots, float | None]] = field(default_factory=list, name="made")
-    """The (local round, branch of the base model, slots, consensus error) of the newest updates."""
+    """The (local round, branch, slots, consensus error) of the newest updates.
+
+    The branch is a hash that identifies the model from which the training started. The consensus error is how far the
+    members' models still differed after they had averaged among themselves.
+    """
     checkpoint_label: int = field(default=0, name="saved")
     consensus_bounds: list[float | None] | UnsetType = field(default=UNSET, name="bounds")
-    """The consensus bounds of the last entries of `recent_updates`."""
+    """For the last items of `recent_updates`, a bound on the distance from the exact mean of the trainers' updates."""
 
     @classmethod
     def from_job(cls, job: JobFile, peer: Peer) -> RootBridge:
         """Build the bridge of a task. The BufferTrainer's slot only seeds its codec, and its step count is unused."""
         slot = peer.slot if peer.slot >= 0 else zlib.crc32(peer.task.encode())
         if (channel := CompressedBufferTrainerChannel.from_job(job, slot)) and peer.slot < 0:
-            # A head cannot run the Learner, so it asks the root for the initial model.
+            # A head cannot run the user's training code (the Learner), so it asks the root for the initial model.
             channel.first_model_done = job.learner is not UNSET
         return cls(peer.task, BufferTrainer(slot, 0, compressed=channel))
 
@@ -90,7 +102,8 @@ class RootBridge(Struct):
         """Handle one event for the task, whose synchronous step function is `task_step`."""
         commands = self._route_event(task_step, event, now)
         for index, command in enumerate(commands):
-            # With `keep`, the root's checkpoints would free the message while its cluster is still waiting for it.
+            # A message with `keep` is resent only until the root has checkpointed that round, which may happen while
+            # this cluster still waits for it. With `latest`, it is resent until a newer one replaces it.
             if isinstance(command, Send) and command.keep is not None:
                 commands[index] = replace(command, keep=None, latest=True)
             elif isinstance(command, SaveCheckpoint):  # the task and the trainer each count their own checkpoints
@@ -100,7 +113,7 @@ class RootBridge(Struct):
 
     def _route_event(self, task_step: StepFunction, event: Event, now: float) -> list[Command]:
         match event:
-            case Started(roster) | Restored(_, roster):
+            case Started(roster) | Restored(_, roster):  # the roster lists the live tasks
                 self.lineage = next(
                     ((peer.since, peer.incarnation, self.lineage[2]) for peer in roster if peer.task == self.task_id),
                     self.lineage,

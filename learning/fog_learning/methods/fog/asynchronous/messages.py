@@ -1,4 +1,8 @@
-"""The messages that the members of an asynchronous root's cluster send to it, in place of those of a plain trainer."""
+"""The messages that the asynchronous server at the root of a fog learning tree receives from its children.
+
+Such a child, a *member* of the root's cluster, is a trainer or aggregates a subtree of trainers. Each trainer holds one
+*slot*, a numbered part of the training data. A *local round* is the work that a member does for one update.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,9 @@ class ClusterUpdate(Struct, frozen=True, tag="ClusterUpdate", omit_defaults=True
     update: LocalRoundUpdate
     slots: Slots
     consensus_error: AnyFloat | None = None
+    """If nodes below the sender averaged among themselves, how far their models still differed afterwards."""
     consensus_bound: AnyFloat | None = None
+    """A bound on the distance of the update from the exact mean of the trainers' updates."""
 
 
 class ClusterEmpty(Struct, frozen=True, tag="ClusterEmpty"):

@@ -1,4 +1,10 @@
-"""The root of asynchronous fog: a FedBuff server whose trainers are the members of the root's cluster."""
+"""The root of asynchronous fog learning: a FedBuff server (Nguyen et al. 2022) at the top of a tree of clusters.
+
+Its children, the *members* of its cluster, are trainers or the *heads* that aggregate lower clusters. Each trainer
+holds one *slot*, a numbered part of the training data. The root sends a member a *call* with a version of the model,
+which starts a *local round*, the member's work for one update. The root is a pure state machine: it receives events and
+returns commands, such as running an *op* (a named tensor computation).
+"""
 
 from __future__ import annotations
 
@@ -37,7 +43,9 @@ class UpdateInfo(Struct, frozen=True, array_like=True):
     slots: Slots
     version: int
     consensus_error: float | None
+    """If nodes below the member averaged among themselves, how far their models still differed afterwards."""
     consensus_bound: float = 0.0
+    """A bound on the distance of the update from the exact mean of the trainers' updates."""
 
 
 class AsyncRoot(BufferServer, kw_only=True):
@@ -52,6 +60,7 @@ class AsyncRoot(BufferServer, kw_only=True):
     """
 
     subtrees: SubtreeIndex = field(name="places")
+    """Which slots and tasks are below which member."""
     member_indices: dict[str, int] = field(default_factory=dict, name="members")
     """The index of every task that has been a member."""
     live_trainers: dict[int, str] = field(default_factory=dict, name="online")
@@ -68,7 +77,7 @@ class AsyncRoot(BufferServer, kw_only=True):
     def _handle_event(self, event: Event, now: float) -> list[Command]:
         commands: list[Command] = []
         match event:
-            case Started(roster) | Restored(_, roster):
+            case Started(roster) | Restored(_, roster):  # the roster lists the live tasks
                 self.live_trainers = {}
                 self.parked_members = {}
                 members = [member for peer in roster if (member := self._track_peer(peer))]
@@ -83,7 +92,7 @@ class AsyncRoot(BufferServer, kw_only=True):
             case Left(peer, False):
                 self.live_trainers.pop(peer.slot, None)
                 self._remove_member(peer.task)
-            case Left():
+            case Left():  # a new instance of the task is already live, and its Joined follows
                 pass
             case Delivered(sender, ClusterUpdate() as message) if (
                 sender in self.member_indices and not self.strikes.is_excluded(sender)
@@ -138,7 +147,8 @@ class AsyncRoot(BufferServer, kw_only=True):
                 return self._refuse_update(
                     member, f"it claims {update.examples} examples, its nodes have {max_examples}"
                 )
-            # This earns no strike, because an honest head may not know yet that a slot has moved.
+            # This is no strike (an offence that counts towards the sender's exclusion), because an honest head may not
+            # know yet that a slot has moved to another cluster.
             if has_foreign_slot or self._may_repeat_training(message.slots, version):
                 self.local_rounds.finish(member)
                 self.parked_members[member] = version
@@ -219,7 +229,9 @@ class AsyncRoot(BufferServer, kw_only=True):
     def _round_record(self, arrivals: list[SlotUpdate], now: float) -> RoundRecord:
         """Return the round's record in terms of slots, and remember which trainings it has counted.
 
-        If the record's `order` has no room for all slots, it names one slot of each update.
+        In the record, `numbers` holds the metrics, `unchosen` is a bitmap of the slots whose updates are left for a
+        later round, and `order` lists the updates as they arrived. If `order` has no room for all slots, it names one
+        slot of each update.
         """
         record = super()._round_record(arrivals, now)
         infos = [self.update_infos[arrival.slot] for arrival in arrivals]
