@@ -1,4 +1,10 @@
-"""Checks that a job with secure aggregation or differential privacy can start on its nodes. Does no I/O."""
+"""Checks that a job with secure aggregation or differential privacy can start on its nodes. Does no I/O.
+
+An assignment places one task of the job on a node. A task that trains has a slot, its numbered part of the training
+data, and `job.roster` lists the node of each slot. Those tasks form clusters, each aggregated by a cluster head or by
+the root, the job's top aggregator. Secure aggregation sums the updates of a cluster in groups, and a node may limit its
+row share: the fraction of the training rows behind such a sum that are its own.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +24,10 @@ from fog_learning.protocols.secure.row_share import group_count, max_row_share, 
 
 
 def privacy_problems(job: Job, file: JobFile, node_table: NodeTable) -> list[str]:
-    """Return the reasons why the job cannot start. As a side effect, set `job.simulated` if any node is simulated."""
+    """Return the reasons why the job cannot start. `file` is its parsed job file.
+
+    As a side effect, set `job.simulated` if any node derives its secrets from a seed, so that they protect nothing.
+    """
     kinds = {
         name: node.profile.privacy
         for name in sorted(job.participants())
@@ -55,8 +64,7 @@ def group_size(file: JobFile, nodes: int) -> int:
 
 
 def _row_share_refusals(job: Job, file: JobFile, node_table: NodeTable) -> Iterator[str]:
-    """Yield a message for each node whose rows would exceed its `max_row_share` of a sum even in the most favourable
-    group.
+    """Yield a message for each node that would exceed its `max_row_share` even in the most favourable group.
 
     Where groups vary between rounds, the node itself decides in each round.
     """
@@ -85,6 +93,7 @@ def _example_count(job: Job, assignment: Assignment, node_table: NodeTable) -> i
 
 
 def _cluster_problem(job: Job, file: JobFile) -> str | None:
+    """Return why a cluster is too small, or why a setting cannot be combined with masked updates, or None."""
     clusters = {
         head: [assignment.node for assignment in cluster] for head, cluster in aggregation_clusters(job).items()
     }

@@ -1,6 +1,8 @@
 """Decides whether a placed job can start: which nodes it still waits for, and what problems they report. Does no I/O.
 
-Preflight is the check of data, code and resources that each worker makes before the job starts.
+Preflight is the check of data, code and resources that each worker makes before the job starts. A job is placed once
+each of its tasks has an assignment to a node. A task without data is "movable", and `job.roster` lists the nodes that
+hold the data.
 """
 
 from __future__ import annotations
@@ -22,10 +24,10 @@ from fog_learning.job.sections import JobFile
 from fog_learning.protocols.rounds.quorum_and_deadline import quorum_size
 
 WaitReason = Literal[
-    "absent",  # the node was never seen, is offline or drains
-    "unheard",  # no heartbeat of the node came yet
+    "absent",  # the node was never seen, is offline, or is being drained
+    "unheard",  # no heartbeat has come from the node yet
     "start",  # the worker is not started yet
-    "anew",  # the worker is outdated (it has an earlier cut, for example) and is being restarted
+    "anew",  # the worker is outdated (the job now splits the model elsewhere, say) and is being restarted
     "refused",  # the worker cannot take part as it is: see its problems
     "worker",  # the worker is not ready, or does not fit the job: see its phase and problems
 ]
@@ -51,7 +53,7 @@ def wait_reason_of(job: Job, node: Node) -> WaitReason | None:
         return "unheard"
     if worker is None:
         return "start"
-    if job.is_stale(node.node, worker.incarnation):
+    if job.is_stale(node.node, worker.incarnation):  # the incarnation counts the starts of the worker
         return "anew"
     if worker.phase == REFUSED:
         return "refused"
@@ -100,7 +102,7 @@ def skippable_nodes(
     """Return the pending nodes that the job may start without, or None if it must keep waiting.
 
     A node can be skipped if it only holds data, and is absent or has not become ready within `rules.prepare_s`. The
-    job's quorum must be below 1, and the remaining nodes must reach it.
+    job's quorum (the fraction of data nodes that a round needs) must be below 1, and the remaining nodes must reach it.
     """
     absent = list(pending)
     names = {item.node for item in absent}

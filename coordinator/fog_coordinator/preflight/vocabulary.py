@@ -1,7 +1,8 @@
-"""Merges the nodes' vocabularies for tables with categorical (word) columns (ADR 60). Does no I/O.
+"""Merges the nodes' vocabularies before a job starts to train on a table with categorical columns (ADR 60).
 
-The vocabulary decides the width of the model's input, and so its layout: the digest of its arrays' names, shapes and
-types.
+A vocabulary lists the "words", or distinct values, of each such column. Every node reports its own in preflight, the
+check that precedes a job. The merged vocabulary decides the width of the model's input, and so its layout: the digest
+of its arrays' names, shapes and types. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def encoded_inputs(job: Job, node_table: NodeTable, keys: IdentityKeys | None) -
         ConfigError: The job has no usable vocabulary.
     """
     sets = example_sets(job, node_table)
-    examples_by_node = sets.get("", {})
+    examples_by_node = sets.get("", {})  # the empty key stands for the job's main data set
     if not any(examples.columns for examples in examples_by_node.values()):
         return None
     raw = raw_inputs(job, sets)
@@ -55,7 +56,10 @@ def _node_vocabulary(job: Job, node: str, examples: ExampleSummary, keys: Identi
 
 
 def recompute_layout(entry: JobEntry) -> None:
-    """Recompute the job's layout for the encoded inputs. The workers reported that of a model as wide as a raw row."""
+    """Recompute the layout of a job in the coordinator's job table, now that its inputs are encoded.
+
+    The layout that the workers reported is that of a model with one input per raw column.
+    """
     job, file = entry.job, entry.file
     if not (encoding_changes_shape(job.inputs) and entry.method.gives_model):
         return

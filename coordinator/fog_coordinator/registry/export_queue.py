@@ -1,7 +1,8 @@
 """The queue of model checks, which a child process of the coordinator runs one at a time. Does no I/O.
 
-A check exports a version to ONNX, or validates a pushed file or an export that a node made. It stays in the journal
-until it is done, so it survives a restart.
+A check exports a model version to ONNX, or validates a file that a user has pushed or an export that a node claims to
+have made. It stays in the journal, the coordinator's database, until it is done, so it survives a restart. Writes to
+the journal and the start of a check are queued as effects, which the caller carries out.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from fog_common.wire.serving.deployment import Export
 from fog_coordinator.state.effects import CheckModel, EffectQueue, JournalRow, JournalTables
 
 RETRY_S: Final = 5.0
-"""How long a failure of this machine is remembered. A request after that starts a new attempt."""
+"""How long the verdict "unknown" is remembered. A request after that starts a new attempt."""
 MAX_REMEMBERED_FAILURES: Final = 100
 
 
@@ -44,7 +45,9 @@ class CheckQueue:
             int(key[0]): msgspec.json.decode(body, type=CheckModel) for key, body in tables.get("checks", [])
         }
         self._failures: dict[tuple[str, int, str], tuple[str, float]] = {}
-        """By `CheckModel.subject`, the reason and when it expires. Not journalled, as another installation may succeed.
+        """The reason of each failure and when it expires, by the check's subject: (name, version number, file digest).
+
+        Failures are not journalled, because the check may succeed on another installation.
         """
         self._started = False
 
@@ -86,8 +89,9 @@ class CheckQueue:
                 del self._failures[next(iter(self._failures))]
 
     def start_next(self) -> None:
-        """Start the first check unless it is running. Call this between events, as an effect ends the journal's
-        transaction.
+        """Start the first check unless it is running.
+
+        Call this only between events, because emitting an effect ends the journal's current transaction.
         """
         if self._checks and not self._started:
             self._started = True

@@ -1,8 +1,9 @@
-"""Traces a model's ancestors, and adds up the privacy budget that their training has spent. Does no I/O.
+"""Traces a model's ancestors, and adds up the differential privacy (DP) budget that their training has spent.
 
 That total is called an account. A job inherits its ancestors' account when it is submitted, and the model card of its
-result stores it together with the job's own spending. So the account survives when ancestors are deleted. The registry
-is searched further back only for versions from older releases, which have no account.
+result (the metadata stored with the weights) keeps it together with the job's own spending. So the account survives
+when ancestors are deleted. The registry is searched further back only for versions from older releases, which have no
+account. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -24,17 +25,22 @@ from fog_coordinator.state.jobs.privacy_spent import single_job_account, with_li
 
 
 class _Parent(NamedTuple):
+    """Weights from which a job starts."""
+
     reference: str
-    """`NAME:N`, or the name of a file on the nodes."""
+    """A version in the registry as `NAME:N`, or the name of a file on the nodes."""
     file: Any = None
-    """The file as the job's spec has it. A pushed card may name a version of another fleet, and only the file reveals
-    that.
+    """The digest and size of the weights file as the job's spec has them, or None if they need not match.
+
+    The card of an uploaded model may name a version in another fleet's registry, and only the file reveals that.
     """
 
 
 def inherited_account(spec: Mapping[str, Any], models: ModelRegistry) -> LineageAccount | UnsetType:
-    """Return the combined account of a job's ancestors, or UNSET if it starts from random weights or a Hugging Face
-    model.
+    """Return the combined account of the ancestors that a job's spec (its job file as plain data) names.
+
+    It is UNSET if the job starts from random weights or from a Hugging Face model. Weights without a card are listed as
+    public. Ancestors that are missing or were trained without effective DP are listed as unprotected.
     """
     accounts: list[LineageAccount] = []
     parents, counted = deque(_parents(spec)), set[str]()
@@ -50,7 +56,8 @@ def inherited_account(spec: Mapping[str, Any], models: ModelRegistry) -> Lineage
             card, grandparents = version.card, list(_parents(_spec_of(version)))
             counted.add(version.ref)
             accounts.append(card.lineage or single_job_account(card.privacy))
-            if card.lineage:  # it covers the grandparents, which a retraining job may name again in each cycle
+            if card.lineage:
+                # That account covers the grandparents. A retraining job may name them again, so mark them as counted.
                 counted.update(
                     found.ref
                     for grandparent in grandparents
@@ -58,16 +65,17 @@ def inherited_account(spec: Mapping[str, Any], models: ModelRegistry) -> Lineage
                 )
             else:
                 parents.extend(grandparents)
-            if not (card.privacy and card.privacy.unit):
+            if not (card.privacy and card.privacy.unit):  # the unit is what DP protects, and is None without DP
                 accounts.append(LineageAccount(unprotected=(f"{name} (trained without DP)",)))
-            elif card.privacy.simulated:
+            elif card.privacy.simulated:  # its secrets came from a seed
                 accounts.append(LineageAccount(unprotected=(f"{name} (simulated)",)))
     return combine_accounts(*accounts) if accounts else UNSET
 
 
 def version_privacy(version: ModelVersion, models: ModelRegistry) -> JobPrivacy | UnsetType:
-    """Return the privacy spending on a version's card. For an older release's card, add what the registry knows of its
-    lineage.
+    """Return the privacy spending on a version's card.
+
+    For a card of an older release, add what the registry knows of the version's ancestors.
     """
     if (card := version.card) is None or not card.privacy:
         return UNSET
@@ -91,7 +99,8 @@ def _spec_of(version: ModelVersion) -> dict[str, Any]:
 
 
 def _parents(spec: Mapping[str, Any]) -> Iterator[_Parent]:
-    """Yield the parents that a spec names, the retrained version first. A pushed card may hold values of any type."""
+    """Yield the parents that a spec names, the retrained version first. An uploaded card may hold any value."""
+    # The section `learner` describes the user's own training code, which may load weights too.
     retrain, model, learner = (spec.get(key) or {} for key in ("retrain", "model", "learner"))
     if retrain.get("model"):
         yield _Parent(retrain["model"], retrain.get("source"))

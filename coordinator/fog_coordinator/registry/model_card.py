@@ -1,4 +1,8 @@
-"""Builds the model card: the description of a job's model that is stored with its result. Does no I/O."""
+"""Builds the model card: the description of a job's model that the coordinator stores with its result.
+
+The card says how to rebuild the model and scale its inputs, which library versions trained it, and how much privacy
+budget it and its ancestors (its lineage) have spent. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +28,8 @@ def build_model_card(entry: JobEntry, kept_round: int = 0, final_records: Iterab
     """Build the model card of a job that has started.
 
     Args:
-        entry: The job.
-        kept_round: The earlier round whose model is described, or 0 for the last round.
+        entry: The job with its parsed job file, its learning method and its history of rounds.
+        kept_round: The earlier round whose weights were kept and are described, or 0 for the last round.
         final_records: The records of rounds that are not in the job's history yet.
     """
     job, file, final_records = entry.job, entry.file, tuple(final_records)
@@ -50,13 +54,14 @@ def build_model_card(entry: JobEntry, kept_round: int = 0, final_records: Iterab
         versions=job.versions,
         privacy=privacy,
         lineage=lineage_account(entry, privacy) if job.inherited_privacy or file.privacy.dp else UNSET,
+        # In a job with personalised models, an empty owner marks the weights that all nodes share.
         owner=UNSET if personalised_model_terms(file) is None else "",
         threshold=_anomaly_threshold(entry, kept_round, final_records) if file.finds_anomalies else UNSET,
     )
 
 
 def _anomaly_threshold(entry: JobEntry, kept_round: int, final_records: Iterable[RoundRecord]) -> Threshold | UnsetType:
-    """Return the threshold from the newest evaluated round that is not later than the model's own."""
+    """Return the threshold for anomaly scores from the newest evaluated round up to `kept_round` (0 means any)."""
     records = {
         record.round: record for record in (*(item.record for item in entry.history.rounds.values()), *final_records)
     }
@@ -70,7 +75,11 @@ def _anomaly_threshold(entry: JobEntry, kept_round: int, final_records: Iterable
 
 
 def _source_inputs(entry: JobEntry) -> dict[str, SourceInputs]:
-    """Describe the input of each data source of a multi-branch model, keyed by its data view's name or by its slot."""
+    """Describe the input of each data source of a model that has one branch of layers per source.
+
+    The keys are the names of the data views (the features that each source sees), or else number the sources.
+    `job.roster` has the node of each source, in the same order.
+    """
     nodes = entry.job.roster
     views = entry.file.data.resolved_views or {f"source-{slot}": FULL_VIEW for slot in range(len(nodes))}
     return {

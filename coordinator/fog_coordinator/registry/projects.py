@@ -1,6 +1,9 @@
 """Tracks which projects (archives of a user's code) and base weights (pretrained files) jobs and results need.
 
-The coordinator stores these files and never opens them (ADR 31). This module does no I/O.
+The coordinator stores these files so that they can be shipped to the nodes, and never opens them (ADR 31). They are
+named in a job's spec (its job file as plain data), under `model` or under `learner`, the section for the user's own
+training code. A result is a trained version in the registry, whose model card repeats those sections. This module does
+no I/O.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ def check_files(spec: Mapping[str, Any], files: StoredFiles) -> None:
 def project_digests(job_table: JobTable, models: ModelRegistry) -> Iterator[str]:
     """Yield the digests of the project archives that must be kept.
 
-    Results and their exports keep theirs. So does a job until it is removed, so that a retry uploads nothing.
+    Results and their ONNX exports keep theirs. So does a job until it is removed, so that a retry uploads nothing.
     """
     export_specs = ({"learner": section} for version in models for section in (version.exported_with or {}).values())
     specs = (*(job.spec for job in job_table.jobs), *export_specs)
@@ -75,5 +78,5 @@ def _result_learner_files(version: ModelVersion) -> LearnerFiles:
 def _job_projects_or_empty(spec: Mapping[str, Any]) -> dict[str, LearnerFiles]:
     try:
         return job_projects(spec)
-    except ConfigError:  # the card of a pushed file, or a job recovered from a node, may be malformed
+    except ConfigError:  # the card of an uploaded model, or a job recovered from a node, may be malformed
         return {}

@@ -1,4 +1,10 @@
-"""Decides how versions and exports enter the model registry, and when old versions are removed. Does no I/O."""
+"""Decides how versions and exports enter the model registry, and when old versions are removed. Does no I/O.
+
+A version, referred to as `NAME:N`, is the result of a job or a file that an operator (a user of the fleet) has pushed.
+An export is a version converted to ONNX. Pushed files, and exports that nodes have made, count only after a child
+process has checked them. Changes go to the journal, the coordinator's database, through a queue of effects: the I/O
+that the caller carries out.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +39,7 @@ from fog_learning.job.registry_model import registered_model
 ADOPTION_GRACE_S: Final = 300.0
 """How long after a restart the existing versions are safe from pruning.
 
-Nodes may still report a job that the journal has lost, and that serves one of them.
+Nodes may still report a job that the journal has lost and that serves one of them. The coordinator then adopts it.
 """
 DATA_KEYS: Final = (
     "name",
@@ -80,7 +86,7 @@ class Registrar:
         self._keep_versions, self._on_export = keep_versions, on_export
         self._protected_refs = {version.ref for version in models}
         self._protected_until: float | None = None
-        files.claims.append(self._needed_digests)
+        files.claims.append(self._needed_digests)  # protects these files from garbage collection
         for job in job_table.jobs:  # jobs of older releases have no record of inherited privacy spending
             job.inherited_privacy = job.inherited_privacy or inherited_account(job.spec, models)
 
@@ -116,7 +122,7 @@ class Registrar:
                 )
             )
         for export in files.exports:
-            job.digest = ""  # the list of exports is not a model
+            job.digest = ""  # the result of an export job is a list of exports, and has no weights
             if job.pinned_model is not None and (exported := self._models.get(*job.pinned_model)) is not None:
                 self._accept_export(exported, export, entry)
 
@@ -124,7 +130,7 @@ class Registrar:
         """Apply the outcome of the child process that has checked a pushed file or an export."""
         check = outcome.check
         if check != self._models.checks.running:
-            return  # the check was requested by an earlier instance of the coordinator's core
+            return  # the check was requested before the coordinator last reloaded its state
         if outcome.export is not None and not all(map(self._files.has, files_of(outcome.export))):
             outcome = CheckOutcome(
                 check,
@@ -132,7 +138,7 @@ class Registrar:
                 reason="one of its files is missing or damaged on the disk of the coordinator; try again",
             )
         self._models.checks.finish(now, outcome)
-        if not check.number:
+        if not check.number:  # a pushed file has no version number yet
             self._on_pushed(now, outcome)
         elif (version := self._models.get(check.name, check.number)) is not None:
             self._models.set_export(version, check.precision, outcome.export or outcome.reason, check.card)
@@ -145,6 +151,7 @@ class Registrar:
             self._protected_refs.clear()
 
     def _base_provenance(self, entry: JobEntry) -> Provenance | UnsetType:
+        """Return the origin of the pretrained model that the job has fine-tuned, if any."""
         if (section := pretrained_of(entry.file.model)) is None:
             return UNSET
         return next((version.provenance for version in self._models if version.source == section.pinned.file), UNSET)
@@ -153,9 +160,8 @@ class Registrar:
         """Queue a check of an export that a node made, if the job's user may change the version."""
         user = entry.job.user
         if export.precision == "float32" and not needs_torch(version) and export.exit_table is None:
-            self._models.export(
-                version, "float32"
-            )  # the coordinator can make this export itself, so it does not trust the node's
+            # Without torch and early exits the coordinator can make this export itself, so it does not trust the node.
+            self._models.export(version, "float32")
         elif not self._operators.may_change(user, version.user):
             self._models.set_export(version, export.precision, f"operator {user!r} may export its own versions only")
         else:
@@ -211,7 +217,7 @@ class Registrar:
 
 
 def _card_for_export(version: ModelVersion, entry: JobEntry) -> ModelCard | None:
-    """Return the version's model card, with the Learner that this export job ran."""
+    """Return the version's model card, with the Learner (the user's model code) that this export job ran."""
     requested = registered_model(entry.file)
     if version.card is None or requested is None or requested.card is None:
         return version.card

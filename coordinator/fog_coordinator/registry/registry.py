@@ -1,6 +1,9 @@
-"""The model registry: versions by name and number, with their tags and exports. Does no I/O.
+"""The coordinator's model registry: versions by name and number, with their tags and exports. Does no I/O.
 
-An export is a version converted to ONNX files of one precision.
+A version, referred to as `NAME:N`, is a trained model, pretrained base weights, or a module (model code without
+weights). An export is a version converted to ONNX files of one precision. A child process writes or validates exports,
+in tasks called checks. The registry is loaded from the journal, the coordinator's database, and puts its writes into a
+queue of effects that the caller carries out.
 """
 
 from __future__ import annotations
@@ -64,8 +67,9 @@ class ModelRegistry:
         self.checks = CheckQueue(tables, effects)
         self._records: dict[str, dict[int, VersionRecord]] = {}
         self.unreadable: dict[tuple[str, int], FormatError | None] = {}
-        """The unreadable records by (name, number): the error for an unknown format, None for damage. They are left
-        untouched.
+        """The unreadable records by (name, number), which are left untouched in the journal.
+
+        The value is the error if the record has an unknown format, and None if it is damaged.
         """
         for name, number, record, copies_differ in load_records(tables):
             self._records.setdefault(name, {})[number] = (
@@ -73,7 +77,7 @@ class ModelRegistry:
             )
             if not isinstance(record, VersionRecord):
                 self.unreadable[name, number] = record
-            elif copies_differ:
+            elif copies_differ:  # the journal's row and its backup on disk disagree
                 effects.write(record_row(name, number, record))
 
     def __iter__(self) -> Iterator[ModelVersion]:
@@ -182,10 +186,10 @@ class ModelRegistry:
     def set_export(
         self, version: ModelVersion, precision: Precision, outcome: Export | str, card: ModelCard | None = None
     ) -> None:
-        """Record a checked export or, if `outcome` is a string, why the attempt failed. A failure keeps any earlier
-        export.
+        """Record a checked export or, if `outcome` is a string, why the attempt failed.
 
-        `card` is the model card with which the export was made.
+        A failure keeps any earlier export. `card` is the model card with which the export was made. If its `learner`
+        section, which names the user's code, differs from the version's, it is stored in `exported_with`.
         """
         if isinstance(outcome, str):
             version = replace(version, failed={**version.failed, precision: outcome})

@@ -1,4 +1,8 @@
-"""Picks out the parts of a job's result that go into the coordinator's file store. Does no I/O."""
+"""Picks out the parts of a job's result that go into the coordinator's file store. Does no I/O.
+
+A node sends the result when the job ends. Its `refs` map names to blobs, which are immutable bytes identified by their
+digest. The job's method (its algorithm) says whether to expect a trained model or ONNX exports of one.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ class ResultFiles(Struct, frozen=True):
     exports: tuple[Export, ...] = ()
     """The exports as the node describes them. They have not been checked yet."""
     personalised: dict[int, Blob | MissingModelReason] = field(default={}, name="own")
-    """For each data slot, its node's personalised model or the reason why it has none."""
+    """For each slot (a node's numbered part of the data), the personalised model or the reason why there is none."""
 
     @property
     def digests(self) -> list[str]:
@@ -51,6 +55,7 @@ def result_files(method: Method, result: Result, weights: str, contents: Mapping
     Raises:
         WireError: The result is malformed, and must be refused.
     """
+    # Blobs that were never hashed have a temporary name, which starts with "~".
     if any(blob.digest.startswith("~") for blob in result.refs.values()):
         raise WireError("one of its files has no digest")
     if result.reason:
@@ -63,7 +68,7 @@ def result_files(method: Method, result: Result, weights: str, contents: Mapping
 
 
 def _decode_exports(result: Result, contents: Mapping[str, memoryview]) -> tuple[Export, ...]:
-    if not result.refs:  # the job was stopped before it had any
+    if not result.refs:  # the job was stopped before it had made any export
         return ()
     export_list = contents.get(result.refs[EXPORTS].digest) if EXPORTS in result.refs else None
     if export_list is None or len(export_list) > MAX_DESCRIPTION_BYTES:
@@ -75,8 +80,7 @@ def _decode_exports(result: Result, contents: Mapping[str, memoryview]) -> tuple
     if len({export.precision for export in exports}) < len(exports):
         raise WireError("it has two exports of one precision")
     for file in (file for export in exports for file in files_of(export)):
-        if (
-            file.digest not in contents or len(contents[file.digest]) != file.size_bytes
-        ):  # else a node could name the file of another model
+        # Without this check, a node could name the file of another model.
+        if file.digest not in contents or len(contents[file.digest]) != file.size_bytes:
             raise WireError(f"file {file.digest[:12]} of an export did not come with it")
     return exports

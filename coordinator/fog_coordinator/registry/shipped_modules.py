@@ -1,6 +1,7 @@
 """Looks up shipped modules: users' model code that is pushed to the registry and sent to the nodes. Does no I/O.
 
-The coordinator neither reads the code nor verifies its signatures. The nodes do that (ADR 31).
+A module is stored like a trained model, as a numbered version under a name. Its factory is the function that builds the
+model. The coordinator neither reads the code nor verifies its signatures. The nodes do that (ADR 31).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Encodes and loads the journal's records of model versions. Does no I/O.
+"""Encodes and loads the records of model versions in the journal, the coordinator's database. Does no I/O.
 
-A running coordinator also keeps a copy of each record beside the model files, so that the registry survives the loss of
-the journal. Format version 1 had no registry. A record of format 2 has the fields of format 3, except `format`.
+A running coordinator also keeps a copy of each record beside the model files, so that the model registry survives the
+loss of the journal. Storage format 1 had no registry. A record of format 2 has the fields of format 3, except `format`.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ VERSION_COPIES: Final = "version_copies"
 
 
 class VersionRecord(Struct, frozen=True):
+    """What is stored about one version of a model, which is referred to as `NAME:N`."""
+
     revision: int
     """A counter that grows with each change, and decides whether the row or its copy is newer."""
     version: ModelVersion | None
@@ -31,6 +33,7 @@ class VersionRecord(Struct, frozen=True):
 
 
 def record_row(name: str, number: int, record: VersionRecord | None) -> JournalRow:
+    """Return the journal row that stores the record, or that deletes it if `record` is None."""
     return JournalRow(VERSION_ROWS, (name, number), None if record is None else msgspec.json.encode(record))
 
 

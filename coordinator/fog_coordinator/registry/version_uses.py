@@ -1,4 +1,8 @@
-"""Finds the jobs and models that need a version, and so prevent its removal. Does no I/O."""
+"""Finds the jobs and models that need a version in the model registry, and so prevent its removal. Does no I/O.
+
+A version is a trained model, a module (model code without weights), or pretrained base weights. A job is pinned to
+exact versions. A serving job may need several, because of a rollout, its switch from one version to another.
+"""
 
 from __future__ import annotations
 

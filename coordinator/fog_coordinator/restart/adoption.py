@@ -1,7 +1,9 @@
-"""Adoption: recovers jobs from the nodes after the coordinator's journal was lost or replaced by an older copy.
+"""Adoption: recovers jobs from the nodes after the coordinator's journal (its database) was lost or rolled back.
 
-A job's *table* is its placement, with one row per task, and the *view* is the table's version. Nodes keep the tables
-that they were sent, and can send them back. This module does no I/O.
+A job's *table* is its placement, and the *view* is the table's version. The table has one row per task, which is a
+`Peer` on the wire and an `Assignment` in the coordinator. A task is *live* while a worker runs it, and a worker's
+*incarnation* rises with each of its starts. Nodes keep the tables that they were sent, and can send them back. A
+`JobEntry` is the coordinator's own record of a job. This module does no I/O.
 
 **Training jobs.** Few nodes have the full table (ADR 23). If none of them sends it within `TABLE_TIMEOUT_S`, a partial
 table from another node replaces the corresponding rows of the coordinator's older one. A job that the coordinator does
@@ -10,9 +12,10 @@ not know at all waits for a full table.
 **Jobs without workers.** Nodes store their tables on disk, so these jobs are adopted too, as paused jobs. Nodes also
 keep a record of each job that has ended, and one such record outweighs all tables of that job (ADR 55).
 
-**Serving jobs.** No node has the full table. Each sends its own row, and the newest view says which version is served.
-If the model is split, *entries* take the requests and pass them along *chains* of *helpers*. These nodes are adopted
-together, because a helper that was told of only some of its entries would drop the chains of the others.
+**Serving jobs.** No node has the full table. Each sends its own row with its *deployment*, which says what it serves,
+and the newest view decides the job's model version. If the model is *cut* into parts, *entry nodes* take the requests
+and pass them along *chains* of *helpers*, which compute the later parts. These nodes are adopted together, because a
+helper that was told of only some of its entry nodes would drop the chains of the others.
 """
 
 from __future__ import annotations
@@ -54,7 +57,7 @@ from fog_learning.job.sections import JobFile
 TABLE_TIMEOUT_S: Final = 10.0
 """How long a node may take to send a newer table that it claims to have."""
 MAX_REMEMBERED: Final = 10_000
-"""The most entries in each cache of names. Nodes can invent names, so the caches must be bounded."""
+"""The maximum size of each cache of names. Nodes can invent names, so the caches must be bounded."""
 NO_WORKER_REASON: Final = "paused by the coordinator, which found no worker of it"
 K = TypeVar("K")
 V = TypeVar("V")
@@ -87,9 +90,9 @@ class Adoption:
 
     **Invariants.**
 
-    - Only tables and records of ended jobs that carry the coordinator's MAC are believed.
+    - Only tables and records of ended jobs that carry the coordinator's MAC (message authentication code) are trusted.
     - A running job is left alone until an operator has admitted or revoked its online nodes, which would otherwise get
-      no key.
+      no key for the job's encrypted (sealed) messages.
     - A node that claims a newer view but does not send it in time is distrusted, so that it cannot block the job.
 
     **After a crash** adoption starts again from the next heartbeats. This class journals none of its own state.
@@ -141,7 +144,7 @@ class Adoption:
             self._fleet_state.effects.emit(SendToNode(node.node, node.profile.site, Identify(tuple(jobs))))
 
     def on_job_ends(self, now: float, ends: Iterable[JobEnd]) -> None:
-        """Handle a node's records of ended jobs. The journal prevails, unless it has the job by adoption too."""
+        """Handle a node's records of ended jobs. They end a job in the journal only if it was adopted."""
         fleet_state = self._fleet_state
         for end in ends:
             entry = fleet_state.job_table.get(end.job)
@@ -240,8 +243,8 @@ class Adoption:
         """Whether the job should be adopted as a paused one.
 
         A job without workers may have been paused or stopped while this node was away, so an operator must decide. A
-        serving job keeps running: its entries answer requests from their stored tables, even if they are out of reach
-        and only a helper has sent its table.
+        serving job keeps running: its entry nodes answer requests from their stored tables, even if they are out of
+        reach and only a helper has sent its table.
         """
         if table.pause is not UNSET:
             return True
@@ -267,6 +270,7 @@ class Adoption:
         ):
             self._adopt(now, node.node, replace(table, placement=full_table))
             return
+        # The root (the top aggregator) has the full table, as has its buddy, which replicates its checkpoints.
         full_table_nodes = [
             *(peer.node for peer in partial_table.tasks if peer.task == partial_table.root),
             *filter(None, [partial_table.buddies.get(partial_table.root)]),
@@ -301,7 +305,7 @@ class Adoption:
         if tables and (entry := fleet_state.job_table.get(table.job)) is not None:
             entry.received_tables |= tables
             fleet_state.schedule_reconcile(now, entry.job)
-            if several:  # no Desired may leave in between
+            if several:  # adopt the rest now, before any node is sent a table that lacks them
                 self.adopt_serving_tables(now, entry)
 
     def _collect_tables(self, now: float, node: Node, table: DesiredJob) -> dict[str, DesiredJob]:
@@ -351,7 +355,7 @@ class Adoption:
                 table.deployment is not None and table.deployment.active.split is not None
                 for table in received_tables.values()
             ):
-                # Helpers and entries now have more rows, which a worker reads only under a new view.
+                # The nodes' tables now have more rows, which a worker reads only under a new view.
                 entry.job.view += 1
             self._fleet_state.desired_state.forget_tables(entry.job)
             self._fleet_state.reindex_job(now, entry.job)
@@ -392,6 +396,7 @@ class Adoption:
         try:
             table = replace(table, inputs=fleet_state.desired_state.job_keys.decrypt_inputs(table))
         except WireError:
+            # The inputs include the vocabulary, the values of categorical columns, which is encrypted.
             _remember(self.unadoptable, name, "its vocabulary was sealed by a coordinator with another key")
             return
         self.unadoptable.pop(name, None)
@@ -404,7 +409,7 @@ class Adoption:
         else:
             fleet_state.log(now, entry.job, f"placement taken over from {node}: this coordinator had an older one")
         job = entry.job
-        stop_reason = job.stop_reason  # by a person or a budget, while the newer table was not here yet
+        stop_reason = job.stop_reason  # a user or a budget may have stopped the job before this table arrived
         adopt_assignments(now, job, table, file, method)
         restore_scales(job.serving, fleet_state.models)
         restore_capacities(job, fleet_state.node_table)
@@ -415,6 +420,7 @@ class Adoption:
         for other in fleet_state.node_table:
             if other.online and name in other.workers:
                 record_checkpoints(entry, other.node, None, other.workers[name])
+        # Restore what the workers must agree on, such as the classes and the shapes of the model's arrays.
         fix_shared_facts(job, fleet_state.node_table)
         recompute_layout(entry)
         fleet_state.desired_state.forget_tables(job)
@@ -445,7 +451,7 @@ class Adoption:
 
 
 def _remember(cache: dict[K, V], key: K, value: V) -> None:
-    """Store a value in a cache that keeps the last `MAX_REMEMBERED` entries."""
+    """Store a value in a cache that keeps the last `MAX_REMEMBERED` items."""
     cache.pop(key, None)
     cache[key] = value
     if len(cache) > MAX_REMEMBERED:
@@ -477,7 +483,7 @@ def _pause(now: float, job: Job, pause: PauseRecord, fleet_state: FleetState) ->
 def _authority_sort_key(table: DesiredJob) -> tuple[int, bool]:
     """Return a key that sorts first the table that says which version a job serves.
 
-    That is the newest one. A helper's table precedes that of an entry, which may be trying a version in a rollout.
+    That is the newest one. A helper's table precedes that of an entry node, which may be trying out a new version.
     """
     return -table.placement.view, table.deployment is None or not table.deployment.is_helper
 
@@ -485,7 +491,7 @@ def _authority_sort_key(table: DesiredJob) -> tuple[int, bool]:
 def _merge_tables(old: Placement, partial_table: Placement) -> Placement | None:
     """Merge a part of a newer table into an older full one, under a new view.
 
-    Return None if the slots (the numbered shares of the data) would have a gap.
+    Return None if the slots (the numbered parts of the training data) would have a gap.
     """
     rows = {peer.task: peer for peer in (*old.tasks, *partial_table.tasks)}
     slots = {peer.slot for peer in rows.values() if peer.slot >= 0}
@@ -538,13 +544,14 @@ def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, me
     job.roster = [nodes[slot] for slot in sorted(nodes)]
     job.view = placement.view
     job.replica_holders = dict(placement.buddies)
-    job.row_terms = dict(placement.terms)
+    job.row_terms = dict(placement.terms)  # each node's restrictions on moving training data
     job.stop_reason = placement.stop
     job.tree_view = placement.tree
     if placement.tree is not UNSET:
+        # The aggregation tree may change while the job runs, so its inner tasks get no checkpoint replicas.
         for assignment in job.assignments:
             assignment.stateful &= assignment.binding != "tree"  # as in auto_tree.assign_tree
-    job.ingress = dict(placement.ingress)
+    job.ingress = dict(placement.ingress)  # the clients that may send requests to the job
     job.published_ingress = dict(placement.ingress)
     job.inputs = table.inputs
     job.record_incarnations()
@@ -557,7 +564,7 @@ def _receiver_rows(table: DesiredJob) -> list[Peer]:
 
 
 def _adopt_serving_row(now: float, job: Job, table: DesiredJob, file: JobFile, method: Method) -> None:
-    """Add the task of a node's table to a serving job. For an entry, add its helpers and chains too."""
+    """Add the task of a node's table to a serving job. For an entry node, add its helpers and chains too."""
     assert table.deployment is not None
     (peer,), deployment = _receiver_rows(table), table.deployment
     split_state = (job.serving.split_state if job.serving is not None else None) or new_split_state(file)
@@ -589,8 +596,8 @@ def _assignment_from_peer(
 ) -> Assignment:
     """Rebuild an assignment from a row of a table.
 
-    A cluster head's current site and tier become its `home`. A task that is no longer live counts as one that has run,
-    until its node reports more (see `live_workers.runs_last_instance`).
+    The `home` of an inner task of the aggregation tree becomes its current site and tier. A task that is no longer live
+    counts as one that has run, until its node reports more (see `live_workers.runs_last_instance`).
     """
     role = method.role(peer.role)
     return Assignment(

@@ -1,7 +1,8 @@
-"""Converts the journal's rows from earlier format versions. This module does no I/O.
+"""Converts the rows of the journal, the coordinator's database, from earlier format versions. Does no I/O.
 
-Rows of version 2 need no conversion. A job of version 1 is recognised by its field `top`, the highest incarnation of
-its workers, and each of its rounds by the field `bytes`. The stored field `seats` holds a job's assignments.
+Rows of version 2 need no conversion. A job of version 1 is recognised by its field `top`, the highest incarnation
+(start count) of its workers, and each of its rounds by the field `bytes`. The stored field `seats` holds a job's
+assignments of tasks to nodes.
 """
 
 from __future__ import annotations
@@ -49,8 +50,8 @@ def _decode_fields(body: bytes) -> dict[str, Any]:
 def _migrate_job(stored: dict[str, Any]) -> Job:
     """Convert a job of version 1.
 
-    Its field `unfit` is dropped, because a node that refused the job refuses again when it is asked. `rewind` is
-    dropped because no method of version 1 used it.
+    Its field `unfit`, the nodes that refused the job, is dropped because they refuse again when they are asked.
+    `rewind` is dropped because no method of version 1 used it.
     """
     for assignment in stored["seats"]:
         assignment["live_link"] = {
@@ -60,7 +61,7 @@ def _migrate_job(stored: dict[str, Any]) -> Job:
     job = msgspec.convert(stored, Job)
     job.max_incarnations = dict.fromkeys(sorted(job.nodes_with_files()), stored["top"])
     job.legacy_energy_total = job.state in ENDED_STATES
-    if job.under_way:  # the model has learned from the rows as version 1 read and scaled them
+    if job.under_way:  # the job must keep reading and scaling its training data as version 1 did
         data = job.spec["data"]
         data["columns"] = "as_written"
         if data["local"] and ((entry := find_known_dataset(data["name"])) is None or entry.scale is None):
@@ -71,7 +72,9 @@ def _migrate_job(stored: dict[str, Any]) -> Job:
 def _migrate_history(job: Job, rounds: list[dict[str, Any]]) -> list[JournalRow]:
     """Convert a job's rounds of version 1.
 
-    Each held the job's cumulative bytes and joules. Their growth from round to round goes into the table `usage`.
+    Each held the job's cumulative bytes and joules. Their growth from round to round goes into the table `usage`, as
+    one span per round. A last span holds what was used after the last round. The table's row 0 has the total, and each
+    later row a page of spans.
     """
     spans: list[UsageSpan] = []
     rows: list[JournalRow] = []

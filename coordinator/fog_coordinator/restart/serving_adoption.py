@@ -1,7 +1,11 @@
-"""Recovers what a serving job serves from its nodes' deployments, after the journal was lost or restored.
+"""Adopts (recovers) a serving job's state from its nodes, after the coordinator's journal was lost or rolled back.
 
-If the model is split across nodes, an *entry* task takes the requests and passes them along a *chain* of *helpers*. The
-*cuts* say where the model is split. This module does no I/O.
+The journal is the coordinator's database. Each node sends back its *deployment*, which names the *releases* that it was
+told to serve. A release is a model version with its ONNX export, input scaling and early exits. A *rollout* is the
+job's switch to another version, and a node that failed to follow has the job's version as its `stable_release`.
+
+If the model is split across nodes, an *entry* task takes the requests and passes them along a *chain* of *helpers*,
+which compute the later layers. The *cuts* say where the model is split. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -41,6 +45,7 @@ def adopt_serving_state(now: float, job: Job, node: str, deployment: Deployment,
         and stable.version == serving.active.version
         and _has_no_known_rollout(serving)
     ):
+        # The node is stuck on another version, so record a finished rollout in which it lags behind.
         node_version = deployment.active.version
         old, new = sorted((node_version, stable.version))
         phase: RolloutPhase = "done" if node_version == old else "rolled_back"

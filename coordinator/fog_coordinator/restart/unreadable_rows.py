@@ -1,4 +1,7 @@
-"""Filters out the journal's rows that cannot be decoded, so that the coordinator can start without them."""
+"""Filters out the rows that cannot be decoded from the journal, the coordinator's database.
+
+The coordinator can then start without them, and tells the operator what is missing.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,11 @@ DECODERS: Final[Mapping[str, Callable[[bytes], Any]]] = {
     "audit": decode_entry,
     "checks": msgspec.json.Decoder(CheckModel).decode,
 }
-"""The decoder of each journal table. "standings" holds certificates and revocations, and "tickets" enrolment tokens."""
+"""The decoder of each journal table.
+
+"records" holds what operators have set for nodes, "loops" the automatic retraining of served models, "standings"
+certificates and revocations, "tickets" enrolment tokens, and "checks" the pending validations of model files.
+"""
 MAX_REASON_CHARS: Final = 200
 
 

@@ -1,1 +1,4 @@
-"""Retraining loops, which turn new labels into jobs and rollouts (ADR 70). Read `controller.py` first."""
+"""Retraining loops, which train and roll out a new version of a served model as labels arrive (ADR 70).
+
+Read `controller.py` first.
+"""

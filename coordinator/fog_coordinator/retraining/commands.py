@@ -1,6 +1,9 @@
-"""Handlers for the requests that start, stop and list retraining loops.
+"""The coordinator's handlers for the requests that start, stop and list retraining loops.
 
-They do no I/O, and a repeated request has no further effect.
+A loop retrains one served model as labels arrive for the requests that its nodes have captured. The user describes it
+in a loop file. A cycle is one training job followed by a gate, which lets the new version take over only if it does
+well enough on held-out labels. The handlers act on `Core`, the coordinator's state. They do no I/O, and a repeated
+request has no further effect.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ def start_loop(core: Core, now: float, user: str, request: StartLoop) -> LoopSta
     if len(msgspec.msgpack.encode(request.spec)) > MAX_SPEC_BYTES:
         raise ConfigError(f"spec: larger than {MAX_SPEC_BYTES // 1024} KiB: too large for a loop file")
     file = config.convert({**request.spec, "model": request.model}, LoopFile)
-    core.models.resolve(file.model)
+    core.models.resolve(file.model)  # raises if the model is unknown
     if (serving_job := serving_job_of(core, file.model)) is None or serving_job.serving is None:
         raise Refused(f"no job serves {file.model}; `fogctl serve {file.model}` starts one")
     if serving_job.name == file.model:
@@ -43,6 +46,7 @@ def start_loop(core: Core, now: float, user: str, request: StartLoop) -> LoopSta
         )
     check_owner(core, user, serving_job.id, serving_job.user)
     check_label_gate(serving_job.serving)
+    # Validate the training job that a cycle would submit, so that the user sees errors now.
     job, method = core.check_job(file.cycle_job(f"{file.model}:{serving_job.serving.active.version}"))
     check_can_train_on_captured(job)
     pinned_file, _ = pin_versions(job, method, core.models)
@@ -61,7 +65,7 @@ def stop_loop(core: Core, now: float, user: str, model: str) -> LoopStatus:
     loop = _require_loop(core, model)
     check_owner(core, user, f"the loop of {model}", loop.user)
     if loop.current_cycle:
-        step_loop(core, now, loop)  # it may just have ended
+        step_loop(core, now, loop)  # the cycle may just have ended
     loop.stopped = True
     core.loops.write(loop)
     if loop.current_cycle:

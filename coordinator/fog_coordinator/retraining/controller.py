@@ -1,15 +1,16 @@
 """The retraining controller, which retrains a served model as labels arrive (ADR 70). It does no I/O.
 
-A loop watches one served model. A cycle is one attempt to improve that model. The controller drives it with the same
-commands that an operator would use, in the name of the user who started the loop.
+A loop watches one served model, whose nodes capture (store) requests so that they can be labelled later. The user
+describes it in a loop file. A cycle is one attempt to improve that model. The controller drives it with the same
+commands on `Core`, the coordinator's state, that an operator would use, in the name of the user who started the loop.
 
 Between cycles the loop waits until its triggers fire (see `labels.py`). A cycle then passes through these phases:
 
 - "training": a job trains from the served version. The phase ends when that job has finished.
-- "exporting": the new version is exported in the precision that is being served, by a job if necessary. The phase ends
-  when the export exists and no other rollout is in progress.
+- "exporting": the new version is converted to ONNX in the precision that is being served, by a job if necessary. The
+  phase ends when that export exists and no other rollout (switch of the served version) is in progress.
 - "gating": a rollout compares the new version with the served one on held-out labels. The phase ends when the rollout
-  has settled. Only this phase is exempt from the loop's `timeout_s`.
+  has settled, by finishing or rolling back. Only this phase is exempt from the loop's `timeout_s`.
 
 A cycle ends as "promoted", "rejected" (the rollout was rejected or the training job cancelled), "failed", or "stopped"
 (an operator stopped the loop or chose another version).
@@ -18,8 +19,9 @@ Invariants:
 
 - A loop has at most one open cycle, and that cycle keeps the loop file with which it began.
 - Labels count as used only after a promoted or rejected cycle. Otherwise they can trigger the next one.
-- A cycle is written to the journal before anything is started for it, and it finds its jobs and its rollout by their
-  idempotency tokens. Any step can therefore be repeated after a crash without starting anything twice.
+- A cycle is written to the journal (the coordinator's database) before anything is started for it, and it finds its
+  jobs and its rollout by their idempotency tokens. Any step can therefore be repeated after a crash without starting
+  anything twice.
 """
 
 from __future__ import annotations
@@ -126,6 +128,7 @@ def _start_cycle_if_due(core: Core, now: float, loop: Loop) -> str:
         return reason
     check_label_gate(serving_job.serving)
     labels = FleetLabels.from_reports(serving_job, core.node_table)
+    # A label total that has gone down means that the node's store of captured requests was created anew.
     if reset_nodes := [
         name
         for name, capture in labels.captures.items()
@@ -162,7 +165,8 @@ def _start_cycle_if_due(core: Core, now: float, loop: Loop) -> str:
 def _training_nodes(core: Core, file: LoopFile, labels: FleetLabels) -> list[str]:
     """Return the nodes that train in a new cycle; the list is empty if none has labelled training examples.
 
-    With `old_rows`, nodes without labels take part too, so that the model does not forget their data.
+    `old_rows` is the fraction of each batch that comes from the original training data. If it is above 0, nodes without
+    labels take part too, so that the model does not forget their data.
     """
     nodes, captures = msgspec.convert(file.job.get("nodes", {}), Nodes), labels.captures
     names = (
@@ -209,6 +213,7 @@ def _advance_cycle(core: Core, now: float, loop: Loop, cycle: Cycle) -> str:
         return f"{version.ref} waits for the rollout of {file.model}:{serving.rollout.new_version}"
     check_owner(core, loop.user, serving_job.id, serving_job.user)
     _update_cycle(core, loop, phase="gating")
+    # Every node is a canary: it compares both versions on its own labels before the switch.
     policy = {"canary": 1.0, "labels": msgspec.to_builtins(file.gate)}
     return start_rollout(
         core, now, loop.user, loop.token("gate"), StartRollout(serving_job.id, version.ref, policy)

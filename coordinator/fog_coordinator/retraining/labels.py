@@ -1,4 +1,10 @@
-"""Sums up the labels that the nodes of a serving job report, and decides whether to retrain. It does no I/O."""
+"""Sums up the labels that the nodes of a serving job report, and decides whether to retrain. It does no I/O.
+
+The nodes (`job.roster`) capture inference requests, for which labels arrive later. A loop retrains the served model on
+them, with the settings in `loop.file`. Each attempt is a cycle, and ends with a gate: a comparison of the old and the
+new version on held-out labels. A label is scored (`judged`) if its request was sampled at random and answered by the
+served version.
+"""
 
 from __future__ import annotations
 
@@ -77,8 +83,8 @@ class FleetLabels(Struct, frozen=True):
 def check_triggers(now: float, loop: Loop, labels: FleetLabels) -> tuple[bool, str]:
     """Return whether a cycle should begin, and a sentence that gives the reason.
 
-    A cycle needs enough new and held-out labels, and the pause after the last cycle must be over. If the loop sets
-    `accuracy_below` or `every_s`, one of those must be met as well.
+    A cycle needs enough new and held-out labels, and the pause after the last cycle (`rest_s`) must be over. If the
+    loop sets `accuracy_below` or `every_s`, one of those must be met as well.
     """
     file, trigger, new_labels, accuracy = (
         loop.file,

@@ -1,6 +1,8 @@
-"""The audit log, which records who changed something and who was refused. It does no I/O.
+"""The coordinator's audit log, which records who changed something and who was refused. It does no I/O.
 
-The last MAX_ENTRIES entries are kept, each as a row of the journal. An entry's `verb` is the request's command.
+The last MAX_ENTRIES entries are kept, each as a row of the journal (the coordinator's database), which the caller
+writes from the queue of effects. An entry's `verb` is the request's command, and its subject is what the command acted
+on.
 """
 
 from __future__ import annotations
@@ -40,8 +42,9 @@ class AuditTrail:
         self._last_refusals: dict[tuple[str, str], int] = {}
         """The entry number of the last refusal, by user and command."""
         self._last_changes: dict[str, tuple[str, str, str]] = {}
-        """Each user's last change as (request id, command, subject). fogctl repeats a request that is not answered in
-        time.
+        """Each user's last change as (request id, command, subject).
+
+        The command-line client repeats a request that is not answered in time, which must not be logged twice.
         """
 
     def last_entries(self, lines: int) -> tuple[AuditEntry, ...]:
@@ -69,7 +72,7 @@ class AuditTrail:
             self._last_refusals[user, command] = self._next_number - 1
             return
         entry = self._entries[previous.number] = replace(previous, times=previous.times + 1)
-        if entry.times & (entry.times - 1) == 0:  # 2, 4, 8 …: a flood must not keep the disk busy
+        if entry.times & (entry.times - 1) == 0:  # only at powers of two, so that a flood does not keep the disk busy
             self._write(entry)
 
     def _add(self, now: float, user: str, command: str, subject: str, outcome: str) -> None:

@@ -1,7 +1,9 @@
-"""Keeps the broker's user accounts as the coordinator wants them. It does no I/O.
+"""Keeps the MQTT broker's user accounts as the coordinator wants them.
 
-There are members (nodes, devices and operators), temporary users with a password, and blocked users. A marker is a
-short text, stored with a user at the broker, that says which of these the user is.
+There are members (nodes, devices that only send inference requests, and human operators), temporary users with a
+password, and blocked users. A marker is a short text, stored with a user at the broker, that says which of these the
+user is. This module does no I/O: a `UserDirectory`, the adapter for one kind of broker, turns changes into effects that
+the caller carries out.
 """
 
 from __future__ import annotations
@@ -33,10 +35,10 @@ class BrokerUsers:
     One batch is awaited at a time. After a reconnection or a timeout the broker's state is unknown, so the next batch
     only lists.
 
-    The desired state is not in the journal: its owners set it again whenever a core is built. Only `remove` unblocks a
-    user, so a lost journal unblocks nobody.
+    The desired state is not in the journal, the coordinator's database. Callers set it again whenever the coordinator
+    reloads its state. Only `remove` unblocks a user, so a lost journal unblocks nobody.
 
-    Unless `managed` is set, nothing is sent and nothing is confirmed. `nonce` identifies this core in the batch ids.
+    Unless `managed` is set, nothing is sent and nothing is confirmed. `nonce` identifies this instance in batch ids.
     """
 
     def __init__(self, managed: bool, nonce: str, effects: EffectQueue, directory: UserDirectory | None = None) -> None:
@@ -46,15 +48,15 @@ class BrokerUsers:
         self._nonce, self._effects = nonce, effects
         self._temporary_users: dict[str, TemporaryUser] = {}
         self._desired_markers: dict[str, str] = {}
-        """The marker that each user should have at the broker. An empty one means that the entry should be deleted."""
+        """The marker that each user should have at the broker. An empty one means that the user should be deleted."""
         self._broker_markers: dict[str, str] | None = None
         """Each user's marker in the broker's last listing, or None if the broker's state is unknown."""
         self._connected = False
         self._batch_count = 0
         self._awaits_response = False
-        """The last batch has no answer yet."""
+        """Whether the last batch has no answer yet."""
         self._batch_users: list[str] = []
-        """Users of the last batch."""
+        """The users that the last batch changes."""
         self._due_at: float | None = None
         self._unconfirmed_since: float | None = None
         self._error: str | None = None
@@ -87,7 +89,7 @@ class BrokerUsers:
         )
 
     def untracked_blocked_users(self) -> list[str]:
-        """Return the users that the broker blocks, but for which this core has no desired state."""
+        """Return the users that the broker blocks, but for which this instance has no desired state."""
         return [
             user
             for user, marker in (self._broker_markers or {}).items()

@@ -1,7 +1,7 @@
-"""Keeps the full texts of errors, which workers send encrypted (ADR 75). It does no I/O.
+"""Keeps, in the coordinator's memory, the full texts of errors that workers send encrypted (ADR 75). It does no I/O.
 
-Jobs, logs and the journal hold only a short text, which the broker may read and which contains a reference to the full
-one. The full text replaces it only in sealed (end-to-end encrypted) replies.
+Jobs, logs and the coordinator's database hold only a short text, which the MQTT broker may read and which contains a
+reference to the full one. The full text replaces it only in sealed (end-to-end encrypted) replies to users.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ MAX_TEXT_CHARS: Final = 64_000
 
 
 class ErrorDetailsTable:
+    """Maps the references in short error texts to the full texts, for the most recent errors."""
+
     def __init__(self) -> None:
         self._by_reference: dict[str, tuple[str, str]] = {}
         """The short and the full text for each reference, oldest first."""

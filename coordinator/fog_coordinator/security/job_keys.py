@@ -1,11 +1,12 @@
 """The keys of sealed (end-to-end encrypted) jobs, and the nodes that may have them (ADR 37). It does no I/O.
 
-No key is in the journal. Each coordinator process derives its own keys, so neither a lost nor a restored journal can
-bring back a key that a removed node knows. Within a process, a job gets a new key and a new view (placement number)
-whenever it loses a member.
+No key is in the journal, the coordinator's database. Each coordinator process derives its own keys, so neither a lost
+nor a restored journal can bring back a key that a removed node knows. Within a process, a job gets a new key and a new
+view (the revision number of its placement) whenever it loses a member, a node that may have the key.
 
-A job's table is the DesiredJob that a node is sent. Its vocabulary is the words in its inputs, such as class names,
-which are encrypted with a separate key. To wrap a key means to encrypt it for one certificate.
+A job's table is the DesiredJob that tells a node what to run. Its vocabulary is the words in the description of the
+model's inputs, such as class names, which are encrypted with a separate key. To wrap a key means to encrypt it for one
+certificate, and a grant is the part of a table that carries the wrapped keys.
 """
 
 from __future__ import annotations
@@ -108,7 +109,10 @@ class JobKeys:
         return not _has_same_public_key(epoch.members.get(name) if epoch is not None else None, key_recipient(node))
 
     def grant(self, job: Job, node: str, challenge: str) -> KeyGrant:
-        """Return the job's key wrapped for a member. The grant is not signed yet."""
+        """Return the job's key wrapped for a member. The grant is not signed yet.
+
+        `challenge` comes from the node, and is sent back to show that the grant is fresh.
+        """
         assert self._keys is not None
         epoch = self._epochs[job.id]
         if node not in epoch.wrapped_keys:
@@ -147,7 +151,7 @@ class JobKeys:
         )
 
     def sign_grant(self, table: DesiredJob, digest: bytes, node: str, grant: KeyGrant) -> KeyGrant:
-        """Return the grant with the coordinator's signature. `digest` is the digest of the table's terms."""
+        """Return the grant with the coordinator's signature. `digest` is the hash of the table's signed fields."""
         assert self._keys is not None
         return replace(grant, signature=self._keys.sign(grant_bytes_to_sign(digest, table, node, grant)))
 
@@ -165,7 +169,7 @@ class JobKeys:
         )
 
     def sealer(self, job: Job) -> Sealer | None:
-        """Return the sealer with which the coordinator receives the job's result, or None if it has no identity."""
+        """Return the object that decrypts the job's result, or None if the coordinator has no keys of its own."""
         return None if self._keys is None else self._sealer(job, self._keys)
 
     def forget(self, job: Job) -> None:

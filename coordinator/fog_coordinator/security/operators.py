@@ -8,6 +8,12 @@ from fog_common.wire.api.access_control import OPERATOR_ROLES, OperatorRole
 
 
 class Operators:
+    """The role of each operator, and what it allows.
+
+    In rising order, "read" may look, "submit" may also add jobs and models and change its own, and "admin" may do
+    everything.
+    """
+
     def __init__(self, roles: Mapping[str, OperatorRole] | None) -> None:
         """Take each user's role from the configuration. If `roles` is None, every operator may do everything."""
         self.is_unrestricted = roles is None

@@ -1,6 +1,7 @@
-"""Counts each user's refused messages, and quarantines users whose messages cause faults. It does no I/O.
+"""Counts the messages that the coordinator has refused from each MQTT user, and quarantines users who cause faults.
 
-A fault is an unexpected exception in the coordinator. A quarantined user's messages are dropped for a while.
+A fault is an unexpected exception in the coordinator. A quarantined user's messages are dropped for a while. This
+module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""Authenticates operators' requests without trusting the broker, and encrypts the replies (ADR 38). It does no I/O.
+"""Authenticates operators' requests without trusting the MQTT broker, and seals (encrypts) the replies (ADR 38).
 
-A signed request carries a timestamp that this coordinator has issued, which limits how long it can be replayed. Within
-that time, a repeated write gets the stored reply and has no further effect.
+Operators are the users of the command-line client fogctl. A signed request has a proof: the operator's certificate, a
+signature, and a timestamp that this coordinator has issued, which limits how long it can be replayed. Within that time,
+a repeated write (a request that needs more than the role "read") gets the stored reply and has no further effect. A
+sealed fleet, one that encrypts its jobs end to end, accepts no unsigned writes. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -47,6 +49,7 @@ class RequestAuthenticator:
     """Checks the signatures and the age of operators' requests, and seals the replies."""
 
     def __init__(self, nonce: str, credentials: Credentials, wall_clock: WallClock) -> None:
+        """`nonce` identifies this instance, so that timestamps from before a restart are refused."""
         self._nonce, self._credentials, self._wall_clock = nonce, credentials, wall_clock
         self._signed_requests: OrderedDict[tuple[str, str], _SignedRequest] = OrderedDict()
         """The recent signed requests by user and request id, oldest first."""
@@ -90,14 +93,12 @@ class RequestAuthenticator:
             return None
         if not is_signed_by(keys, operator, session, request):
             raise WireError("the request does not match its signature", "wrong_seal")
-        if (
-            proof.timestamp.nonce != self._nonce or not now - MAX_REQUEST_AGE_S < proof.timestamp.issued_at <= now
-        ):  # `now` never goes back, so setting the wall clock cannot revive a timestamp
+        # `now` never goes back, so setting the wall clock cannot revive a timestamp.
+        if proof.timestamp.nonce != self._nonce or not now - MAX_REQUEST_AGE_S < proof.timestamp.issued_at <= now:
             return seal_reply(keys, operator, session, request.id, StampedReply(self._timestamp))
         signed_request = self._signed_requests.setdefault((user, request.id), _SignedRequest(operator, now, is_write))
-        if signed_request.reply is None and operator.expires_at <= self._wall_clock.unix_time(
-            now
-        ):  # the refusal is stored, so that a replay after the clock is corrected has no effect
+        if signed_request.reply is None and operator.expires_at <= self._wall_clock.unix_time(now):
+            # The refusal is stored, so that a replay after the clock is corrected has no effect.
             dates = (
                 f"it ended on {format_utc(operator.expires_at)}, "
                 f"and the coordinator's clock says {format_utc(self._wall_clock.unix_time(now))}"

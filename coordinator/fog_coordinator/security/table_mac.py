@@ -1,7 +1,8 @@
 """Message authentication codes (MACs) for job tables. It does no I/O.
 
-A table is the DesiredJob that the coordinator sends to a node. When a node returns one, the MAC proves that the
-coordinator made it, even if the coordinator has lost its state since.
+A table is the DesiredJob that the coordinator sends to a node: the job file (`spec`), and a row for each task that says
+where it runs. When a node returns one, the MAC proves that the coordinator made it, even if the coordinator has lost
+its state since.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ class TableMac:
     def compute(self, table: DesiredJob) -> str:
         """Return the MAC of a table, which must contain all the rows that its node knows."""
         spec_bytes = msgspec.msgpack.encode(table.spec)  # it travels unchanged, and its keys need not be sortable
+        # The next three parts are empty unless they apply. A grant carries the key of a sealed (encrypted) job.
         model = (table.files, _authenticated_fields(table.deployment)) if table.files or table.deployment else ()
         sealed = () if table.grant is None else ("sealed",)
         paused = () if table.pause is msgspec.UNSET else (table.pause,)
@@ -58,8 +60,9 @@ class TableMac:
 
 
 def _authenticated_fields(deployment: Deployment | None) -> object:
-    """Return the parts of a deployment that a coordinator adopts, without the agent's flags for files that it has
-    stored.
+    """Return the parts of a deployment (what a serving node is told to serve) that a coordinator recovers from it.
+
+    The node's agent marks the files that it has downloaded, so those marks are cleared first.
     """
     if deployment is None:
         return None

@@ -1,6 +1,7 @@
-"""The interface for managing a broker's users, with adapters for mosquitto and RabbitMQ. It does no I/O.
+"""The interface for managing an MQTT broker's users from the coordinator, with adapters for mosquitto and RabbitMQ.
 
-A user's marker is a short text at the broker that says whether it is a member, a temporary user, or blocked.
+A user's marker is a short text at the broker that says whether it is a member of the fleet, a temporary user, or
+blocked. The adapters do no I/O. They return an effect, a description of the I/O that the caller carries out.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ class UserListing(Struct, frozen=True):
     """The broker's answer to a batch of changes."""
 
     batch: str
+    """The id of the batch."""
     markers: dict[str, str] | None
     """Each user's marker (see UserChange), or None if the users could not be listed."""
     error: str | None = None
@@ -81,6 +83,7 @@ class DynamicSecurity:
             raise WireError(f"not an answer of the broker's plugin: {error}", "bad_broker_answer") from None
         if not responses or (listing := responses[-1].data) is None:
             return UserListing("", None)
+        # The marker is stored as `textname`. Only blocked users may be disabled, and a mismatch gives the marker "?".
         markers = {
             client.username: client.textname if client.disabled == (client.textname == BLOCKED_MARKER) else "?"
             for client in listing.clients
@@ -134,7 +137,7 @@ def _create_role_command(
 ) -> dict[str, Any]:
     """Return the command for a role that allows these topics and denies all others.
 
-    The denial is explicit because the plugin leaves a topic without a rule to the access list.
+    The denial is explicit because the plugin leaves a topic without a rule to mosquitto's ACL file.
     """
     allowed = [
         (acl_type, topic)

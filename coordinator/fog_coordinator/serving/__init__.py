@@ -1,1 +1,4 @@
-"""Serving jobs: their nodes, their rollouts and the cuts of split inference. Read `lifecycle.py` first."""
+"""Serving jobs: their nodes, their switches to other model versions, and the splitting of a model across nodes.
+
+Read `lifecycle.py` first.
+"""

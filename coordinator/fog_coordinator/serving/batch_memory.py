@@ -1,4 +1,9 @@
-"""Fits a serving worker's batch size to its node's memory, and corrects the estimate from measured peaks."""
+"""Fits a serving worker's batch size to its node's memory, and corrects the estimate from measured peaks.
+
+The coordinator estimates a worker's memory as a fixed amount plus the ONNX Runtime session for the export, the ONNX
+form of the served model. `NodeMemory` records how one node deviates: by a smaller `max_batch` (0 means the job's own),
+and by `extra_bytes` on top of the estimate. A row is one example in a batch.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,10 @@ MIN_CHANGE_BYTES: Final = 30_000_000
 
 
 def fit_batch_to_memory(job: Job, capacity_bytes: int | None, memory: NodeMemory = NodeMemory()) -> NodeMemory:
-    """Halve the batch size until the worker fits into `capacity_bytes`, or until halving saves no more memory."""
+    """Halve the batch size until the worker fits into `capacity_bytes`, or until halving saves no more memory.
+
+    A job that runs its model block by block, and so has a `split_state`, keeps its batch size.
+    """
     if capacity_bytes is None or job.serving is None or job.serving.split_state is not None:
         return memory
     while (needed_bytes := job.serving_bytes(memory=memory)) > capacity_bytes:
@@ -34,7 +42,8 @@ def corrected_memory(job: Job, node: Node, measured: MeasuredMemory) -> NodeMemo
     """Return the node's memory record, corrected by the peak that its worker measured, or None if nothing changes.
 
     A peak below the estimate counts only once a full batch has run. The report affects this node alone. An implausible
-    peak, one below the size of the model file or above the machine's memory, is ignored.
+    peak, one below the size of the model file or above the machine's memory, is ignored. So is any peak if the job
+    declares its memory itself.
     """
     serving = job.serving
     if serving is None or measured.version != serving.active.version or job.spec["resources"]["memory_mb"] is not None:

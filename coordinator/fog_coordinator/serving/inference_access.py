@@ -1,6 +1,8 @@
-"""Lets operators send inference requests to the nodes of serving jobs. Does no I/O.
+"""Lets operators (the fleet's users) send inference requests directly to the nodes of serving jobs. Does no I/O.
 
-Nodes accept requests from the users listed in the job's `ingress` table, its ingress peers. A user is added once,
+A job runs as tasks, each assigned to a node. The tasks that take requests have a slot, a number from 0 up. They accept
+requests only from the users in the job's `ingress` table, which maps each user to the roles (kinds of task) that it may
+address. Nodes learn of a change with the job's next view, the next revision of its placement. A user is added once,
 however many sessions and requests it has.
 """
 
@@ -25,7 +27,7 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.serving_reports import serving_state
 
 MAX_USERS: Final = 100
-"""The maximum number of ingress peers of a job. One more evicts the oldest, who is admitted again when it next asks."""
+"""The size limit of a job's ingress table. One more user evicts the oldest, who is admitted again when it next asks."""
 MAX_TARGETS: Final = 32
 """The maximum number of tasks listed in one reply."""
 
@@ -157,7 +159,7 @@ class InferenceAccess:
                     node=assignment.node,
                     site=profile.site,
                     tier=profile.tier,
-                    incarnation=assignment.incarnation,
+                    incarnation=assignment.incarnation,  # tells the starts of a worker apart
                     payload_bytes=profile.payload_bytes,
                     key=self._fleet_state.desired_state.job_keys.key_name(job),
                 )

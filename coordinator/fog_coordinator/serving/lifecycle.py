@@ -1,12 +1,12 @@
-"""The lifecycle of a serving job, from submission until it runs. Does no I/O.
+"""The coordinator's handling of a serving job, from submission until it runs. Does no I/O.
 
 1. Queued: the model is being exported to ONNX.
 2. Waiting for nodes: the export exists, but no node is eligible yet.
-3. Preparing: nodes are assigned, and their workers are starting.
+3. Preparing: nodes are assigned (`job.roster` lists them), and their workers are starting.
 4. Running: this begins as soon as one worker is ready.
 
-A serving job never waits for another job, and nothing that a node does ends it. Only a person, a budget or a failed
-export can.
+A serving job never waits for another job, and nothing that a node does ends it. Only a user, an exhausted budget or a
+failed export can.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def admit_serving_jobs(now: float, fleet_state: FleetState) -> Iterator[tuple[Jo
         if (state, reason) != (job.state, job.reason):
             job.state, job.reason, job.since = state, reason, job.since if state == job.state else now
             if job.assignments:
-                job.view += 1
+                job.view += 1  # publishes a new revision of the job's placement
                 fleet_state.reindex_job(now, job)
             yield job, f"{state.replace('_', ' ')}: {reason or format_list(job.roster)}"
 
@@ -111,6 +111,10 @@ def start_serving_if_ready(now: float, job: Job, fleet_state: FleetState) -> Non
 
 
 def _new_serving_state(file: JobFile, models: ModelRegistry, start: bool) -> ServingJobState | None:
+    """Return the state with which the job starts, or None while the export is pending.
+
+    With `start`, a missing export is queued. The split state is None unless the model runs block by block.
+    """
     requested = registered_model(file)
     assert requested is not None
     split_state = new_split_state(file)

@@ -1,8 +1,11 @@
 """Decides which nodes take part in a serving job. Does no I/O.
 
-Every eligible node that the job selects gets an assignment, whenever it appears. It keeps the assignment while it is
-offline, because it may still answer local requests. If the job sets `nodes.count`, a spare node replaces one that
-drains, refuses the job or stays offline for long.
+Every eligible node that the job file selects gets an assignment, a task of the job to run, whenever it appears. It
+keeps the assignment while it is offline, because it may still answer local requests. If the job sets `nodes.count`, a
+spare node replaces one that is being drained, refuses the job or stays offline for long.
+
+The nodes that take requests are numbered by their slot, and `job.roster` lists them in that order. Their tasks have the
+role (kind of task) `method.root`. A node that only computes part of a split model has the slot -1.
 """
 
 from __future__ import annotations
@@ -103,9 +106,9 @@ def update_members(now: float, entry: JobEntry, nodes: Iterable[Node], fleet_sta
 
 
 def add_assignment(job: Job, assignment: Assignment) -> None:
-    """Add an assignment to the job. An entry (a node that takes requests) gets the next slot.
+    """Add an assignment to the job. A node that takes requests gets the next slot.
 
-    In a serving job, slots merely number the entries, and they change when one is dropped.
+    In a serving job, slots merely number those nodes, and they change when one is dropped.
     """
     if assignment.slot >= 0:
         assignment.slot = len(job.roster)
@@ -131,7 +134,7 @@ def _assign_node(job: Job, node: Node, method: Method, jobs: Sequence[Job]) -> N
 
 
 def drop_assignments(job: Job, nodes: Collection[str]) -> None:
-    """Remove these nodes from the job. The last slots move into the gaps, so that few journal rows change."""
+    """Remove these nodes from the job. The last slots move into the gaps, so that few assignments change."""
     nodes = set(nodes)
     if job.serving is not None:
         job.serving.memory = {node: memory for node, memory in job.serving.memory.items() if node not in nodes}

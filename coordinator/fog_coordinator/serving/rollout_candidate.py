@@ -1,4 +1,10 @@
-"""Checks whether a version can replace the one that a job serves, before any node tries to load it. Does no I/O."""
+"""Checks whether a model version can replace the one that a job serves, before any node tries to load it.
+
+That switch is a rollout. Its policy may ask for canaries, nodes that first run both versions side by side, or for a
+label gate, which compares their accuracy on labelled requests. A version is served from its export, the ONNX files of
+one precision, whose signature describes its inputs and outputs. A job may cut the model into blocks that run on several
+nodes, or let it answer at early exits. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +54,7 @@ def validate_candidate(
             "if they are ready for that, pass --breaking"
         )
     if policy.canary and (split_state := job.serving.split_state) is not None and split_state.plan.is_cut:
+        # The tasks with a slot take the requests. With `fallback` they keep all blocks loaded, if those fit.
         entries = [
             assignment
             for assignment in job.assignments
@@ -96,7 +103,7 @@ def _breaking_changes(old: Signature, new: Signature) -> Iterator[str]:
         yield f"it takes no {'image files' if old.any_image else 'WAV files' if old.sound else 'text'}"
     elif old.takes_files and (old_units := _input_units(old)) != (new_units := _input_units(new)):
         yield f"its tensors hold {new_units}, not {old_units}"
-    if old.windows and new.windows:
+    if old.windows and new.windows:  # how clients cut a time series into examples
         same_windows = replace(
             new.windows, step=old.windows.step, skips_missing=old.windows.skips_missing
         ).is_compatible_with(old.windows)

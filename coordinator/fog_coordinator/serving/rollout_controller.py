@@ -1,9 +1,9 @@
 """Drives rollouts, which switch a serving job to another model version. Does no I/O.
 
-The decisions are made by the state machine `Rollout`. This module feeds it the nodes' latest reports, writes its
-decisions to the journal and publishes them to the nodes. That happens in sweeps, the coordinator's periodic passes, and
-never on a heartbeat. The interval between two steps grows with the job's number of nodes, so that the average cost
-stays constant.
+The decisions are made by the state machine `Rollout`. This module feeds it the latest reports of the job's nodes
+(`job.roster`), writes its decisions to the journal (the coordinator's database) and publishes them to the nodes. That
+happens in sweeps, the coordinator's periodic passes, and never on a heartbeat. The interval between two steps grows
+with the job's number of nodes, so that the average cost stays constant.
 """
 
 from __future__ import annotations
@@ -44,20 +44,20 @@ class RolloutController:
 
     A rollout goes through these phases:
 
-    - exporting: waits until the new version has an export, and validates it. A failure rolls back.
+    - exporting: waits until the new version has an ONNX export, and validates it. A failure rolls back.
     - canary: a few nodes run the new version in the shadow of the old one, until the gates (thresholds on agreement,
       latency, errors or accuracy) decide or an operator does. The policy may skip this phase.
     - loading: nodes load the new version beside the old one.
     - switching: the new version takes over on those nodes.
     - done, or rolling_back and then rolled_back: the rollout has settled. It is stepped further only while some nodes
-      lag behind the stable version.
+      lag behind the stable version, the one that the job should now serve.
 
     These invariants hold:
 
     - A job has one rollout at a time, and sweeps step it only while the job is running.
     - Changes go through `edit_rollout`, which journals and publishes them. A new phase raises the job's view, the
       revision number of its placement.
-    - A sweep leaves a job alone while a node may hold a newer table of it than the journal does.
+    - A sweep leaves a job alone while a node may hold a newer placement table of it than the journal does.
     - The rollout is stored with its job, so it continues after a coordinator restart. The controller itself holds only
       timings and request counts, and downtime does not count as elapsed time.
     """
@@ -69,7 +69,7 @@ class RolloutController:
         self._next_memory_check_at = 0.0
 
     def sweep(self, now: float) -> None:
-        """Step the rollouts that are due. Call this at every sweep while the bus is connected."""
+        """Step the rollouts that are due. Call this at every sweep while the broker is connected."""
         last_steps, self._last_steps, fleet_state = self._last_steps, {}, self._fleet_state
         if now >= self._next_memory_check_at:
             self._next_memory_check_at = now + max(MEMORY_CHECK_INTERVAL_S, len(fleet_state.node_table) / NODES_PER_S)
@@ -85,9 +85,8 @@ class RolloutController:
                 continue
             stepped_at, requests = self._last_steps[job.id] = last_steps.get(job.id, (now, {}))
             interval_s = len(job.roster) / NODES_PER_S
-            if (
-                job.id not in last_steps or now - stepped_at >= interval_s
-            ):  # the time for which the coordinator stood still does not count
+            if job.id not in last_steps or now - stepped_at >= interval_s:
+                # The elapsed time is capped, so that a pause of the coordinator does not count.
                 self._step(now, job, min(now - stepped_at, interval_s + 2 * fleet_state.rules.sweep_s), requests)
 
     def _correct_memory(self, now: float, job: Job) -> None:
@@ -124,7 +123,8 @@ class RolloutController:
     def edit_rollout(self, now: float, job: Job, line: str = "") -> Iterator[Rollout]:
         """Yield the job's rollout, then journal, log and publish whatever the `with` block changed.
 
-        `line` is an extra line for the job's log, for a change that a person asked for.
+        `line` is an extra line for the job's log, for a change that a user asked for. The rollout's
+        `transitions` are the nodes that take part in it, and its `lagging` nodes those that have missed a switch.
         """
         (serving, rollout), fleet_state = _serving_and_rollout(job), self._fleet_state
         old_stage, old_stable_version = (
@@ -160,9 +160,8 @@ class RolloutController:
         for text in lines:
             fleet_state.log(now, job, text)
         serving.sync_with_rollout()
-        if (
-            rollout.stable_version != old_stable_version
-        ):  # send every node the new view, so that a coordinator with an outdated journal can be detected
+        if rollout.stable_version != old_stable_version:
+            # Send every node the new view, so that a coordinator with an outdated journal can be detected.
             fleet_state.desired_state.forget_tables(job)
         if (rollout.phase, rollout.attempt, rollout.label_gate_passed) != old_stage:
             fleet_state.raise_view(now, job, rollout_line(serving.model, rollout))
@@ -184,6 +183,8 @@ class RolloutController:
                 for name in nodes
             }
             self._last_steps[job.id] = now, {name: report.requests for name, report in reports.items()}
+            # The step returns the nodes whose workers hang. Marking a worker's incarnation (start count) as stale
+            # restarts it.
             for name in rollout.step(now, elapsed_s, reports):
                 if (worker := worker_of(job, fleet_state.node_table.get(name))) is not None:
                     job.stale_incarnations[name] = worker.incarnation
@@ -229,6 +230,7 @@ def node_report(
         )
     if worker.age_s >= STALE_REPORT_S:
         return NodeReport(available, silent=True)
+    # A version also counts as failed if the helpers, which compute later parts of a split model, cannot load it.
     state = replace(state, failed_versions=failed_on_helpers(job, node, state) | failed_versions(job, node))
     requests = worker.counters.get(REQUESTS_COUNTER, 0.0)
     return NodeReport(

@@ -1,4 +1,10 @@
-"""Describes a rollout to the user: where it stands, and what to do next. Does no I/O."""
+"""Describes a rollout, a serving job's switch to another model version: where it stands, and what the user can do.
+
+A canary is a node that tries the new version first, on shadowed (copied) requests or on held-out labels. Gates are the
+thresholds that the new version must meet there before it is promoted to answer requests. `rollout.transitions` holds
+the nodes that take part. A rollout is stalled if it has long waited for requests or nodes, or awaits an operator's
+promotion. It has settled once it is done or rolled back. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +87,7 @@ def _canary_progress(rollout: Rollout) -> str:
             f"and the gate needs {gate.min_labels}"
         )
     counts, needed = rollout.shadow_counts, rollout.policy.min_requests
-    if counts.requests >= needed and failed_gates(rollout.policy, counts) is None:
+    if counts.requests >= needed and failed_gates(rollout.policy, counts) is None:  # the gates are undecided
         text = (
             f"{counts.requests} of up to {JITTER_REQUESTS_FACTOR * needed} shadowed requests, "
             "as its p95 is too high so far"

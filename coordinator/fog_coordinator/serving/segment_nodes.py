@@ -1,9 +1,14 @@
 """Chooses the helper nodes for split inference. Does no I/O.
 
-In split inference a model is cut into segments of consecutive blocks. An entry is a node that takes requests, and a
-helper computes a later segment for it. Each entry has a few helpers, so that they can be measured and are ready when
-the cut moves: first the best of each tier, then the runners-up. Unless the job's `placement` section sets constraints,
-a helper is of a higher tier than its entry, and is either in the same site or a fog or cloud node.
+In split inference a model is cut into segments of consecutive blocks of layers. An entry is a node that takes requests,
+and a helper computes a later segment for it. Each has an assignment, which places a task of the job on the node.
+Entries are numbered by their slot and listed in `job.roster`. Helpers have the slot -1, and a role (kind of task) that
+is "free": bound to no particular node.
+
+Each entry has a few helpers, so that they can be measured and are ready when the cut moves: first the best of each
+tier, then the runners-up. The tiers are thing, edge, fog and cloud, from low to high. Unless the job's `placement`
+section sets constraints, a helper is of a higher tier than its entry, and is either in the same site (local network) or
+a fog or cloud node.
 """
 
 from __future__ import annotations
@@ -54,7 +59,7 @@ def block_capacity_bytes(job: Job, node: Node) -> int:
 
 
 def restore_capacities(job: Job, node_table: NodeTable) -> None:
-    """Fill in the memory capacities of tasks that were recovered from the nodes instead of the journal.
+    """Fill in the memory capacities of tasks that were recovered from the nodes instead of the database.
 
     Without a capacity, an entry would be told to drop the blocks that it keeps as a fallback.
     """
@@ -122,9 +127,8 @@ class HelperPool:
     def refusal(self, entry: Node, node: Node) -> str | None:
         """Return why the node cannot help the entry now, or None if it can."""
         assignments = self._job.assignment_index.on_node(node.node)
-        if self._node_table.get(node.node) is not node or any(
-            assignment.slot >= 0 for assignment in assignments
-        ):  # either can have happened since the snapshot
+        # Since the snapshot was taken, the node may have been removed or have become an entry.
+        if self._node_table.get(node.node) is not node or any(assignment.slot >= 0 for assignment in assignments):
             return "has left the fleet, or is an entry"
         if reason := self.topology_refusal(entry, node):
             return reason
@@ -156,6 +160,7 @@ class HelperPool:
             return refusal.text
         if not meets_constraints(self._constraints, node):
             return f"not {describe_constraints(self._constraints)} (placement)"
+        # `profile.rows` is a node's policy on sharing data with other nodes.
         receiver = SharingNode(node.node, node.profile.site, node.profile.rows.to_terms(True))
         return request_refusal(SharingNode(entry.node, entry.profile.site), entry.profile.rows, receiver, inputs)
 

@@ -1,14 +1,16 @@
 """Chooses the helpers and the chains of one entry in split inference, from the latest reports. Does no I/O.
 
-An entry is a node that takes requests, and helpers compute later blocks of the model for it. A chain is the sequence of
-tasks that a request passes, with the blocks that each computes. An entry has one current chain per version.
+An entry is a node that takes requests, and helpers compute later blocks (groups of layers) of the model for it. Each
+runs one task of the job. A chain is the sequence of tasks that a request passes, with the blocks that each computes. A
+hop is its step to a helper, and a cut the point in the model at which that happens. An entry has one current chain per
+model version. The version's export is its ONNX form, whose `borders` has one item per block, by the block's name.
 
 - The first chain is a guess, or the entry alone. Once its nodes have measured blocks and links, the best chain replaces
   it at once.
 - A broken chain (a node leaves, fails or may no longer see the data) is replaced at once.
 - A helper that has failed to load a version is not tried again for RETRY_S.
-- Any other change must be better by the job's margin, and stay so for its hold time.
-- A replaced chain keeps its segments until the entry reports that no request is in flight on it.
+- Any other change must be cheaper by the job's margin, and stay so for its hold time (hysteresis).
+- A replaced chain keeps its blocks loaded until the entry reports that no request is in flight on it.
 """
 
 from __future__ import annotations
@@ -38,12 +40,13 @@ from fog_learning.serving.inference.split_settings import AUTO
 MAX_MEASUREMENT_WAIT_S: Final = 60.0
 """The longest that a first chain waits for measurements."""
 RETRY_S: Final = 30.0
+"""How long a helper's failure to load a version is remembered."""
 STARTING_REASON: Final = "its worker does not run yet"
 EMPTY_REPORT: Final = SplitState()
 
 
 def describe_chain(job: Job, chain: SegmentChain, export: Export) -> str:
-    """Describe a chain by its block names and nodes, as in 'c1 on pi-1, c2 to head on cloud-1'."""
+    """Describe a chain by its block names and nodes, as in 'conv1 on pi-1, conv2 to output on cloud-1'."""
     names, parts = list(export.borders), []
     for task in chain.tasks:
         if (blocks := chain.blocks_of(task, len(names))) and (assignment := job.assignment_of(task)) is not None:
@@ -123,6 +126,7 @@ class CutChooser:
         return len(self._split_state.capacities), list(self._cuts.helpers), versions
 
     def _assign_shortlist(self) -> list[str]:
+        """Return the tasks of the best candidate helpers, and add those to the job that are not part of it yet."""
         pool, nodes = self._pool, self._pool.shortlist(self._node, self._cuts.helpers, self._split_state.plan.helpers)
         for node in nodes:
             if not self._job.assignment_index.on_node(node.node):
@@ -269,7 +273,11 @@ class CutChooser:
         )
 
     def _load_failure(self, task: str, version: int) -> str | None:
-        """Return why a helper cannot fetch or load the version, or None. A failure is remembered for RETRY_S."""
+        """Return why a helper cannot fetch or load the version, or None.
+
+        A failure is remembered for RETRY_S, or until the next rollout attempt or the next incarnation (start) of the
+        helper's worker.
+        """
         node, assignment, failures = self._node_of(task), self._job.assignment_of(task), self._split_state.failures
         state, attempt_key = (
             serving_state(self._job, node),
@@ -297,6 +305,7 @@ class CutChooser:
         )
 
     def _policy_refusal(self, chain: SegmentChain) -> str | None:
+        """Return why a helper of the chain may not see the inputs or activations that it would get, or None."""
         return self._first_problem(
             chain,
             {

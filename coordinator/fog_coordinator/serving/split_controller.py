@@ -1,8 +1,13 @@
-"""Drives split inference: reviews the cuts of serving jobs, journals the changes and publishes them (ADR 33).
+"""Drives split inference: reviews where serving jobs cut their models, and stores and publishes the changes (ADR 33).
 
-An entry is a node that takes requests, and a helper computes a later segment of the model for it. The work is done in
-sweeps, the coordinator's periodic passes, and never on a heartbeat. A sweep reviews a bounded number of entries: first
-the urgent ones, which a change has affected, then the next ones in round-robin order. This module does no I/O.
+An entry is a node that takes requests, and a helper computes a later segment of the model for it. A chain is the
+sequence of helpers that a request passes. Each node has an assignment, which places a task of the job on it, and only
+those of entries have a slot (a number from 0 up). Changes are published by raising the job's view, the revision number
+of its placement table. A `JobEntry` is unrelated to entry nodes: it is the coordinator's record of a job.
+
+The work is done in sweeps, the coordinator's periodic passes, and never on a heartbeat. A sweep reviews a bounded
+number of entries: first the urgent ones, which a change has affected, then the next ones in round-robin order. This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -37,7 +42,7 @@ MAX_LOG_LINES: Final = 5
 
 
 class _SweepState:
-    """What the sweeps remember about one job. It is not journalled."""
+    """What the sweeps remember about one job. It is kept in memory only."""
 
     def __init__(self, pool: HelperPool, now: float) -> None:
         self.pool, self.pool_built_at = pool, now
@@ -45,7 +50,7 @@ class _SweepState:
         self.urgent: dict[str, None] = {}
         """The entries to review first. Like `round_robin`, this is an ordered set."""
         self.queued_for: object = None
-        """The job's view and rollout state when `round_robin` was last filled."""
+        """The job's view and the state of its rollout (version switch) when `round_robin` was last filled."""
         self.was_running: dict[str, bool] = {}
         """For each helper task, whether it was running at the last sweep."""
         self.used_at: dict[str, float] = {}
@@ -73,7 +78,7 @@ class SplitController:
         self._jobs: dict[str, _SweepState] = {}
 
     def sweep(self, now: float) -> None:
-        """Review the next entries of each job. Call this at every sweep while the bus is connected."""
+        """Review the next entries of each job. Call this at every sweep while the broker is connected."""
         old_states, self._jobs, fleet_state = self._jobs, {}, self._fleet_state
         for entry in fleet_state.job_table.placed:
             job = entry.job
@@ -176,9 +181,8 @@ class SplitController:
             unneeded = not used and (
                 now - used_at >= rules.orphan_after_s or assignment.node in sweep_state.pool.entries
             )
-            in_grace_period = (
-                job.adopted and now < self._fleet_state.node_table.listening_since + rules.offline_after_s
-            )  # the node may be unknown only because the journal was lost
+            # If the job was recovered from its nodes after a loss of the database, a node may just not be known yet.
+            in_grace_period = job.adopted and now < self._fleet_state.node_table.listening_since + rules.offline_after_s
             if (not in_grace_period if node is None else node.exclusion_reason) or drained or unneeded:
                 sweep_state.urgent |= dict.fromkeys(
                     sorted(

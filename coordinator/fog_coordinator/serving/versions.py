@@ -1,4 +1,9 @@
-"""Turns a version in the registry into the `ServedVersion` that a serving job gives its nodes. Does no I/O."""
+"""Turns a model version in the registry into the `ServedVersion` that a serving job gives its nodes. Does no I/O.
+
+That consists of the version's export (its ONNX files of one precision), its early exits and, if each node scaled its
+own training data (`own_scale`), the input scaling of every node. A job's plan is the parsed `method` section of its job
+file. Its `CutKeys` say where to cut the model between nodes, and which exits to use.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,7 @@ from fog_learning.serving.inference.split_settings import CutKeys
 def restore_scales(serving: ServingJobState | None, models: ModelRegistry) -> None:
     """Add the per-node input scaling from the registry to versions that were recovered from the nodes.
 
-    A recovered version has the scaling of those nodes only.
+    That happens after the coordinator has lost its database. Such a version has the scaling of those nodes only.
     """
     if serving is None:
         return
@@ -66,5 +71,6 @@ def served_version(
 def _choose_exits(export: Export, plan: CutKeys) -> tuple[EarlyExit, ...]:
     if export.signature.text:
         raise ConfigError("a model that takes text runs whole on each node; leave out the cut and the exits")
-    plan.segment_starts(export)
+    plan.segment_starts(export)  # raises if the model cannot be cut as planned
+    # `exit_loss` is the accuracy that early exits may cost, in percentage points.
     return () if plan.exit_blocks == () else choose_exits(export, plan.exit_blocks, plan.exit_loss / 100)

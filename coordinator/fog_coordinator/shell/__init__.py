@@ -1,4 +1,4 @@
-"""The shell, which does all I/O for the coordinator's core: commands, configuration, journal, stores and threads.
+"""The shell, which does all I/O for the coordinator's core: commands, configuration, database, stores and threads.
 
 Read `service.py` first.
 """

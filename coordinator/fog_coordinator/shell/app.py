@@ -1,7 +1,11 @@
 """The command line `fog-coordinator run | check | install | backup | restore | migrate`.
 
+The coordinator keeps its durable state in the journal, a database in SQLite or PostgreSQL. Its results and models lie
+in its state folder, and optionally in a store (S3 or a shared folder) that a standby can read too. fogctl is the users'
+command-line client.
+
 Each command imports the modules that need SQLAlchemy itself, so that `--help` works without it and an error can name
-the missing extra.
+the missing pip extra.
 """
 
 from __future__ import annotations
@@ -257,7 +261,7 @@ def serve(config: CoordinatorConfig, questions: Sequence[str] = ()) -> int:
     log_to_stderr(config.log_level, "coordinator")
     for text in questions:
         log.warning("%s", text)
-    METHODS.allow(config.methods)
+    METHODS.allow(config.methods)  # the learning methods from plug-ins that jobs may use
     folder = state_dir(config)
     with _lock_folder(folder):
         process = CoordinatorProcess(config, _load_credentials(config), folder)
@@ -381,7 +385,7 @@ def _run(arguments: list[str]) -> int:
     return code if isinstance(code, int) else 0
 
 
-keep_old_names(__name__)
+keep_old_names(__name__)  # resolves this module's deprecated names
 
 if __name__ == "__main__":
     main()

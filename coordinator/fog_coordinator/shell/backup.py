@@ -1,8 +1,9 @@
 """`fog-coordinator backup`, which writes state, configuration and keys to one tar.gz while the coordinator may run.
 
-The archive holds `backup.json` first, then `state/` and `config/`. The coordinator stores a file before its journal
-refers to it, and deletes it only after that reference is gone. If the same files exist before and after the journal is
-copied, they are therefore consistent with the copy. Otherwise the backup starts again.
+The state is the journal (the coordinator's database), the jobs' results and the files of the model registry. The
+archive holds `backup.json` first, then `state/` and `config/`. The coordinator stores a file before its journal refers
+to it, and deletes it only after that reference is gone. If the same files exist before and after the journal is copied,
+they are therefore consistent with the copy. Otherwise the backup starts again.
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     jobs: int
     model_versions: int
     has_ca_key: bool
+    """Whether the archive has the private key of the fleet's certificate authority."""
     config: str
     """The name of the coordinator's configuration file in `config/`. It is empty if the backup has none."""
     state_dir: str
@@ -127,7 +129,7 @@ def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, sta
 def _download_shared_only_files(
     config: CoordinatorConfig, local_names: set[str], scratch: FolderFileStore
 ) -> dict[str, Path]:
-    """Download the shared store's files that this machine lacks, and return their paths by name in the archive."""
+    """Download the files that only the store shared with standbys has, and return their paths by archive name."""
     if config.store is None:
         return {}
     store = open_store(config.store, config.fleet)
@@ -143,7 +145,7 @@ def _download_shared_only_files(
 def _stored_files(state: Path) -> dict[Path, int]:
     """Return the finished results and registry files, each with its inode, which changes if it is replaced."""
     inodes, folders = {}, [folder for folder in (state / "files", state / "results") if folder.exists()]
-    for folder in folders:
+    for folder in folders:  # the list grows as subfolders are found
         for entry in os.scandir(folder):
             if _UNFINISHED.fullmatch(entry.name):
                 continue
@@ -157,8 +159,8 @@ def _stored_files(state: Path) -> dict[Path, int]:
 def _config_files(config: CoordinatorConfig, file: Path, state: Path) -> tuple[dict[str, Path], dict[str, str]]:
     """Return the files for `config/` by their name there, and the value of `Manifest.elsewhere`.
 
-    They are the configuration, the files that it names and, if `fogctl broker init` made the folder, its other
-    contents.
+    They are the configuration, the files that it names and, if the setup command `fogctl broker init` made the folder,
+    its other contents.
     """
     folder, paths = Path(os.path.abspath(file.parent)), [file]
     if (folder / "mosquitto.conf").is_file() or any(folder.glob("rabbitmq-*/rabbitmq.conf")):

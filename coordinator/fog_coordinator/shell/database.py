@@ -1,4 +1,4 @@
-"""Connects to the journal's database, and turns its errors into readable messages."""
+"""Connects to the coordinator's database (the journal), and turns its errors into readable messages."""
 
 from __future__ import annotations
 

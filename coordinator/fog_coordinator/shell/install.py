@@ -13,13 +13,15 @@ from fog_coordinator.shell.config import load_config
 
 UNIT: Final = SystemdUnit("fog-coordinator")
 CREDENTIAL_KEYS: Final = (*PEM_CONFIG_KEYS, "broker.password_file", "ca_key", "store.tls_ca")
+"""The configuration keys that name files with passwords, certificates or private keys."""
 
 
 def plan_service_files(config_path: Path, prefix: Path = Path("/")) -> dict[Path, str]:
     """Return the content of each file to install, by its path below the prefix.
 
     Raises:
-        ConfigError: The configuration cannot run as a service, or its CA differs from the installed one.
+        ConfigError: The configuration cannot run as a service, or the key of its certificate authority (CA) differs
+            from the installed one.
     """
     config = load_config(config_path)
     check_plain_text(config.broker)

@@ -1,4 +1,8 @@
-"""Logs the coordinator's faults (unexpected exceptions), and isolates the user or job that keeps causing them."""
+"""Logs the coordinator's faults (unexpected exceptions), and isolates the user or job that keeps causing them.
+
+The core is the object that holds the coordinator's state and makes its decisions. After a fault it is replaced by a new
+one, which is loaded from the journal, the coordinator's database.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,8 @@ MAX_TRACEBACK_LINES: Final = 30
 def job_from_traceback(error: BaseException) -> str:
     """Return the id of the job that was being handled, or an empty string if there was none.
 
-    It comes from the innermost frame with a local `job` or `entry`, so that no handler has to record its current job.
+    It comes from the innermost frame with a local `job` or `entry` (a job's record in the job table), so that no
+    handler has to record its current job.
     """
     job_id = ""
     for frame, _ in traceback.walk_tb(error.__traceback__):
@@ -57,7 +62,7 @@ class FaultTracker:
         location = f"{frame.filename}:{frame.lineno}"
         count = self._faults_by_location[location] = self._faults_by_location.get(location, 0) + 1
         self._last_fault = (sender, job_from_traceback(error), text)
-        if count & (count - 1) == 0:  # 1, 2, 4, 8 …: a flood must not fill the log
+        if count & (count - 1) == 0:  # only at powers of two, so that a flood does not fill the log
             lines = "".join(traceback.format_exception(error)).splitlines()[-MAX_TRACEBACK_LINES:]
             log.error(
                 "internal error, reloading the state from the journal sender=%r count=%d\n%s",

@@ -1,8 +1,12 @@
-"""The journal, which is the coordinator's durable state. It uses SQLAlchemy Core, with SQLite by default.
+"""The journal, the database that holds the coordinator's durable state. It uses SQLAlchemy Core, by default on SQLite.
 
-Each row consists of key columns and a msgpack body that only the core interprets. Some stored names need explaining:
-"counts" holds jobs' counters, "records" the nodes' admission records, "standings" certificates and revocations,
-"tickets" enrolment tokens, and "boots" the number of starts.
+Each row consists of key columns and a msgpack body. Only the coordinator's core, its in-memory state and logic,
+interprets the body. Several coordinators can share a journal in PostgreSQL, where only the holder of a lease may write.
+
+Some stored names need explaining: "counts" holds jobs' counters, "usage" their bytes and energy, "records" the nodes'
+admission records, "loops" the automatic retraining of served models, "standings" certificates and revocations,
+"tickets" enrolment tokens, "keys" the nodes' public keys, "checks" the pending validations of model files, and "boots"
+the number of starts.
 """
 
 from __future__ import annotations
@@ -83,7 +87,7 @@ TABLES: Final = {
 }
 _META = sql.Table("meta", _metadata, _text_key("name"), sql.Column("value", sql.String(128), nullable=False))
 _PROBE_TABLE = _table("ballast", _integer_key("number"))
-"""This table holds a row only while `Journal.probe` runs."""
+"""`Journal.probe` tests for free space by writing a large row here, which it deletes again."""
 PROBE_BYTES: Final = 256 * 1024
 _OFFSET_PREFIX: Final = "offset from "
 """The prefix of the rows in _META that hold a clock offset. The rest of the name is the time from which it applies."""
@@ -99,8 +103,9 @@ class JournalError(FogError):
 class Journal:
     """Reads and writes the journal's tables. There is only one writer at a time.
 
-    `start_count` is how often a coordinator has started with this journal, and `term` is this leader's term. `clock` is
-    the latest time ever recorded in it. `offsets` holds the wall clock's offsets (see WallClock).
+    `start_count` is how often a coordinator has started with this journal, and `term` numbers this period of
+    leadership. `clock` is the latest time ever recorded in it, by the coordinator's own clock, which never goes back.
+    `offsets` holds how far the wall clock was ahead of that clock, by the time from which each offset applies.
     """
 
     def __init__(self, url: str, version_copies: VersionCopies | None = None, lease: Lease | None = None) -> None:
@@ -156,7 +161,7 @@ class Journal:
     def load(self, allow_cached: bool = False) -> JournalTables:
         """Return all tables, or raise JournalError if they cannot be read now.
 
-        Pass `allow_cached` only if nothing will be decided from the rows, because the server may then not be asked.
+        Pass `allow_cached` only if nothing will be decided from the rows, because they may then be out of date.
         """
         if allow_cached and self._cached_rows:
             return {name: sorted(rows.items()) for name, rows in self._cached_rows.items()}
@@ -204,9 +209,7 @@ class Journal:
         self._pending_meta["term"] = str(term)
 
     def set_clock_offset(self, started_at: float, offset_s: float) -> None:
-        """Store with the next write that, from `started_at` on, the wall clock is `offset_s` ahead of the coordinator's
-        time.
-        """
+        """Store with the next write how far the wall clock is ahead of the coordinator's clock from `started_at` on."""
         if offset_s != self.offsets.get(max(self.offsets, default=started_at), 0.0):
             self.offsets[started_at], self._pending_meta[f"{_OFFSET_PREFIX}{started_at!r}"] = offset_s, repr(offset_s)
 
@@ -256,7 +259,7 @@ class Journal:
 
     @contextlib.contextmanager
     def _transaction(self) -> Iterator[Connection]:
-        """Open a transaction that is fenced by the lease, and that rolls back if its caller has abandoned it."""
+        """Open a transaction that blocks any takeover of the lease, and rolls back if its caller has abandoned it."""
         abandoned = self._abandoned_writes
         with self._engine.begin() as connection:
             if self.lease is not None:
@@ -398,9 +401,8 @@ def copy_journal(url: str, file: Path | str) -> dict[str, int]:
 
 def _load(connection: Connection) -> JournalTables:
     tables: JournalTables = {}
-    existing_tables = sql.inspect(
-        connection
-    ).get_table_names()  # on a full disk, an older journal has not got the newer tables
+    # If the disk is full, the newer tables could not be added to an older journal.
+    existing_tables = sql.inspect(connection).get_table_names()
     for name, table in TABLES.items():
         rows = (
             connection.execute(sql.select(table))

@@ -1,4 +1,9 @@
-"""The life cycle of a coordinator's process, which alternates between standing by and leading."""
+"""The life cycle of a coordinator's process, which alternates between standing by and leading.
+
+Coordinators that share a journal (their database) in PostgreSQL elect a leader by a lease in it. For each term of
+leadership the process builds a `Core`, which holds the state and makes the decisions, and a `Service`, the event loop
+that connects the core to the MQTT broker, the journal and the file stores.
+"""
 
 from __future__ import annotations
 
@@ -142,6 +147,7 @@ class CoordinatorProcess:
         clock = Clock(journal.clock)
         wall_clock = WallClock(clock(), journal.offsets)
         wall_clock.update_offset(clock.offset_s())
+        # With this secret the core authenticates the placement tables that it sends to nodes.
         secret = (
             credentials.keys.derive_secret("tables").hex()
             if credentials.keys is not None
@@ -162,13 +168,15 @@ class CoordinatorProcess:
                 wall=wall_clock,
             )
             core.files.shared_store = shared_files
+            # A claim protects files from garbage collection.
             core.files.claims.append(lambda: self._results.claimed_digests(core.job_table, shared_files is not None))
             return core
 
-        core = make_core({} if journal.problem else journal.load())  # the service then reads what it can
-        # With a lease the connection is not claimed: a deposed leader that reconnects would disconnect the new one.
+        core = make_core({} if journal.problem else journal.load())  # on a full disk, the service reads what it can
+        # Claiming the connection makes an older coordinator disconnect. That is left out with a lease, because a
+        # deposed leader that reconnects would disconnect the new one.
         claim_topic = topics.connection_claim(config.fleet, COORDINATOR) if self._lease is None else ""
-        # The queue holds a message for every node, as a new view may need.
+        # The send queue has room for a message to every node, which a change to a job's placement may need.
         bus = MqttBus(
             config.broker,
             f"{config.fleet}_{COORDINATOR}",

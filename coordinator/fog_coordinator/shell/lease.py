@@ -1,4 +1,4 @@
-"""Leader election among the coordinators that share a journal in PostgreSQL (ADR 69).
+"""Leader election among the coordinators that share a journal (their database) in PostgreSQL (ADR 69).
 
 Only the database's clock decides when a lease expires. The holder measures the lease from the moment before it sent its
 request, so it stops acting before another coordinator can begin.
@@ -31,6 +31,7 @@ _LEASE: Final = sql.Table(
 """The table has one row. `holder` is its key, so the lock that `fence` takes blocks a new holder but not a renewal."""
 _NOW: Final = sql.func.clock_timestamp()
 _SETUP_LOCK: Final = 0x666F67
+"""The id of the advisory lock under which the table is created."""
 
 
 class LeaseLost(Refused):
