@@ -1,13 +1,17 @@
-"""Decomposed training (FCDDT): the model is cut into a front and a trunk.
+"""Defines the method `fcddt`: Fog Computing-based Decomposed Deep Training (Qian and Barzegaran 2021).
 
-The front runs on each node that has data. The trunk runs on one node, usually in the cloud.
+It is a form of split learning. The model, a sequence of blocks of layers, is cut into a front and a trunk. The front
+runs on each node that has data, and such a node is known by its slot, the number of its part of the training data. The
+trunk runs on one node, usually in the cloud. This file checks a job's `method` section (parsed as a `Plan`), and lists
+the method's roles, its messages and its ops, the tensor computations that front and trunk request by name.
 
 The paper's Algorithm 3 cannot be computed as written, because the gradient of the front's weights needs the inputs,
 which never leave their node. Two exact variants replace it. With `cut_gradient`, the trunk returns dl/dz for each
 node's rows, and the node finishes its backward pass. With `frozen_front`, the front does not learn, and no gradient
 comes back.
 
-This is one step with p fronts. Front i has B_i rows, N is their sum, and a row has l_m values at the cut:
+This is one step with p fronts. Front i has a batch of B_i rows (examples), and N is their sum. z are the activations
+at the cut, l_m values for each row. l is the loss, and |w_local| the number of the front's weights:
 
     trunk -> fronts  StepCall          the front's weights                       broadcast  |w_local|
     front -> trunk   FrontActivations  z = front(x), and the labels              up         B_i l_m
@@ -43,7 +47,9 @@ Each node can send only for its own slot.
 A round is `round_steps` steps. At its end the trunk saves a checkpoint labelled with the round, and evaluates the
 model or has the fronts do so (see `evaluation`).
 
-In the table, inputs and outputs are refs, `?` marks an optional one, and `local` is the front's weights.
+In the table, inputs and outputs are tensors, params are scalars, and `?` marks an optional one. `local` is the front's
+weights, `opt` the optimiser state, and `graph` a forward pass's autograd graph. `rows` is a front's activations and
+labels, and `cut` is dl/dz. `features` is the trunk's output, and `heads` the gradient of the loss with respect to it.
 
 | op | runs on | inputs | params in  | outputs | metrics out |
 |---|---|---|---|---|---|
@@ -142,7 +148,7 @@ def check(job: JobFile, plan: Plan) -> None:
             "method.cut: auto needs a built-in model; "
             "name the last block of your module that runs on the nodes (`fogctl models show`)"
         )
-    if built_in_model is not None:  # a custom module is cut on a node, by the preflight
+    if built_in_model is not None:  # a custom module's blocks are known only on a node, where `preflight` checks them
         trunk_block_range(plan if plan.cut != AUTO else replace(plan, cut=1), placeholder_spec(job.model).block_names)
 
 
@@ -157,6 +163,7 @@ def cut_points(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, ...]:
 
 
 def preflight(model: ModelFacts, plan: Plan) -> list[str]:
+    """Check the cut against the model as a node has built it, before the job starts. Raise ConfigError if it fails."""
     trunk_block_range(plan, model.blocks)
     return []
 
@@ -169,6 +176,8 @@ METHOD = Method(
         "Algorithms 1 to 3, with an exact backward pass"
     ),
     plan=Plan,
+    # A "slot" role runs on every node with data, and a "free" role wherever the coordinator places it.
+    # `insight` marks a role that sees other nodes' activations or labels, and `casts_to` lists whom it broadcasts to.
     roles=(
         Role("front", Front, bound="slot", talks_to=("trunk",)),
         Role("trunk", Trunk, bound="free", stateful=True, insight=True, talks_to=("front",), casts_to=("front",)),
@@ -188,16 +197,17 @@ METHOD = Method(
         FrontEvaluationResult,
     ),
     ops=OPS,
-    root="trunk",
+    root="trunk",  # the role whose checkpoints make a round final
     build=build,
     sections=("data", "train", "participation", "evaluation"),
-    headline=(EVALUATION_METRICS, LOSS),
+    headline=(EVALUATION_METRICS, LOSS),  # the primary metrics, which users follow
     check=check,
     idle=ineffective_keys,
     preflight=preflight,
     demands=requirements,
     traffic=traffic,
     segments=Segments("cut", cut_points),
+    # Each unsupported feature has a reason, which completes a sentence that begins with "method fcddt".
     refuses={
         **SPLIT_MODEL_REFUSALS,
         "robust_rule": (

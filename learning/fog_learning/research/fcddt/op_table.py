@@ -1,7 +1,13 @@
-"""Registers the ops of decomposed training (`ops.py`), with an estimate of each one's FLOPs.
+"""Registers the ops (named tensor computations, see `ops.py`) of decomposed training, a form of split learning.
 
-`workload.segment(n)` is the cost of a forward pass through the front (0), the trunk (1) or the tail (2).
-`tells="rating"` marks an op that reports an evaluation.
+The model is cut into a front on each node with data, a trunk on one other node, and optionally a tail, the last layers,
+which run beside the front and compute the loss. Each entry gives the op's function, its label in telemetry, and for the
+simulator and placement an estimate of its FLOPs.
+
+`workload.segment(n)` is the cost of one batch's forward pass through the front (0), the trunk (1) or the tail (2). The
+gradient of the inputs and that of the weights each cost the same again. `workload.slots` is the number of fronts, and
+`steps` says how many training steps one run counts as. `tells="rating"` marks an op that reveals evaluation results,
+which a node's privacy policy may withhold.
 """
 
 from __future__ import annotations

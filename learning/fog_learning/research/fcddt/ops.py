@@ -1,13 +1,17 @@
-"""The tensor ops of decomposed training, in which a model is cut into a front, a trunk and optionally a tail.
+"""The tensor computations (ops) of decomposed training, a form of split learning.
 
-Front and tail run on each node with data, and the trunk on one node. A step of the cut model equals a step of the
-full model on the union of the batches. The trunk takes all rows in slot order, as one batch or a few micro-batches.
-The fronts finish the backward pass from dl/dz, and their gradients are summed before the optimiser step. Only a
-codec in `method.wire` loses precision.
+The model's blocks of layers are cut into a front, a trunk and optionally a tail. Front and tail run on each node with
+data, which is known by its slot, the number of its part of the data. The trunk runs on one node. A step of the cut
+model equals a step of the full model on the union of the batches. The trunk takes all examples (rows) in slot order, as
+one batch or a few micro-batches. The fronts finish the backward pass from dl/dz, the gradient of the loss at the cut,
+and their gradients are summed before the optimiser step. Only a codec in the job's setting `method.wire` loses
+precision.
 
-Each op returns its named outputs and its metrics, and is registered in `op_table.py`. The value `local` is the
-weights on the nodes, and the param `own` scales gradients to each node's local mean. In shapes, B is the batch size
-of one front, N that of all fronts together, and Z the shape of an example at the cut.
+An op gets the `backend` (this node's model and data), the id of the calling `task`, named `inputs` and scalar `params`.
+It returns named outputs and metrics, and is registered in `op_table.py`. Among those names, `local` is the weights of
+front and tail, `rows` a front's activations and labels, and `opt` the optimiser state. With the param `own` = 1,
+gradients are those of the mean loss over one front's batch instead of over all. In shapes, B is the batch size of one
+front, N that of all fronts together, Z the shape of an example at the cut, and Z' its shape after the trunk.
 """
 
 from __future__ import annotations
@@ -66,7 +70,7 @@ class SplitModel:
     front_parameter_names: set[str]
     """The names of the trained parameters on the nodes. Untrained tensors keep their initial values on every node."""
     block_ranges: dict[str, tuple[int, int | None]]
-    """Blocks of the front, the trunk and the tail."""
+    """The first block of each part, and the first block after it (None at the end of the model)."""
     evaluation_modules: dict[str, nn.Module] = field(default_factory=dict)
     """The parts that have been built for evaluation so far."""
 

@@ -1,7 +1,15 @@
-"""The trunk of decomposed training: the task that runs the later blocks of the model and drives every step.
+"""The trunk of decomposed training (`fcddt`), a form of split learning: it runs the model's later blocks of layers.
 
-A front is a task on a node with data, which runs the first blocks. `fog_learning.research.fcddt.method` describes
-the protocol and its ops. "Rows" are the activations that a front sends for one batch.
+A front is a task (a participant of the job) on a node with data, which runs the first blocks. It is known by its slot,
+the number of its part of the data. The trunk is a state machine that turns events into commands and drives every step.
+It holds only refs (references) to tensors, and asks its worker to run ops, named tensor computations, on them. A handle
+is a ref to a value in this process, and a blob is a ref to immutable bytes. `fog_learning.research.fcddt.method`
+describes the protocol and the ops.
+
+In the names of op inputs, "rows" are the activations that a front sends for one batch, "local" is the fronts' weights,
+and "cut" is the gradient at the cut. The job's settings, the `plan`, can vary a step. Frozen fronts do not learn.
+Fronts may take local optimiser steps between syncs, at which their weights are averaged. With `u_shaped`, the fronts
+also run the last blocks (the tail) and the loss.
 """
 
 from __future__ import annotations
@@ -60,10 +68,11 @@ from fog_learning.research.fcddt.messages import (
 FRONT_WEIGHTS, TRUNK_WEIGHTS, OPT, GRAPH = (Handle(name) for name in ("local", "trunk", "opt", "graph"))
 """Values that ops update in place, so that a step allocates no lasting memory."""
 GRADS = tuple(Handle(f"grads{index}") for index in range(MAX_MICRO_BATCHES))
+"""For each micro-batch, the backward pass from which the gradients of the trunk's weights are computed."""
 
 
 class Trunk(Machine):
-    """The root of an fcddt job. It owns all weights, including those of the fronts, and drives the steps.
+    """Owns all weights, including those of the fronts, drives the steps, and closes the job's rounds.
 
     Phases:
     - `starting`: the initial weights are being made.
@@ -75,6 +84,14 @@ class Trunk(Machine):
     - `applying`: an optimiser step or the average of the fronts' weights runs.
     - `evaluating`: training pauses after a round while the fronts evaluate the model.
     - `ending`: the last round is over, and the parts are joined into the full model.
+
+    An op's result comes back under a tag, whose first word says what has finished:
+    - "featured": with `u_shaped`, the trunk's forward pass.
+    - "stepped": its backward pass for one micro-batch.
+    - "synced": the optimiser step on the fronts' weights.
+    - "applied": the optimiser step on the trunk's weights, or the average of the fronts' weights.
+    - "whole" and "joined": the assembly of the full model, for an evaluation and for the result.
+    - "rated": an evaluation.
 
     Invariants:
     - Messages and ops of a step carry the step key (trunk instance, step number, attempt), so that those of an
@@ -88,7 +105,7 @@ class Trunk(Machine):
     """
 
     plan: Plan
-    round_log: RoundLog = field(name="ledger")
+    round_log: RoundLog = field(name="ledger")  # `name` is a field's key in checkpoints
     phase: Literal["starting", "idle", "rows", "computing", "heads", "locals", "applying", "evaluating", "ending"] = (
         "starting"
     )
@@ -115,14 +132,17 @@ class Trunk(Machine):
     """The number of ops among which the step is divided."""
     finished_backwards: list[Handle] = field(default_factory=list, name="backwards")
     """The `grads` output of each micro-batch that has finished."""
-    graph: Handle | None = None  # the host drops values that no state names
+    graph: Handle | None = None
+    """With `u_shaped`, the autograd graph of the forward pass. The worker frees a value that no field refers to."""
     tail_gradients: dict[int, TailGradient] = field(default_factory=dict, name="heads")
     front_updates: dict[int, FrontUpdate] = field(default_factory=dict, name="locals")
     errors_by_slot: dict[int, str] = field(default_factory=dict, name="troubled")
     """The error of each front that failed in this step. These fronts are left out until the step is done."""
     step_sums: StepSums = field(default_factory=StepSums, name="sums")
+    """Sums of the loss and of the examples over the steps of this round."""
     loss: float = 0.0
     weights: Ref | None = None
+    """The full model, once the job ends."""
     waiting_since: float = field(default=0.0, name="since")
     evaluation: TrunkEvaluation | UnsetType = UNSET
     """The federated evaluation of the round that has just ended, in the phase `evaluating`."""
@@ -163,9 +183,8 @@ class Trunk(Machine):
                 self.fronts.pop(peer.task, None)
                 if self.sampler is not UNSET and not is_planned:
                     self.sampler.remove(peer.slot)
-                if (
-                    is_planned and self._can_rejoin_step()
-                ):  # Joined follows with a new instance, which sends the same rows
+                if is_planned and self._can_rejoin_step():
+                    # A Joined event follows for the front's new instance, which sends the same activations.
                     self.activations_by_step.get(self.step_number, {}).pop(peer.slot, None)
                     return []
                 return self._continue_without(peer.slot, now)
@@ -196,14 +215,10 @@ class Trunk(Machine):
             case OpCompleted(("stepped", *step_key), refs, metrics) if self._is_current_step(step_key):
                 return self._on_micro_batch_done(refs, metrics, now)
             case OpCompleted(("synced", *step_key)) if self._is_current_step(step_key):
-                self.front_weights, self.trunk_weights, self.opt = (
-                    FRONT_WEIGHTS,
-                    TRUNK_WEIGHTS,
-                    OPT,
-                )  # the ops of the next step run behind the trunk's update
-                return (
-                    self._finish_step(now) if self.step_number % self.plan.round_steps else []
-                )  # a checkpoint waits for that update
+                # The trunk's own update is still running. Ops run in order, so the next step can already begin. Only
+                # the end of a round must wait for that update, because it saves a checkpoint.
+                self.front_weights, self.trunk_weights, self.opt = FRONT_WEIGHTS, TRUNK_WEIGHTS, OPT
+                return self._finish_step(now) if self.step_number % self.plan.round_steps else []
             case OpCompleted(("applied", *step_key), refs) if self._is_current_step(step_key):
                 return self._on_applied(refs, now)
             case OpCompleted(("rated", round_number), _, metrics):
@@ -267,7 +282,7 @@ class Trunk(Machine):
         return min(1 + (self.step_number - 1) // self.plan.round_steps, self.round_log.rounds)
 
     def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
-        """Join front and trunk of the newest checkpoint."""
+        """End the job early, with the full model made of the newest checkpoint's front and trunk."""
         if self.front_weights is None or self.trunk_weights is None:
             return [Finish(why=f"{reason}; there was no model yet")]
         self.evaluation = UNSET
@@ -276,17 +291,19 @@ class Trunk(Machine):
     # -- the fronts --------------------------------------------------------------------
 
     def _set_roster(self, roster: tuple[Peer, ...]) -> None:
+        """Record the live fronts from `roster`, the job's live tasks, and derive an id for this process."""
         self.fronts = {peer.task: peer.slot for peer in roster if peer.role == "front"}
         if self.sampler is not UNSET:
             self.sampler.live = {}
             self.sampler.add_peers(peer for peer in roster if peer.role == "front")
+        # A restart changes the worker's `incarnation` number, and a move changes the node.
         trunk_peer = next((peer for peer in roster if peer.role == "trunk"), None)
         self.trunk_instance = (
             "" if trunk_peer is None else f"{trunk_peer.node}.{trunk_peer.incarnation}.{trunk_peer.since}"
         )
 
     def _called_fronts(self) -> dict[int, str]:
-        """Return the live fronts that this round calls, as a task for each slot."""
+        """Return the live fronts that are chosen for this round, as a task for each slot."""
         sampled_slots = None if self.sampler is UNSET else self.sampler.chosen
         return {slot: task for task, slot in self.fronts.items() if sampled_slots is None or slot in sampled_slots}
 
@@ -454,7 +471,7 @@ class Trunk(Machine):
             or (activations.step_number == self.step_number and activations.slot in self.step_slots)
         ):
             return [ReportMetric("rows", 1, "late")]
-        # a straggler between two syncs goes on with the open step
+        # This front is a straggler between two syncs. It gets no gradient, but is told with which step to go on.
         next_step = self.step_number if self.phase == "rows" else self._next_local_step()
         return [
             ReportMetric("rows", 1, "late"),
@@ -496,8 +513,10 @@ class Trunk(Machine):
     def _micro_batch_op(self, activations: dict[int, Ref], index: int) -> RunOp:
         """Return the op for one micro-batch. Fronts are grouped by slot, never by order of arrival."""
         slots = self.step_slots[index :: self.micro_batches]
+        # With "own", a front gets the gradient of the mean loss over its own batch, which a local step needs.
         params: OpParams = {"step": self.step_number, "own": int(self.plan.takes_local_steps)}
         if self.micro_batches > 1:
+            # "share" is this op's fraction of the step's work, for the estimate of its FLOPs.
             params |= {"total": sum(self.examples.values()), "share": len(slots) / len(activations)}
             params |= {f"examples{slot}": self.examples[slot] for slot in slots}
         return RunOp(

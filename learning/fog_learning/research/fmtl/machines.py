@@ -1,9 +1,14 @@
-"""The server and the trainer of federated multi-task learning (MOCHA).
+"""The state machines of the server and the trainers in federated multi-task learning (MOCHA, Smith et al. 2017).
 
-They extend those of the star protocol, in which one server calls all trainers in each round. Each trainer keeps a
-dual variable for every example, and sends only their feature-weighted sum. The server keeps each node's newest sum
-instead of averaging them, and calls each node with a personalised model. The relation is the matrix Ω, which
-describes how the nodes' tasks are related. `method.py` lists the ops.
+They extend those of the star protocol, in which the server opens each round by sending every trainer a call, a message
+with weights. Each trainer keeps a dual variable for every example, and sends only their feature-weighted sum. The
+server keeps each node's newest sum instead of averaging them, and calls each node with a personalised model. The
+relation is the matrix Ω, which describes how alike the nodes' learning problems are. A node is known by its slot, the
+number of its part of the data.
+
+The machines hold only refs (references) to tensors, and ask their worker to run ops, named tensor computations, on
+them. An op's result comes back under the tag that it was given, with its metrics as `numbers`. `method.py` lists the
+ops.
 """
 
 from __future__ import annotations
@@ -47,6 +52,7 @@ class SubproblemSolver(Trainer, kw_only=True):
     """The weights of the newest call, which hold this node's model."""
 
     def personalised_model(self, shared: Ref | None) -> RunOp | None:
+        """Return the op that builds this node's full model from the newest call, or None before the first call."""
         return (
             None
             if self.latest_call_weights is None
@@ -78,7 +84,7 @@ class SubproblemSolver(Trainer, kw_only=True):
 
 
 REPORTED_UPDATE_BITS: Final = 3
-"""An update of Ω is reported only if its number has at most this many significant bits.
+"""The correlations after the n-th update of Ω are reported only if n has at most this many significant bits.
 
 That means updates 1 to 8, and then four in each doubling, which keeps a long history small.
 """
@@ -104,7 +110,7 @@ class MultiTaskServer(Server, kw_only=True):
     """A server that keeps each node's sum of duals and the relation Ω, and derives the nodes' models from them.
 
     The inherited `weights` is the default for a node that has no sum yet. A checkpoint holds `dual_sums` and `relation`
-    but not the nodes' models, which the op `own_calls` derives after it, at the start of each round.
+    but not the nodes' models, which the op `own_calls` (personalised calls) derives at the start of each round.
     """
 
     trainers: PersonalisedTrainerPool
@@ -170,6 +176,10 @@ class MultiTaskServer(Server, kw_only=True):
         return [RunOp("own_calls", self._state_refs(), ("calls", self.round + 1), self._op_params())]
 
     def _add_update_op(self, update: Update, weight: float, index: int) -> RunOp:
+        """Keep the update for the end of the round, and return an op that only checks it against the shape `like`.
+
+        `index` is the update's position in `tally`, the record of this round's updates, or negative if it is late.
+        """
         assert self.weights is not None
         assert update.weights is not None
         if index >= 0:
@@ -182,6 +192,7 @@ class MultiTaskServer(Server, kw_only=True):
         )
 
     def _aggregation_ops(self) -> list[Command]:
+        """Return the op that stores each sum `add{slot}` over `n{slot}` examples, and with `relate` updates Ω."""
         assert self.weights is not None
         refs, params = (
             {"like": self.weights, **self._state_refs()},
@@ -201,6 +212,7 @@ class MultiTaskServer(Server, kw_only=True):
         return self._close_round(now)
 
     def _extend_record(self, record: RoundRecord) -> RoundRecord:
+        """Add the mean duality gap to a round's record and, when they are due, the correlations between the nodes."""
         relation_update_number, pair_correlations, self.pair_correlations = (
             self.round // self.settings.relate_every,
             self.pair_correlations,

@@ -1,10 +1,14 @@
-"""Federated multi-task learning with MOCHA (Smith et al. 2017, Algorithm 1).
+"""Defines the method `fmtl`: federated multi-task learning with MOCHA (Smith et al. 2017, Algorithm 1).
 
 Each node learns a personalised linear last layer by dual ascent. The server couples these models through a learned
-matrix Ω, the relation. Messages, quorum and recovery are those of `fog_learning.protocols.star`.
+matrix Ω, the relation. Messages, quorum and recovery are those of `fog_learning.protocols.star`. This file checks a
+job's `method` section (the `plan`), estimates its costs, and lists its ops, the tensor computations that server and
+trainers request by name.
 
-In the table, a call is what the server sends one node: its model and its last sum of duals. `own` is what a node
-keeps for itself, and `?` marks an optional value. `rate_last_layer` evaluates, and `vet_sum` validates an update.
+In the table, a call is what the server sends one node: its model and its last sum of duals. A slot is the number of a
+node's part of the data, and `slots` counts them. `own` is what a node keeps for itself, and `?` marks an optional
+value. `rate_last_layer` evaluates. `vet_sum` validates the update `add` over `n` examples against the shapes in `like`.
+With `relate`, `take_sums` also updates Ω.
 
 | op | inputs | params in  | outputs | metrics out |
 |---|---|---|---|---|
@@ -17,7 +21,7 @@ keeps for itself, and `?` marks an optional value. `rate_last_layer` evaluates, 
 | called_model | weights (a call) | | own | |
 
 An update is a node's full sum of duals, never a difference, and a call includes the sum that the server has. The
-models therefore belong to feasible duals, whichever messages are lost or repeated (ADR 46).
+models therefore belong to feasible duals, whichever messages are lost or repeated.
 """
 
 from __future__ import annotations
@@ -77,6 +81,7 @@ def take_sums_flops(workload: Workload, params: Arguments) -> float:
 def requirements(
     job: JobFile, plan: MultiTaskPlan, spec: ModelSpec, slots: int, test_examples: int
 ) -> tuple[Requirements, ...]:
+    """Estimate the FLOPs, bytes, checkpoints (`saves`) and memory of a round, by which the job is placed on nodes."""
     steps, layer_parameters = plan.local_steps, spec.facts()[-1].parameters
     layer_bytes, sample_size = (
         float(layer_parameters * value_bytes(job)),
@@ -132,6 +137,7 @@ RELATION_OPS_PREFIX: Final = "fog_learning.research.fmtl.ops.relations:"
 def build(job: JobFile, plan: MultiTaskPlan, peer: Peer) -> Machine:
     star_settings = StarSettings(local_steps=plan.local_steps)
     if peer.role == "trainer":
+        # With `keeps`, the trainer keeps local state between rounds: its duals.
         ops = TrainerOps("ascend_duals", "rate_last_layer", keeps=True)
         return SubproblemSolver(
             plan=star_settings, slot=peer.slot, ops=ops, max_steps=plan.local_steps, work_s=plan.work_s
@@ -190,6 +196,8 @@ METHOD = Method(
     title="Federated multi-task learning (MOCHA)",
     source="Smith et al. 2017, Algorithm 1",
     plan=MultiTaskPlan,
+    # A "slot" role runs on every node with data, and a "free" role wherever the coordinator places it. A `light` role
+    # needs no torch, and neither does an op whose engine is "plain". An op's `trial` is its dry run.
     roles=(
         Role("server", MultiTaskServer, bound="free", light=True, stateful=True, talks_to=("trainer",)),
         Role("trainer", SubproblemSolver, bound="slot", talks_to=("server",)),
@@ -221,16 +229,18 @@ METHOD = Method(
         ),
         Op(name="called_model", function=f"{RELATION_OPS_PREFIX}called_model", family="other", engine="plain"),
     ),
-    root="server",
+    root="server",  # the role whose checkpoints make a round final
     build=build,
     sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation"),
-    headline=(EVALUATION_METRICS, LOSS, DUALITY_GAP),
+    headline=(EVALUATION_METRICS, LOSS, DUALITY_GAP),  # the primary metrics, which users follow
     check=check,
     demands=requirements,
     traffic=traffic,
     gives_model=False,
-    own=lambda plan: "held",
-    pairs="nodes that are alike (correlations of Ω⁻¹)",
+    own=lambda plan: "held",  # each trainer ends with a personalised model
+    pairs="nodes that are alike (correlations of Ω⁻¹)",  # the title of the heat map of node pairs
+    # Each unsupported feature has a reason, which completes a sentence that begins with "method fmtl".
+    # A Learner is training code that the user supplies.
     refuses={
         "learner": "keeps a dual variable for each example, and a Learner does not show its examples",
         "custom_module": (

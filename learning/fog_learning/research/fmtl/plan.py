@@ -1,4 +1,8 @@
-"""The settings of federated multi-task learning (MOCHA), which are the keys of the job's `method` section."""
+"""The settings of federated multi-task learning with MOCHA (Smith et al. 2017), as a user writes them in a job file.
+
+Each node learns its own linear model by dual ascent. W is the matrix of all these models, and Ω is a learned matrix
+that couples them.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,10 @@
-"""Flexible parallel learning (FPL): several sources see the same examples, and a layer learns how to weigh them.
+"""Defines the method `fpl`: flexible parallel learning (Malandrino and Chiasserini 2021).
 
-Each source runs its own copy of the model's first blocks, called its branch. The junction layer is fully connected,
-from the features of all sources to the input of the next block. The features of an absent source count as 0. The
-protocol and its ops are those of `fog_learning.research.vertical`.
+It is a form of vertical federated learning. Several sources, the nodes with data, see the same examples, and a layer
+learns how to weigh them. Each source runs its own copy of the model's first blocks of layers, called its branch. The
+junction layer is fully connected, from the features of all sources to the input of the next block. The features of an
+absent source count as 0. The protocol and its ops (named tensor computations) are those of
+`fog_learning.research.vertical`.
 """
 
 from __future__ import annotations
@@ -43,6 +45,8 @@ class JunctionLayer(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Keys of the job file's `method` section."""
+
     junction: JunctionLayer = JunctionLayer()
     """The junction layer, which joins the sources' features: its position (`before`) and its initial weights (`init`).
     """
@@ -80,20 +84,20 @@ METHOD = Method(
     messages=MESSAGES,
     ops=(
         *OPS,
-        op_from_function("research.fcddt.ops:split_mean", "split"),
+        op_from_function("research.fcddt.ops:split_mean", "split"),  # averages the branches
         op_from_function("research.vertical.ops.training:resize_junction", "split"),
     ),
-    root="junction",
+    root="junction",  # the role whose checkpoints make a round final
     build=build,
     sections=("data", "train", "evaluation"),
-    headline=(EVALUATION_METRICS, LOSS),
+    headline=(EVALUATION_METRICS, LOSS),  # the primary metrics, which users follow
     check=check,
     idle=ineffective_keys,
-    preflight=preflight,
+    preflight=preflight,  # checks the model on each node before the job starts
     demands=requirements,
     traffic=traffic,
     segments=Segments("junction.before", cut_points, junction_extra_flops, parameter_shapes),
-    lockstep=True,
-    branches=True,
-    refuses=REFUSALS,
+    lockstep=True,  # all nodes advance together, and roll back together
+    branches=True,  # each source has its own copy of the first blocks
+    refuses=REFUSALS,  # the unsupported features, each with its reason
 )

@@ -1,9 +1,14 @@
 """An agent of multi-agent Q-learning: it acts, keeps a replay buffer, and trains its own network.
 
-The mixer drives the rounds, and the world runs the environment (protocol: `fog_learning.research.marl.mixer`). Among
-the ops, `recall` loads the replay buffer, `remember` appends a round to it, `own_start` loads named initial weights,
-and `move_start` is the outer step of meta-learning. Ops call the round's trajectory "lived", and the state of its
-updates "practice".
+The agent is a state machine that turns events into commands. It talks to two other participants of the job: the mixer
+drives the rounds and combines the agents' Q-values, and the world runs the environment (protocol:
+`fog_learning.research.marl.mixer`). An attempt is one try at a round, which is repeated after a failure. With the job's
+setting `meta`, rounds are grouped into trials, the inner loops of meta-learning.
+
+The agent holds only refs (references) to tensors, and asks its worker to run ops, named tensor computations, on them.
+Among the ops, `recall` loads the replay buffer, `remember` appends a round to it, `estimate` computes Q-values for the
+mixer, `own_start` loads named initial weights, and `move_start` is the outer step of meta-learning. Ops call the
+round's trajectory "lived", and the state of its updates "practice".
 """
 
 from __future__ import annotations
@@ -58,6 +63,7 @@ from fog_learning.research.marl.messages import (
 )
 
 TRAJECTORY: Final = Handle("~lived")
+"""The round's observations and actions so far. The `~` keeps a value out of checkpoints."""
 _WAITING_FOR_BY_PHASE: Final = {
     "idle": "the mixer's call",
     "mustered": "the round to begin",
@@ -82,7 +88,8 @@ class AgentTask(Machine, kw_only=True):
     """
 
     slot: int
-    updates_per_round: int = field(name="updates")
+    """This agent's number in the team."""
+    updates_per_round: int = field(name="updates")  # `name` is a field's key in checkpoints
     parallel_episodes: int = field(name="copies")
     """Episodes that are played side by side."""
     updates_via_mixer: bool = field(name="coupled")
@@ -97,6 +104,7 @@ class AgentTask(Machine, kw_only=True):
     last_learned_round: int = field(default=0, name="learned")
     """The round of the last checkpoint."""
     cursor: ReplayCursor = INITIAL_CURSOR
+    """The end of the replay buffer: its last round, the id after its last transition, and that round's attempt."""
     attempt: Attempt = NO_ATTEMPT
     phase: Literal["idle", "mustered", "updating", "acting"] = "idle"
     is_op_running: bool = field(default=False, name="busy")
@@ -120,7 +128,7 @@ class AgentTask(Machine, kw_only=True):
                 getattr(message, "attempt", None) == self.attempt and not self.is_op_running
             ):
                 commands = self._on_mixer_message(message) if sender == MIXER else self._on_world_message(message)
-            case OpCompleted(("first",), refs):
+            case OpCompleted(("first",), refs):  # "first" tags the op that makes the initial weights
                 self.network_state.weights = refs["weights"]
                 self.trial_start_weights = refs["weights"] if self.trial_rounds else None
                 commands = [Send(MIXER, AgentRestarted())]
@@ -152,6 +160,7 @@ class AgentTask(Machine, kw_only=True):
         return None if self.is_op_running else Waiting(_WAITING_FOR_BY_PHASE[self.phase], since=self.waiting_since)
 
     def progress(self) -> int:
+        """Return the round that the agent is working on, or the last one if it is idle."""
         return self.cursor[0] + (self.phase != "idle")
 
     def personalised_model(self, shared: Ref | None) -> Ref | None:
@@ -278,5 +287,6 @@ class AgentTask(Machine, kw_only=True):
     def _start_op(
         self, op: str, refs: dict[str, Ref], params: dict[str, int], into: dict[str, Handle], argument: object = b""
     ) -> list[Command]:
+        """Run an op on `refs` and on `argument`, a message's content. `into` says where its outputs are stored."""
         self.is_op_running = True
         return [RunOpOnMessage(op, refs, (op, *self.attempt), {**params}, into, argument)]

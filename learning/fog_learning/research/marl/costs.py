@@ -1,7 +1,12 @@
-"""Estimates of the FLOPs, traffic and memory of multi-agent Q-learning, for placement and reports.
+"""Estimates the FLOPs, traffic and memory of multi-agent Q-learning, to place a job on nodes and for its reports.
 
-The mixer combines the agents' Q-values, and the world runs the environment. One step of the cost model is one
-optimiser update. Bytes count only the values, without headers.
+The job has three roles: the agents learn and act, the mixer combines their Q-values, and the world runs the
+environment. With QMIX (Rashid et al. 2018) the mixer trains a network of its own. The `plan` is the method's settings,
+in which `share` averages the agents' networks after each round and `meta` turns on meta-learning. `slots` is the number
+of nodes that run an agent.
+
+A `Phase` is work that one role does before it sends `bytes` to another. A cycle, a sequence of phases, is one optimiser
+update. Bytes count only the values, without headers.
 """
 
 from __future__ import annotations
@@ -42,7 +47,7 @@ def state_values(job: JobFile, plan: TeamPlan) -> int:
 
 
 def mixer_flops(job: JobFile, plan: TeamPlan) -> int:
-    """Return the FLOPs of one row's forward pass through the hypernetworks of QMIX."""
+    """Return the FLOPs of one transition's forward pass through the hypernetworks of QMIX."""
     return 2 * state_values(job, plan) * plan.mixer_width * (plan.agents + 3)
 
 
@@ -82,6 +87,8 @@ def requirements(
             steps=float(is_qmix),
         )
         cycle = (Phase(AGENT, flops, to=MIXER, bytes=up_bytes, steps=overhead), mixer_phase)
+    # A phase's third argument counts its computations, and `often` its repetitions. `cast` marks a broadcast, and
+    # `saves` counts the checkpoints for which it waits.
     round_phases = (
         Phase(MIXER, 0.0, 0, to=AGENT, cast=True, often=2),
         Phase(AGENT, 0.0, to=MIXER, bytes=plan.share * weight_bytes / 2, often=2),
@@ -122,12 +129,13 @@ def requirements(
 def traffic(
     job: JobFile, plan: TeamPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None
 ) -> TrafficEstimate | None:
-    """Estimate the traffic of the recorded rounds. Return None before the first update, or if episode lengths are
-    unknown.
+    """Estimate the traffic of the recorded rounds.
 
     For comparison, it also estimates three other ways to learn. Each agent could send its gradient and get weights
     back. Or it could send its transitions to one learner, either for every batch or only once each, and get weights
     back once a round.
+
+    Return None before the first update, or if episode lengths are unknown.
     """
     spaces, updates = plan.spaces(), sum(record.updates for record in records)
     if spaces is None or spaces.ends_early or not updates:

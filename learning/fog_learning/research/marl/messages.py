@@ -1,8 +1,12 @@
 """The messages of multi-agent Q-learning (protocol: `fog_learning.research.marl.mixer`).
 
-The mixer drives the rounds, the agents learn and act, and the world runs the environment. A message names its
-attempt at a round and counts once within it. Messages of another attempt are ignored. Tags and `name=` arguments are
-the names on the wire.
+They pass between the job's tasks, its participants: the mixer drives the rounds and combines Q-values, the agents learn
+and act, and the world runs the environment. A round that a failure interrupts is tried again. A message names its
+attempt at the round and counts once within it, and messages of another attempt are ignored. Tags and `name=` arguments
+are the names on the wire.
+
+A `Ref` is a reference to tensors, and a `Handle` is one to a value in this process, where ops (named tensor
+computations) change it. A handle whose name starts with `~` stays out of checkpoints.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ WORLD: Final = "world"
 AGENT: Final = "agent"
 REPLAY: Final = Handle("~replay")
 UPDATE_SESSION: Final = Handle("~practice")
+"""The state that ops pass on between the optimiser steps (updates) of one round. They call it "practice"."""
 UPDATE_OUTPUTS: Final = {
     "weights": Handle("weights"),
     "target": Handle("target"),
@@ -29,7 +34,7 @@ UPDATE_OUTPUTS: Final = {
 
 
 def agent_slots(roster: tuple[Peer, ...]) -> dict[str, int]:
-    """Return the slot of each agent's task."""
+    """Return the slot (the number in the team) of each agent among the live tasks in `roster`, by task id."""
     return {peer.task: peer.slot for peer in roster if peer.role == AGENT}
 
 
@@ -58,13 +63,14 @@ ReplayCursor = tuple[Round, NonNegativeInt, NonNegativeInt, NonNegativeInt]
 INITIAL_CURSOR: Final = (0, 0, *NO_ATTEMPT)
 MAX_BODY_BYTES: Final = 64 << 20
 BodyBytes = Annotated[bytes, Meta(max_length=MAX_BODY_BYTES)]
-"""See fog_learning.research.marl.ops.payloads."""
+"""The raw bytes of arrays (see `fog_learning.research.marl.ops.payloads`)."""
 
 
 def is_newer_attempt(attempt: Attempt, current: Attempt) -> bool:
     """Whether `attempt` is newer than `current`.
 
-    Any other instance is newer, because a host delivers nothing from an instance once its successor has sent a message.
+    An attempt of any other mixer process is newer, because a worker delivers nothing from a process once its successor
+    has sent a message.
     """
     return attempt[0] != current[0] or attempt[1] > current[1]
 
@@ -94,7 +100,7 @@ class AgentRestarted(Struct, frozen=True, tag="Uncalled"):
 class StartUpdates(Struct, frozen=True, tag="Draw"):
     """Mixer -> agents: draw the round's batches from the ids between `first_transition_id` and the cursor.
 
-    `completed_updates` counts the updates so far, or with `meta` those of the current trial.
+    `completed_updates` counts the updates so far, or in meta-learning those of the current trial (inner loop).
     """
 
     attempt: Attempt
@@ -103,7 +109,11 @@ class StartUpdates(Struct, frozen=True, tag="Draw"):
 
 
 class QValues(FrequentMessage, InlineTensorMessage, frozen=True, tag="QValues"):
-    """Agent -> mixer, for update `index`: its term of the team's TD error with vdn, or q and max q' with qmix."""
+    """Agent -> mixer, for update `index`: what the mixer needs to compute the team's temporal-difference error.
+
+    With value decomposition (VDN), that is the agent's term of the error. With QMIX, it is the value q of each chosen
+    action, and the target network's best value for each next observation.
+    """
 
     attempt: Attempt
     index: Round
@@ -144,7 +154,7 @@ class PlayEpisodes(Struct, frozen=True, tag="Play"):
 
 
 class Observations(FrequentMessage, InlineTensorMessage, frozen=True, tag="Sight"):
-    """World -> agent: its observations in all copies before the step of this index."""
+    """World -> agent: its observations in all parallel episodes before the step of this index."""
 
     attempt: Attempt
     index: Round
@@ -162,9 +172,10 @@ class Actions(FrequentMessage, InlineTensorMessage, frozen=True, tag="Moves"):
 class EpisodesOver(InlineTensorMessage, frozen=True, tag="EpisodesOver"):
     """World -> agents and mixer: the round's episodes have ended.
 
-    `transitions` counts those of the exploring episodes. `report` holds the receiver's rewards and the observations
-    that it has not seen yet (see `ops.replay`), and is empty for a mixer without a replay buffer. Only the mixer gets
-    `mean_return` and `served_ratio`, the fraction of the environment's requests that were served.
+    `transitions` counts those of the exploring episodes, as opposed to the evaluation episodes. `report` holds the
+    receiver's rewards and the observations that it has not seen yet (see `ops.replay`), and is empty for a mixer
+    without a replay buffer. Only the mixer gets `mean_return` and, if the environment has users with requests,
+    `served_ratio`, the fraction of those that were served.
     """
 
     attempt: Attempt

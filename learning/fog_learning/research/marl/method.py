@@ -1,8 +1,13 @@
-"""Multi-agent deep Q-learning with independent learners, value decomposition (VDN) or QMIX.
+"""Defines the method `marl`: multi-agent reinforcement learning by deep Q-learning.
 
-Each agent runs on its own node. The mixer drives the rounds and combines the agents' Q-values, and the world runs
-the environment. With `meta`, the rounds are grouped into trials, each of which learns one layout of the environment.
-`mixer.py` describes the protocol, and the ops are in `ops/`.
+The agents learn independently, by value decomposition (VDN, Sunehag et al. 2018) or with QMIX (Rashid et al. 2018).
+Each agent runs on its own node, and its slot is its number in the team. The mixer drives the rounds and combines the
+agents' Q-values, and the world runs the environment. With `share`, the agents' networks are averaged after each round.
+With `meta` (meta-learning), the rounds are grouped into trials. Each trial learns one layout, a placement of users in
+the environment `uav` (drones that serve them).
+
+This file checks a job's `method` section (the `plan`) and builds each role's state machine. `mixer.py` describes the
+protocol, and the ops (named tensor computations) are in `ops/`.
 """
 
 from __future__ import annotations
@@ -107,6 +112,7 @@ def _check_layouts(job: JobFile, plan: TeamPlan) -> None:
 
 
 def _check_starts(plan: TeamPlan) -> None:
+    """Check `method.starts`, which names the initial weights of each agent."""
     if not plan.starts:
         return
     if plan.share or plan.slots == 1:
@@ -137,6 +143,7 @@ def slot_count(job: JobFile, plan: TeamPlan) -> int:
 
 
 def personalised_model_kind(plan: TeamPlan) -> PersonalisationKind:
+    """Return "held" if each agent ends with a network of its own, or "none" if all share one."""
     return "none" if plan.share else "held"
 
 
@@ -159,6 +166,9 @@ METHOD = Method(
     title="Multi-agent reinforcement learning: independent learners, VDN, QMIX",
     source="Sunehag et al. 2018; Rashid et al. 2018; Chen et al. 2021, Distributed Learning in Wireless Networks",
     plan=TeamPlan,
+    # A "slot" role runs once for each slot, and a "free" role wherever the coordinator places it. `casts_to` lists
+    # whom a role broadcasts to, `insight` marks one that sees other nodes' data, and a `light` one needs no torch.
+    # A `heritable` role may move when its node leaves. A role's `trial` is a dry run before the job starts.
     roles=(
         Role(
             MIXER,
@@ -175,11 +185,12 @@ METHOD = Method(
     ),
     messages=MESSAGES,
     ops=OPS,
-    root=MIXER,
+    root=MIXER,  # the role whose checkpoints make a round final
     build=build,
     sections=("train",),
     shape=model_shape,
     slots=slot_count,
+    # The primary metrics, which users follow. `most` is a metric's upper bound.
     headline=(
         PrimaryMetric("return", "return of the team", metric="fog_job_return"),
         PrimaryMetric("served", "served fraction of the requests", most=1.0, metric="fog_job_served_ratio"),
@@ -191,6 +202,6 @@ METHOD = Method(
     traffic=traffic,
     gives_model=False,
     own=personalised_model_kind,
-    lockstep=True,
+    lockstep=True,  # all roles advance together, and roll back together
     variant=variant,
 )

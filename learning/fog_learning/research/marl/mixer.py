@@ -1,6 +1,11 @@
 """The mixer of multi-agent Q-learning, which drives the rounds and combines the agents' Q-values.
 
-Each agent trains its own network from its replay buffer, and the world runs the environment. This is one attempt at
+It combines them by a sum (vdn: value decomposition, Sunehag et al. 2018) or by a learned network (qmix, Rashid et al.
+2018). It is a state machine that turns events into commands. It holds only refs (references) to tensors, and asks its
+worker to run ops, named tensor computations, on them.
+
+The other tasks (participants) of the job are the agents and the world. Each agent trains its own network from its
+replay buffer, and is known by its slot, its number in the team. The world runs the environment. This is one attempt at
 a round, with batches of B transitions. Indented messages repeat.
 
     mixer -> agents    PrepareRound       go to the end of the last round
@@ -15,8 +20,9 @@ a round, with batches of B transitions. Indented messages repeat.
     world -> all       EpisodesOver       the rewards; the mixer gets the return, and with qmix the states
     agents -> mixer    RoundCheckpointed  sent once the agent's checkpoint of the round is durable
 
-The batches depend only on the ids and the seed, so all tasks draw the same ones. With the setting `meta`, the rounds
-are grouped into trials, each of which learns one layout of the environment from common start weights.
+The batches depend only on the ids and the seed, so all tasks draw the same ones. With the setting `meta`
+(meta-learning), the rounds are grouped into trials, each of which learns one variant of the environment from common
+start weights.
 """
 
 from __future__ import annotations
@@ -87,7 +93,7 @@ _Answer = AgentReady | QValues | UpdatesDone | RoundCheckpointed
 
 
 class MixerTask(Machine, kw_only=True):
-    """The root of a marl job. It leads the team through each round, and holds the mixing network of QMIX.
+    """Leads the team through each round, and holds the mixing network of QMIX.
 
     Phases:
     - `saved`: the last round is checkpointed, and a timer starts the next attempt.
@@ -105,14 +111,19 @@ class MixerTask(Machine, kw_only=True):
 
     If a task restarts during a round, the mixer rolls back to its checkpoint and makes a new attempt, for which the
     agents roll back too. Each update and transition thus counts once, and the result is that of an undisturbed run
-    unless a replay buffer was lost (ADR 49).
+    unless a replay buffer was lost.
+
+    Among the ops, `recall` loads the mixer's replay buffer of global states, and `remember` appends a round to it.
+    `add_errors` (vdn) and `mix` (qmix) compute the gradients for the agents. `accumulate_all` and `mean` average the
+    agents' networks, and `move_start` moves the start weights towards a trial's result.
     """
 
     plan: TeamPlan
+    """The method's settings."""
     batch_size: int
     mixer_flops: int = 0
-    """The FLOPs of one row's forward pass through the mixing network of QMIX."""
-    round_log: RoundLog = field(name="ledger")
+    """The FLOPs of one transition's forward pass through the mixing network of QMIX."""
+    round_log: RoundLog = field(name="ledger")  # `name` is a field's key in checkpoints
     network_state: QNetworkState = field(default_factory=QNetworkState, name="learning")
     """The state of the mixing network of QMIX."""
     weights: Ref | None = None
@@ -122,14 +133,17 @@ class MixerTask(Machine, kw_only=True):
     earlier_trial_totals: tuple[int, int] = field(default=(0, 0), name="earlier")
     """With `meta`, the numbers of transitions and of updates in the finished trials."""
     cursor: ReplayCursor = INITIAL_CURSOR
+    """The end of the replay buffers: their last round, the id after their last transition, and that round's attempt."""
     completed_updates: int = field(default=0, name="done")
     """Updates of the closed rounds."""
     recovery_note: str = field(default="", name="remark")
+    """Tells the user which tasks have lost their replay buffer or their newest network."""
     agents: dict[str, int] = field(default_factory=dict)
     """The slot of each agent's task."""
     absent_tasks: set[str] = field(default_factory=set, name="away")
     """Tasks that were live and are not now."""
     attempt: Attempt = NO_ATTEMPT
+    """A number that identifies this process of the mixer, and a count of its attempts."""
     phase: Literal["saved", "mustering", "updating", "practising", "playing"] = "saved"
     is_op_running: bool = field(default=False, name="busy")
     answers: dict[int, _Answer] = field(default_factory=dict)
@@ -235,9 +249,13 @@ class MixerTask(Machine, kw_only=True):
     # -- an attempt --------------------------------------------------------------------
 
     def _set_roster(self, roster: tuple[Peer, ...], attempt_number: int) -> None:
-        """Record who is live. After a rollback, `attempt_number` is that of the last attempt before it."""
+        """Record the live tasks, which `roster` lists, and derive an id for this process.
+
+        After a rollback, `attempt_number` is that of the last attempt before it.
+        """
         self.agents |= agent_slots(roster)
         self.absent_tasks = {*self.agents, WORLD} - {peer.task for peer in roster}
+        # A restart changes the worker's `incarnation` number, and a move changes the node.
         mixer_instance = next(
             (f"{peer.node}.{peer.incarnation}.{peer.since}" for peer in roster if peer.role == MIXER), ""
         )
@@ -256,8 +274,8 @@ class MixerTask(Machine, kw_only=True):
     def _checkpoint_round(self, now: float) -> list[Command]:
         """Save a checkpoint, and finish the job or set a timer for the next round.
 
-        The timer keeps the next PrepareRound out of the checkpoint. Otherwise a new instance would resend the old
-        one's.
+        The commands that follow a checkpoint are stored with it, and repeated after a crash. The timer keeps the next
+        PrepareRound out of them, because a restarted mixer must not send one that names the old process's attempt.
         """
         self.phase, self.answers, self.episode_results = "saved", {}, None
         return [SaveCheckpoint(self.cursor[0]), *(self._finish() if self.round_log.is_last_round else [SetTimer(now)])]
@@ -347,6 +365,7 @@ class MixerTask(Machine, kw_only=True):
         into: Mapping[str, Handle] = {},
         argument: object = None,
     ) -> Command:
+        """Run an op on `refs` and on `argument`, a message's content. `into` says where its outputs are stored."""
         self.is_op_running = True
         return RunOpOnMessage(op, {**refs}, (op, *self.attempt), {**params}, {**into}, argument)
 
@@ -398,6 +417,7 @@ class MixerTask(Machine, kw_only=True):
             "done": self.completed_updates - self.earlier_trial_totals[1],
             "cost": self.mixer_flops,
         }
+        # "practice" is the state that the op passes on between the updates of one round.
         return self._start_op(
             "mix",
             {"practice": UPDATE_SESSION} if self.update_index else self.network_state.op_inputs(),
@@ -433,6 +453,7 @@ class MixerTask(Machine, kw_only=True):
         networks = {f"add{slot}": answer.weights for slot, answer in enumerate(answers) if answer.weights is not None}
         if len(networks) < len(answers):
             return self.round_log.fail(f"an agent has sent no network to share in round {self.round_log.round}")
+        # Each network has the weight n = 1, and must have the shapes of `like`. No layer is left out (`without`).
         params = {"updates": len(answers), **{f"n{slot}": 1 for slot in range(len(answers))}}
         return [self._start_op("accumulate_all", {"like": self.weights, **networks}, {"without": "", **params})]
 

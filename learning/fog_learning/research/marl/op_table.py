@@ -1,7 +1,10 @@
-"""Registers the ops of multi-agent Q-learning (`ops/`), with an estimate of each one's FLOPs.
+"""Registers the ops (named tensor computations, see `ops/`) of multi-agent Q-learning.
 
-An op with `engine="plain"` runs without torch, and one with `log=True` gets the task's log on disk. The param
-`copies` is the number of parallel episodes.
+Each entry gives the op's function, its label in telemetry (`family`), and for the simulator and placement an estimate
+of its FLOPs. `workload.forward` and `workload.batch` are the FLOPs of a forward pass of one observation and of one
+batch, and `workload.slots` is the number of agents. The param `copies` is the number of parallel episodes. An op with
+`engine="plain"` runs without torch, and one with `log=True` gets the file in which its caller's replay buffer is
+stored.
 """
 
 from __future__ import annotations
@@ -21,14 +24,17 @@ ENVIRONMENT_STEP_FLOPS: Final = 1000.0
 
 
 def _flops_from_params(workload: Workload, params: Arguments) -> float:
-    """Return the FLOPs that the task has passed as `cost`, because they depend on the method's settings."""
+    """Return the FLOPs that the caller has passed as `cost`, because they depend on the method's settings."""
     return float(params.get("cost", 0.0))
 
 
 OPS: Final = (
     *ops_named("init"),
+    # Load one agent's own initial weights.
     Op(name="own_start", function=f"{_OPS_PACKAGE}.q_network:own_start", family="train"),
+    # Meta-learning: move the initial weights towards the learned ones.
     Op(name="move_start", function=f"{_OPS_PACKAGE}.reptile:move_start", family="average", engine="plain"),
+    # Check that the environment can be opened, before the job starts.
     Op(
         name="try_world",
         function=f"{_OPS_PACKAGE}.playing:try_world",
@@ -50,6 +56,7 @@ OPS: Final = (
         engine="plain",
         flops=_flops_from_params,
     ),
+    # Load the replay buffer.
     Op(
         name="recall",
         function=f"{_OPS_PACKAGE}.replay:recall",
@@ -58,6 +65,7 @@ OPS: Final = (
         flops=_flops_from_params,
         log=True,
     ),
+    # Append a round's transitions to the replay buffer.
     Op(
         name="remember",
         function=f"{_OPS_PACKAGE}.replay:remember",
@@ -72,6 +80,7 @@ OPS: Final = (
         family="evaluate",
         flops=lambda workload, params: workload.forward * float(params["copies"]),
     ),
+    # Compute an agent's Q-values for a batch.
     Op(
         name="estimate",
         function=f"{_OPS_PACKAGE}.q_network:estimate",
@@ -92,6 +101,7 @@ OPS: Final = (
         flops=lambda workload, params: UPDATE_PASSES * workload.batch * steps_from_params(params),
         steps=steps_from_params,
     ),
+    # Value decomposition: sum the agents' temporal-difference errors.
     Op(
         name="add_errors",
         function=f"{_OPS_PACKAGE}.td_error:add_errors",
@@ -99,6 +109,7 @@ OPS: Final = (
         engine="plain",
         flops=lambda workload, _: workload.batch_size * workload.slots,
     ),
+    # QMIX: train the network that combines the agents' Q-values.
     Op(
         name="mix",
         function=f"{_OPS_PACKAGE}.mixing:mix",
@@ -107,3 +118,4 @@ OPS: Final = (
     ),
 )
 SHARING_OPS: Final = ops_named("accumulate_all", "mean")
+"""The ops that average the agents' networks, in a job whose agents share one."""

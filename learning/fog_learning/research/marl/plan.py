@@ -1,6 +1,8 @@
-"""The settings of multi-agent Q-learning, which are the keys of the job's `method` section.
+"""The settings of multi-agent Q-learning, which are the keys of a job file's `method` section.
 
-This module does not import numpy.
+`vdn` is value decomposition (Sunehag et al. 2018), and `qmix` is QMIX (Rashid et al. 2018). In the environment `uav`,
+drones serve users on the ground, and a layout is one placement of those users. The docstrings of the fields appear in
+the user's reference. This module does not import numpy.
 """
 
 from __future__ import annotations
@@ -47,6 +49,8 @@ class MetaLearning(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Keys of the `method` section."""
+
     environment: EnvironmentSettings
     """The environment in which the agents act. Its `name` is `uav`, `blocks`, `gymnasium`, `pettingzoo` or `own`, and
     its other keys depend on that name.
@@ -110,11 +114,12 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def slots(self) -> int:
+        """The number of networks, each of which runs on its own node. Such a numbered position is called a slot."""
         return 1 if self.is_joint else self.agents
 
     @property
     def updates_via_mixer(self) -> bool:
-        """Whether each update goes through the mixer, the task that combines the agents' values."""
+        """Whether each update goes through the mixer, the participant that combines the agents' values."""
         return self.mix in ("vdn", "qmix")
 
     @property
@@ -142,8 +147,9 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         )
 
     def spaces(self) -> Spaces | None:
-        """Return the sizes as a slot's network sees them, or None if only a node that opens the environment can know.
+        """Return the observation and action spaces of one network.
 
+        Return None if only a node that opens the environment can know them.
         Raise ConfigError if the environment cannot have this number of agents.
         """
         spaces = self.environment.spaces(self.agents)

@@ -1,7 +1,12 @@
-"""The world of multi-agent Q-learning: the task that steps the environment with the agents' actions.
+"""The world of multi-agent Q-learning: the task (participant of the job) that steps the environment.
 
-It saves no checkpoints, because its episodes depend only on the job's seed, the round and the actions.
-`fog_learning.research.marl.mixer` describes the protocol.
+The agents supply the actions, and each is known by its slot, its number in the team. The mixer is the task that drives
+the rounds, and makes a new attempt at a round after a failure. `fog_learning.research.marl.mixer` describes the
+protocol.
+
+The world is a state machine that turns events into commands. The environment itself runs in ops, named computations
+that the world asks its worker for. It saves no checkpoints, because its episodes depend only on the job's seed, the
+round and the actions.
 """
 
 from __future__ import annotations
@@ -38,6 +43,7 @@ from fog_learning.research.marl.messages import (
 )
 
 WORLD_STATE: Final = Handle("~playing")
+"""Refers to the open environment and its episodes, which stay in this process between ops."""
 
 
 class WorldTask(Machine, kw_only=True):

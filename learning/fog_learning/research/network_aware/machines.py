@@ -1,8 +1,13 @@
-"""The server and the trainer of network-aware learning, in which training examples (rows) move between trainers.
+"""The state machines of the server and the trainers in network-aware learning (Tu et al. 2020).
 
-They extend those of the star protocol, in which one server calls all trainers in each round. A trainer borrows rows
-when it trains on those of another node. Its generation rises each time that the server declares it lost.
-`fog_learning.protocols.offload.movement.row_queue` describes how the rows move.
+It is federated averaging in which training examples (rows) move between trainers. The machines extend those of the star
+protocol, in which the server opens each round by sending every trainer a call, a message with the model. A trainer is
+known by its slot, the number of its part of the data. It borrows rows when it trains on those of another node. Its
+generation rises each time that the server declares it lost, and the owners then take back the rows that it has not
+processed. `fog_learning.protocols.offload.movement.row_queue` describes how the rows move.
+
+The machines hold only refs (references) to tensors, and ask their worker to run ops, named tensor computations, on
+them.
 """
 
 from __future__ import annotations
@@ -28,7 +33,7 @@ from fog_learning.protocols.star.trainer import Trainer
 from fog_learning.protocols.star.trainer_channel import ReceivedCall
 
 MAX_SUMMED_METRICS: Final = 12
-"""The number of metrics that trainers may add to a round's record, not counting the flows of their rows."""
+"""The number of metrics that trainers may add to a round's record, not counting the flows (rows moved per link)."""
 
 
 class OffloadingServer(Server, kw_only=True):
@@ -37,7 +42,7 @@ class OffloadingServer(Server, kw_only=True):
     A trainer that had no rows answers without weights.
     """
 
-    lost_trainers: LostTrainers = field(name="eras")
+    lost_trainers: LostTrainers = field(name="eras")  # `name` is a field's key in checkpoints
 
     def _drop_trainer(self, slot: int) -> None:
         if self.trainers.remove(slot):
@@ -48,9 +53,8 @@ class OffloadingServer(Server, kw_only=True):
         return False
 
     def _open_round(self, now: float) -> list[Command]:
-        if (
-            self.round + 1 >= self.round_log.rounds
-        ):  # the last round calls all, so that no row is left waiting for its node's turn
+        if self.round + 1 >= self.round_log.rounds:
+            # The last round calls all trainers, even slow ones, so that no row is left waiting for its node's turn.
             self.trainers.sampler, self.trainers.backoff = None, StragglerBackoff()
         return super()._open_round(now)
 
@@ -71,6 +75,7 @@ class OffloadingServer(Server, kw_only=True):
         return not any(received.examples for received in self.tally.accepted_updates())
 
     def _extend_record(self, record: RoundRecord) -> RoundRecord:
+        """Add the sums over `tally`, this round's updates, to the record's metrics (`numbers`)."""
         self.lost_trainers.close_round(record.round, self.trainers.task_by_slot)
         return replace(record, numbers={**record.numbers, **sum_trainer_metrics(self.tally.accepted_updates())})
 
@@ -78,7 +83,7 @@ class OffloadingServer(Server, kw_only=True):
 class OffloadingTrainer(Trainer, kw_only=True):
     """A trainer that trains on the rows in its queue.
 
-    Round n has two checkpoints: 2n - 1 before any rows leave the node, and 2n before the update does.
+    Round n has two checkpoints, labelled 2n - 1 before any rows leave the node, and 2n before the update does.
     """
 
     queue: RowQueue = field(name="stock")
@@ -90,6 +95,7 @@ class OffloadingTrainer(Trainer, kw_only=True):
         return [*self.queue.step(event, 2 * self.newest_round - 1), *super().step(event, now)]
 
     def _is_on_new_branch(self, call: AnyCall) -> bool:
+        """Whether the training that was begun is void, because the server redid a round or declared this node lost."""
         return super()._is_on_new_branch(call) or self.queue.was_lost(call.lost_trainers)
 
     def _training_ops(self, call: AnyCall, inputs: dict[str, Ref]) -> list[Command]:
@@ -111,11 +117,13 @@ class OffloadingTrainer(Trainer, kw_only=True):
 
     @property
     def _is_repeatable(self) -> bool:
+        """False, because training consumes rows: a call alone is not enough to compute the same update again."""
         return False
 
     # -- with compression --------------------------------------------------------------
     # The rows of an update that did not count may be trained on again, here or at their owner. Such an update
-    # must therefore not be added back to the compression's error-feedback residual.
+    # must therefore not be added back to the compression's error-feedback residual. The `channel`, which compresses
+    # the updates and remembers them until a receipt says whether they counted, is told to discard it.
 
     def _begin_call(self, call: ReceivedCall) -> list[Command]:
         round_number, lost = call.message.round_number, call.message.lost_trainers.get(self.slot)

@@ -1,7 +1,13 @@
-"""Network-aware learning: federated averaging in which examples are processed on the node where that costs least.
+"""Defines the method `network_aware` (Tu et al. 2020): federated averaging that moves examples to cheaper nodes.
 
-The examples (rows) arrive during the job, and a planner task may decide where they go. The rounds follow
-`fog_learning.protocols.star`, and the rows move as `fog_learning.protocols.offload.movement.row_queue` describes.
+The examples (rows) arrive during the job, and a round is divided into time intervals. A planner, one more participant
+beside the server and the trainers, may decide on which node each example is processed. The rounds follow
+`fog_learning.protocols.star`, the protocol of one server with many trainers, and the rows move as
+`fog_learning.protocols.offload.movement.row_queue` describes.
+
+This file checks a job's `method` section (the `Plan`), builds each role's state machine, and lists the messages and the
+ops (named tensor computations). The setting `theorem3` is the rule of the paper's Theorem 3: each example takes its
+cheapest option, whatever the capacities of nodes and links.
 """
 
 from __future__ import annotations
@@ -54,6 +60,7 @@ def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
         return plan.row_movement.build_planner(plan.nominal_steps)
     machine = star.build(job, plan, peer)
     if isinstance(machine, Server):
+        # `strikes` counts each trainer's refused updates.
         machine.strikes.example_limit = example_limit(job)
         return OffloadingServer(**asdict(machine), lost_trainers=LostTrainers())
     if isinstance(machine, Trainer):
@@ -77,6 +84,7 @@ def check(job: JobFile, plan: Plan) -> None:
             f"participation.by: {job.participation.by} scales an update up for the rounds that its node skips, but in "
             "method network_aware the examples of those rounds wait and are in the update already; choose another rule"
         )
+    # With `grants`, the scheduler of a radio cell decides which nodes may upload in a round.
     if job.participation is not None and job.participation.grants:
         raise ConfigError(
             "participation.grants: method network_aware processes each example once, so an update that the link "
@@ -94,6 +102,8 @@ METHOD = Method(
     title="Network-aware learning: examples move to where training costs least",
     source="Tu et al. 2020, Network-Aware Optimization of Distributed Learning for Fog Computing",
     plan=Plan,
+    # A "slot" role runs on every node with a slot, a numbered part of the data. A "free" role runs wherever the
+    # coordinator places it, and a `light` one needs no torch.
     roles=(
         replace(star.SERVER, machine=OffloadingServer),
         Role("trainer", OffloadingTrainer, bound="slot", talks_to=("server", "trainer", "planner")),
@@ -102,13 +112,15 @@ METHOD = Method(
     ),
     messages=(*star.MESSAGES, *MESSAGES, *star.CODED_MESSAGES),
     ops=(*star.OPS, *OPS, *compression.OPS),
-    root="server",
+    root="server",  # the role whose checkpoints make a round final
     build=build,
     sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation", "compression"),
-    rows=("arrive",),
-    headline=(EVALUATION_METRICS, LOSS, COST_METRIC),
+    rows=("arrive",),  # supports the job key `data.arrive`
+    headline=(EVALUATION_METRICS, LOSS, COST_METRIC),  # the primary metrics, which users follow
     check=check,
     idle=ineffective_keys,
+    # Each unsupported feature has a reason, which completes a sentence that begins with "method network_aware".
+    # A Learner is training code that the user supplies.
     refuses={
         "learner": "moves single examples between nodes, and a Learner does not show its examples",
         "asynchrony": (

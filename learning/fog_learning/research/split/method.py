@@ -1,8 +1,9 @@
-"""Split learning on vertically divided data, in which several sources see different views of the same examples.
+"""Defines the method `split`: split learning on vertically divided data (Vepakomma et al. 2018).
 
-Each source runs the model's first blocks, and the first shared block takes their concatenated features. Its width
-depends on the number of sources, which is therefore fixed. The protocol and its ops are those of
-`fog_learning.research.vertical`, where the task that joins the features is called the junction.
+Several sources, the nodes with data, see different features of the same examples. Each source runs the model's first
+blocks of layers, and the first shared block takes their concatenated outputs. Its width depends on the number of
+sources, which is therefore fixed. The protocol and its ops (named tensor computations) are those of
+`fog_learning.research.vertical`, where the role that joins the outputs is called the junction.
 """
 
 from __future__ import annotations
@@ -28,6 +29,8 @@ from fog_learning.research.vertical.settings import (
 
 
 class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Keys of the job file's `method` section."""
+
     before: int | str = -1
     """The first block of the shared part, which receives the sources' concatenated features. Give its name or its
     number from 0. `-1` is the last block. With `auto`, placement chooses the block from the speeds of nodes and links.
@@ -53,17 +56,17 @@ METHOD = Method(
     roles=roles(),
     messages=MESSAGES,
     ops=OPS,
-    root="junction",
+    root="junction",  # the role whose checkpoints make a round final
     build=build,
     sections=("data", "train", "evaluation"),
-    headline=(EVALUATION_METRICS, LOSS),
+    headline=(EVALUATION_METRICS, LOSS),  # the primary metrics, which users follow
     check=check,
     idle=ineffective_keys,
-    preflight=preflight,
+    preflight=preflight,  # checks the model on each node before the job starts
     demands=requirements,
     traffic=traffic,
     segments=Segments("before", cut_points, junction_extra_flops, parameter_shapes),
-    lockstep=True,
-    branches=True,
-    refuses=REFUSALS,
+    lockstep=True,  # all nodes advance together, and roll back together
+    branches=True,  # each source has its own copy of the first blocks
+    refuses=REFUSALS,  # the unsupported features, each with its reason
 )

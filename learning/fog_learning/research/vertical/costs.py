@@ -1,7 +1,12 @@
-"""Estimates of the resource requirements, traffic and size of a vertical model, for placement and reports.
+"""Estimates the FLOPs, memory and traffic of vertical federated learning, to place a job on nodes and for its reports.
 
-Each source runs a branch (the first blocks), the junction joins their features, and segments run the shared blocks.
-One cycle of the cost model is one step. Each possible position of the junction is one option for running the job.
+Each source is a node that sees some features (its view) of the same examples, and is known by its number, its slot. It
+runs a branch, its own copy of the model's first blocks of layers. The junction joins the branches' outputs and runs the
+first segment of the shared blocks. Further segments may run on other nodes. The `plan` is the method's settings, in
+which `wire` is the codec for activations.
+
+A `Phase` is work that one role does before it sends `bytes` to another. A cycle, a sequence of phases, is one training
+step. Each possible position of the junction (a cut) is one option for running the job.
 """
 
 from __future__ import annotations
@@ -40,7 +45,7 @@ class JointSizes(Struct, frozen=True):
     """The sizes of a model whose cut is known. All are counts of values, not bytes."""
 
     features: tuple[int, ...]
-    """Values of an example's features, by slot."""
+    """The number of values that each source's branch outputs for one example."""
     branches: tuple[int, ...]
     """Parameters of each source's blocks."""
     junction: int
@@ -153,10 +158,10 @@ def _requirements_for_cut(
         ),
     )
     junction_parameters = sizes.junction + sizes.segments[0]
-    ops = 1 + slots / BENCHMARK_MODEL_BLOCKS  # the features of each source pass a block of their own
-    update_phase = Phase(
-        "junction", flops[1] * batch + UPDATE_FLOPS * junction_parameters
-    )  # the gradient of its weights, and their step
+    # The features of each source add the dispatch overhead of one block.
+    ops = 1 + slots / BENCHMARK_MODEL_BLOCKS
+    # The junction computes the gradient of its weights, and takes the optimiser step.
+    update_phase = Phase("junction", flops[1] * batch + UPDATE_FLOPS * junction_parameters)
     cycle = (
         Phase("source", flops[0] * batch, to="junction", bytes=feature_bytes),
         *(segment_phases if later_segment_flops else ()),
@@ -175,10 +180,11 @@ def _requirements_for_cut(
         if job.evaluation.where == "central"
         else 0.0
     )
+    # `often` is the fraction of the rounds in which a phase happens, and `rates` marks an evaluation.
     evaluation_phase = Phase(
         "junction", evaluation_flops, (slots + 1) * (1 + examples // 512), often=1 / job.evaluation.every, rates=True
     )
-    # the last update of a round is part of its step's op, and overlaps nothing
+    # The last update of a round overlaps nothing, because the checkpoints (`saves`) need its result.
     checkpoint_phase = Phase(
         "junction", update_phase.flops, 0.0, saves=plan.round_steps / (plan.save_every or plan.round_steps)
     )
@@ -189,6 +195,7 @@ def _requirements_for_cut(
         blocks=first_shared_block,
         cycle=cycle,
         cycles=plan.round_steps,
+        # The junction's update runs `beside` the sources' next forward pass, and has begun during `head_start`.
         beside=(replace(update_phase, often=1.0 - 1.0 / plan.round_steps),),
         head_start=(Phase("junction", 0.0, 0.0, to="source", bytes=feature_bytes), cycle[-1]),
         round=(evaluation_phase, checkpoint_phase) if evaluation_flops else (checkpoint_phase,),
@@ -220,8 +227,8 @@ def traffic(
 ) -> TrafficEstimate | None:
     """Estimate the traffic of the recorded rounds.
 
-    It counts features, their gradients, and the parameters sent for averages and evaluations. The paper counts only
-    features and gradients.
+    It counts features, their gradients, and the parameters sent for averages and evaluations. The second figure is by
+    the formula of Malandrino and Chiasserini 2021, which counts only features and gradients.
     """
     slots, steps, bytes_per_value = (
         len(job.data.views) or max((record.updates for record in records), default=1),

@@ -1,13 +1,17 @@
-"""The junction of vertical federated learning, which joins the sources' features and drives all tasks.
+"""The junction of vertical federated learning, which joins the sources' features and drives the job's other tasks.
 
-Several sources see different views of the same examples. Each `source` runs its own copy of the model's first
-blocks, called its branch. The junction joins their features and computes the first shared segment. Later segments
-may run on other nodes (`segment`). Each task holds its parameters and their optimiser state.
+Several sources see different views (sets of features) of the same examples. Each `source` is known by its number, its
+slot, and runs its own copy of the model's first blocks of layers, called its branch. The junction joins the branches'
+outputs and computes the first segment of the shared blocks. Later segments may run on other nodes (`segment`). Each of
+these participants is a task, and holds its parameters and their optimiser state.
 
-This is one step with p sources, B examples, and Z features of an example:
+The junction is a state machine that turns events into commands. It holds only refs (references) to tensors, and asks
+its worker to run ops, named tensor computations, on them. A handle is a ref to a value in this process.
+
+This is one step with p sources, B examples, and activations z, of which an example has Z or Z' values:
 
     source   -> junction   Forward    the features of the B rows in the source's view   up    p B Z
-    junction -> segment    Forward    features and labels, once per further segment     up    B Z'
+    junction -> segment    Forward    features and targets, once per further segment    up    B Z'
     segment  -> below      Backward   dl/dz of its input, after its optimiser step      down  B Z'
     junction -> source     Backward   dl/dz of the source's features                    down  p B Z
 
@@ -15,8 +19,8 @@ Within a round the junction sends Backward first, and updates its own weights wh
 takes one optimiser step, and together these equal one step of the full network, for SGD, momentum and Adam.
 
 Every `average_branches_every` steps the branches are averaged (Parameters up, MeanBranch down), as in equation (1)
-of the FPL paper. Optimiser states are left as they are. After evaluated rounds and after the last step, the junction
-collects all parameters.
+of Malandrino and Chiasserini 2021, "Flexible Parallel Learning in Edge Scenarios". Optimiser states are left as they
+are. After evaluated rounds and after the last step, the junction collects all parameters.
 
 All tasks save a checkpoint every `checkpoint_every` steps. Its label is the number of rounds before it. A message
 that follows a checkpoint leaves only once the checkpoint is durable, so a completed step proves that all tasks have
@@ -90,7 +94,7 @@ GRADS = Handle("grads")
 
 
 class JunctionTask(MultiTimerMachine, kw_only=True):
-    """The root of a vertical job. It holds the first shared segment and keeps all tasks at the same step.
+    """Holds the first shared segment, keeps all tasks at the same step, and closes the job's rounds.
 
     Phases:
     - `starting`: the initial weights are being made.
@@ -111,10 +115,15 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
       the model.
 
     After a crash or a rollback the junction resumes from its checkpoint, repeats a pending evaluation if it can, and
-    holds a roll call. In op tags, "rated" means evaluated and "whole" is the full model.
+    holds a roll call.
+
+    An op's result comes back under a tag, whose first word says what has finished. "aligned" is the matching of the
+    sources' examples by id, "joined" the forward pass, "stepped" the backward pass, "updated" a deferred optimiser
+    step, and "rated" an evaluation. "whole" and "kept" are the assembly of the full model, for the result and for a
+    round whose model the job may keep.
     """
 
-    schedule: StepSchedule = field(name="pace")
+    schedule: StepSchedule = field(name="pace")  # `name` is a field's key in checkpoints
     segments: tuple[str, ...]
     """The tasks of the later segments, in the model's order."""
     wait_s: float
@@ -138,11 +147,11 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     label_reports: dict[str, LabelReport] = field(default_factory=dict, name="here")
     """The answers to the current roll call, by task."""
     examples_by_slot: dict[int, Ref] = field(default_factory=dict, name="told")
-    """The ids and labels of each slot's examples, kept until `labelled_examples` is known."""
+    """The ids and targets of each slot's examples, kept until `labelled_examples` is known."""
     labelled_examples: Ref | None = field(default=None, name="rows")
-    """Ids and labels of the job's examples."""
+    """The ids of the job's examples, and their class labels or regression targets."""
     has_local_labels: bool = field(default=False, name="labels")
-    """Whether the labels come from this node's data instead of from the sources."""
+    """Whether the examples' targets come from this node's data instead of from the sources."""
     waiting_since: float = field(default=0.0, name="since")
 
     round_log: RoundLog = field(name="ledger")
@@ -152,7 +161,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     """The number of steps after which an absent source loses its columns of the junction layer. 0 means never."""
     example_ids: Ref | None = field(default=None, name="ids")
     held_out_examples: Ref | None = field(default=None, name="held")
-    """The ids and labels of the held-out examples on the sources, or None if this node's test set is used."""
+    """The ids and targets of the held-out examples on the sources, or None if this node's test set is used."""
     held_out_ids: Ref | None = field(default=None, name="held_ids")
     slots_with_same_examples: tuple[int, ...] = field(default=(), name="same")
     """Slots whose examples are those of the job."""
@@ -350,7 +359,9 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     # -- the roll call: all tasks go on together from one checkpoint ----------------------
 
     def _set_roster(self, roster: tuple[Peer, ...]) -> None:
+        """Record the sources in `roster`, the job's live tasks, and derive an id for this process."""
         self.sources |= {peer.slot: peer.task for peer in roster if peer.role == "source"}
+        # A restart changes the worker's `incarnation` number, and a move changes the node.
         junction_peer = next((peer for peer in roster if peer.role == "junction"), None)
         self.junction_instance = (
             "" if junction_peer is None else f"{junction_peer.node}.{junction_peer.incarnation}.{junction_peer.since}"
@@ -360,6 +371,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         return sorted(slot for slot in self.sources if slot not in self.absent_slots)
 
     def _is_valid_sender(self, sender: str, member_index: int) -> bool:
+        """Whether `sender` is the source with this slot, or the segment with this number (from 1)."""
         return self.sources.get(member_index) == sender or (
             0 < member_index <= len(self.segments) and self.segments[member_index - 1] == sender
         )
@@ -477,9 +489,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         silent_sources = tuple(slot for slot in self._active_slots() if slot not in responding_slots)
         if not silent_sources or not (responding_slots or self.rejoining_slots):
             return []
-        if (
-            self.phase != "calling" or self.schedule.label_after_step(self.completed_steps) > self.safe_label
-        ):  # a silent source may lack the checkpoint of this label
+        if self.phase != "calling" or self.schedule.label_after_step(self.completed_steps) > self.safe_label:
+            # A silent source may lack the checkpoint of the current label.
             return self._roll_back(silent_sources)
         self.absent_slots = tuple(sorted({*self.absent_slots, *silent_sources}))
         return self._begin_if_all_reported(now)
@@ -539,9 +550,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         refs, into = {**refs, "weights": self.weights}, {"weights": WEIGHTS, "opt": OPT}
         if op == "segment_forward":
             into = {"graph": GRAPH}
-        elif tag == "stepped" and not self.schedule.ends_round(
-            self.completed_steps + 1
-        ):  # a checkpoint needs the updated weights at once
+        elif tag == "stepped" and not self.schedule.ends_round(self.completed_steps + 1):
+            # Defer the optimiser step, except at the end of a round, where a checkpoint needs the updated weights.
             into, extra_params = {"grads": GRADS}, {"defer": 1}
         elif self.opt is not None:
             refs["opt"] = self.opt
@@ -566,10 +576,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         """Give each source its gradient, and count the step."""
         update_ops = [self._deferred_update_op()] if "grads" in refs else []
         self.weights, self.opt, self.loss = WEIGHTS, OPT, metrics.get("loss", self.loss)
-        features, self.features = (
-            self.features,
-            {},
-        )  # those of the next step may come before this one has all its parameters
+        # Make room for the next step's features, which may come before this step has all its parameters.
+        features, self.features = self.features, {}
         commands: list[Command] = [
             Send(self.sources[slot], Backward(*self._step_key(), refs[f"gradient{slot}"], self.loss), once=True)
             for slot in sorted(features)
@@ -577,9 +585,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         commands += update_ops
         self.step_sums.add(self.loss, int(metrics.get("examples", self.batch_examples)), len(features))
         if self.schedule.is_checkpoint_step(self.completed_steps):
-            self.safe_label = self.schedule.label_after_step(
-                self.completed_steps
-            )  # every task has sent a message after its checkpoint of that step
+            # Every task has sent a message since its checkpoint of the previous step, so that checkpoint is durable.
+            self.safe_label = self.schedule.label_after_step(self.completed_steps)
         self.completed_steps += 1
         self.last_learned_steps |= dict.fromkeys(features, self.completed_steps)
         self.phase, self.waiting_since = "parameters", now
@@ -646,7 +653,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
             self.held_out_examples is not None
             and self.schedule.is_evaluation_step(self.completed_steps)
             and not self._is_average_pending()
-        ):  # the sources evaluate the branches that they go on with
+        ):
+            # A source's answer must include its held-out features, which it computes after any averaging.
             received = {
                 name: message
                 for name, message in received.items()
@@ -724,6 +732,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
                 if name in weights_by_name and parameters.held_out_features is not None
             }
             weights_by_name["rows"] = self.held_out_examples
+        # The op `joint_rate` evaluates the model. With `worth`, it also measures each source's contribution.
         return [
             *keep_model_ops,
             RunOp(
@@ -773,9 +782,10 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
             tuple(slot for slot in self.absent_slots if slot not in self.rejoining_slots),
             {},
         )
+        # Keep the held-out features out of the checkpoint.
         self.parameters = {
             name: replace(parameters, held_out_features=None) for name, parameters in self.parameters.items()
-        }  # a checkpoint needs no features
+        }
         begin_sends = [
             Send(
                 self.sources[slot],

@@ -1,8 +1,14 @@
-"""The sources and segments of vertical federated learning.
+"""The state machines of the sources and segments, the members that the junction leads in vertical federated learning.
 
-A source runs its own copy of the model's first blocks (its branch) on its view of the examples. The junction joins
-the sources' features, and a segment runs later blocks. A label identifies a checkpoint by the number of rounds
-before it. `fog_learning.research.vertical.junction` describes the protocol.
+A source runs its own copy of the model's first blocks of layers (its branch) on its view, the features that its node
+has of each example. It is known by its number, its slot. The junction joins the branches' outputs, and a segment runs
+later blocks. Each of these participants is a task. A checkpoint's label is the number of rounds before it. After a
+failure the junction holds a roll call, in which all tasks go back to one label.
+`fog_learning.research.vertical.junction` describes the protocol.
+
+A state machine turns events into commands. It holds only refs (references) to tensors, and asks its worker to run ops,
+named tensor computations, on them. An op's result comes back under the tag that it was given. A handle is a ref to a
+value in this process.
 """
 
 from __future__ import annotations
@@ -55,11 +61,12 @@ class MemberTask(Machine):
     junction instance and generation. After a crash it waits for the next request.
     """
 
-    schedule: StepSchedule = field(name="pace")
+    schedule: StepSchedule = field(name="pace")  # `name` is a field's key in checkpoints
     member_index: int = field(name="place")
     """A source's slot, or a segment's number."""
     junction_task: str = field(default="", name="junction")
     junction_instance: str = field(default="", name="life")
+    """Identifies the junction's process, so that messages of an earlier one can be ignored."""
     generation: int = field(default=0, name="era")
     """The number of the junction's last roll call. It and `junction_instance` come from the last RollbackRequest."""
     has_advanced: bool = field(default=False, name="begun")
@@ -71,7 +78,7 @@ class MemberTask(Machine):
     opt: Ref | None = None
     graph: Handle | None = None
     labelled_examples: Ref | None = field(default=None, name="rows")
-    """Ids and labels of a source's examples."""
+    """The ids of a source's examples, and their class labels or regression targets."""
     pending_rollback: RollbackRequest | None = field(default=None, name="asked")
     """A request that came before the initial weights were ready."""
     waiting_for: str = field(default="the junction", name="waits")
@@ -112,6 +119,7 @@ class MemberTask(Machine):
         )
 
     def _on_started(self, roster: tuple[Peer, ...], now: float) -> None:
+        """Find the junction in `roster`, the job's live tasks."""
         self.junction_task = next((peer.task for peer in roster if peer.role == JUNCTION), "")
         self._set_waiting("the junction", now)
 
@@ -403,6 +411,7 @@ class ViewSource(MemberTask):
         """
         if self.held_out_ids is not None and self.schedule.is_evaluation_step(self.completed_steps):
             assert self.weights is not None
+            # First compute the features of the held-out examples, which are sent with the parameters.
             return [
                 RunOp(
                     "branch_held",

@@ -1,9 +1,13 @@
 """The messages of vertical federated learning (protocol: `fog_learning.research.vertical.junction`).
 
-Sources compute features, the junction joins them, and segments run later blocks. Each message names the junction's
-process (`junction_instance`) and the number of its last roll call (`generation`), so that outdated ones can be
-ignored. Steps count from 1. `member_index` is a source's slot or a segment's number. Tags and `name=` arguments are
-the names on the wire.
+Sources, the nodes with data, each run their own copy of the model's first layers (a branch). The junction joins their
+outputs (features), and segments run later layers. After a failure the junction holds a roll call, in which all go back
+to one checkpoint. A checkpoint's label is the number of rounds before it.
+
+Each message names the junction's process (`junction_instance`) and the number of its last roll call (`generation`), so
+that outdated ones can be ignored. Steps count from 1. `member_index` is the number of a source (its slot) or of a
+segment. A `Ref` is a reference to tensors that travel with the message. Tags and `name=` arguments are the names on the
+wire.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ class RollbackRequest(Struct, frozen=True, tag="Return"):
 
 
 class LabelReport(Struct, frozen=True, tag="Here"):
-    """Source or segment -> junction: the task is at the checkpoint with this label.
+    """Source or segment -> junction: the sender is at the checkpoint with this label.
 
     `last_learned_step` is the last step that trained it. `labelled_examples` holds the ids and class labels of a
     source's examples.
@@ -52,7 +56,7 @@ class BeginStep(Struct, frozen=True, tag="Begin"):
 
 
 class Forward(Struct, frozen=True, tag="Forward"):
-    """Upwards: the sender's output for the batch of the step."""
+    """Towards the loss: the sender's output for the batch of the step."""
 
     junction_instance: ShortStr = field(name="life")
     generation: NonNegativeInt = field(name="era")
@@ -62,7 +66,7 @@ class Forward(Struct, frozen=True, tag="Forward"):
 
 
 class Backward(Struct, frozen=True, tag="Backward"):
-    """Downwards: the gradient of what the receiver sent, and the loss of the step."""
+    """Towards the sources: the gradient of what the receiver sent, and the loss of the step."""
 
     junction_instance: ShortStr = field(name="life")
     generation: NonNegativeInt = field(name="era")

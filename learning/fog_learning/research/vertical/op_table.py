@@ -1,8 +1,15 @@
-"""Registers the ops of vertical federated learning (`ops/`), with an estimate of each one's FLOPs.
+"""Registers the ops (named tensor computations, see `ops/`) of vertical federated learning.
 
-`workload.segment(0)` is the cost of a forward pass through a source's branch, and higher numbers are the shared
-segments. `branch_held` computes the features of held-out examples, `joint_rate` evaluates the model, and
-`joint_whole` assembles it.
+Each source, a node with some features of every example, runs a branch: its own copy of the model's first layers. The
+shared layers after them form one or more segments. Each entry gives the op's function, its label in telemetry, and for
+the simulator and placement an estimate of its FLOPs. `steps` says how many training steps one run counts as.
+
+`workload.segment(0)` is the cost of one batch's forward pass through a branch, and higher numbers are the shared
+segments. The gradient of the inputs and that of the weights each cost the same again, and the param `defer` leaves the
+latter to `segment_update`. `workload.slots` is the number of sources.
+
+`align` matches the sources' examples by id, `branch_held` computes the features of held-out examples, `joint_rate`
+evaluates the model, and `joint_whole` assembles it.
 """
 
 from __future__ import annotations

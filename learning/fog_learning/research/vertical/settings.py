@@ -1,7 +1,10 @@
-"""The settings, checks and roles that the vertical methods (`fpl` and `split`) share.
+"""The settings, checks and roles that the two methods of vertical federated learning share.
 
-Each source runs the model's first blocks (its branch) on its view of the same examples. The junction joins their
-features, and segments run the remaining, shared blocks.
+These are `fpl` (flexible parallel learning, Malandrino and Chiasserini 2021) and `split` (Vepakomma et al. 2018). Each
+source is a node that sees some features (its view) of the same examples, and is known by its number, its slot. It runs
+its own copy of the model's first blocks of layers, called its branch. The junction joins the branches' outputs, in
+`fpl` through a learned junction layer, and segments run the remaining, shared blocks. A task is one running instance of
+such a role, and the `plan` is the job's parsed `method` section.
 """
 
 from __future__ import annotations
@@ -57,7 +60,10 @@ SPLIT_MODEL_REFUSALS = {
         "which are no changes of a common model (method.wire compresses the activations)"
     ),
 }
-"""The reason why a method that cuts the model does not support each of these features."""
+"""The reason why a method that cuts the model does not support each of these features.
+
+Each completes a sentence that begins with "method NAME". A Learner is training code that the user supplies.
+"""
 REFUSALS = {
     **SPLIT_MODEL_REFUSALS,
     "robust_rule": (
@@ -71,7 +77,7 @@ REFUSALS = {
 
 
 class SourceRules(Struct, frozen=True, forbid_unknown_fields=True):
-    """Sources that do not answer."""
+    """How the job treats sources that do not answer, and how often it measures their contributions."""
 
     wait_s: Positive = 30.0
     """How many seconds a step waits for a source. After that, the source's features count as 0 until it returns."""
@@ -140,6 +146,11 @@ class JointSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
 
 
 def roles() -> tuple[Role, ...]:
+    """Return the roles of a vertical job.
+
+    A "slot" role runs on every node with data, and a "free" role wherever the coordinator places it. The checkpoints of
+    a `stateful` role are replicated, and `insight` marks a role that sees other nodes' activations or labels.
+    """
     return (
         Role("source", ViewSource, bound="slot", talks_to=(JUNCTION,)),
         Role(JUNCTION, JunctionTask, bound="free", stateful=True, insight=True, talks_to=("source", "segment")),
@@ -161,6 +172,7 @@ def segment_count(job: JobFile, plan: JointSettings) -> int:
 
 
 def build(job: JobFile, plan: JointSettings, peer: Peer) -> Machine:
+    """Return the state machine for the task that `peer` describes."""
     schedule = StepSchedule(
         job.train.rounds,
         plan.round_steps,
@@ -211,7 +223,7 @@ def check(job: JobFile, plan: JointSettings) -> None:
             f"method.{plan.first_shared_block_key}: auto needs a built-in model; "
             "name the first shared block of your module"
         )
-    if built_in_model is not None:  # a custom module is cut on a node, by the preflight
+    if built_in_model is not None:  # a custom module's blocks are known only on a node, where `preflight` checks them
         cut_points(
             plan if plan.first_shared_block != AUTO else plan.with_first_shared_block(1),
             placeholder_spec(job.model).block_names,
@@ -303,5 +315,6 @@ def cut_points(plan: JointSettings, blocks: tuple[str, ...]) -> tuple[int, ...]:
 
 
 def preflight(model: ModelFacts, plan: JointSettings) -> list[str]:
+    """Check the cuts against the model as a node has built it, before the job starts. Raise ConfigError if invalid."""
     cut_points(plan, model.blocks)
     return []

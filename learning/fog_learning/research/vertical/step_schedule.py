@@ -1,4 +1,8 @@
-"""The schedule that all tasks of a vertical job share: after which steps they checkpoint, average and evaluate."""
+"""Says after which training steps the participants of vertical federated learning checkpoint, average and evaluate.
+
+All of them follow the same schedule. Each source, a node with data, runs a branch: its own copy of the model's first
+layers. The junction joins the branches' outputs, and segments run the later layers.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ class StepSchedule(Struct, frozen=True):
 
     rounds: int
     round_steps: int
-    checkpoint_every: int = field(name="save_every")
+    checkpoint_every: int = field(name="save_every")  # `name` is a field's key in checkpoints
     """Steps between two checkpoints, a multiple of round_steps."""
     average_branches_every: int = field(name="share_every")
     """The number of steps between averages of the sources' branches, or 0 if they are never averaged."""
@@ -52,7 +56,7 @@ class StepSchedule(Struct, frozen=True):
         return round_number == self.rounds or round_number // self.evaluation.every % self.contributions_every == 0
 
     def is_collection_step(self, step: int) -> bool:
-        """Whether the junction needs the parameters of all segments after this step."""
+        """Whether the junction needs the parameters of all branches and segments after this step."""
         return self.is_evaluation_step(step) or step == self.total_steps
 
     def label_after_step(self, step: int) -> int:

@@ -1,14 +1,15 @@
-"""Dual coordinate ascent on one node's subproblem of MOCHA (Smith et al. 2017, equation 4).
+"""Dual coordinate ascent on one node's subproblem in federated multi-task learning (MOCHA, Smith et al. 2017, eq. 4).
 
-A linear model w (outputs, features) has one dual vector a_i (outputs,) for each row x_i. Only the sum v = Σ a_i x_iᵀ
-leaves the node. Starting from any duals, the node maximises
+A linear model w (outputs, features) has one dual vector a_i (outputs,) for each row (training example) x_i. Only the
+sum v = Σ a_i x_iᵀ leaves the node. Starting from any duals, the node maximises
 
     -Σ loss_i*(-a_i) - <w, v - v0> - reach/2 |v - v0|²
 
-where loss* is the convex conjugate. The server's call supplies w, v0 and `reach`, the weight of the proximal term.
+where loss* is the convex conjugate. The call, the message with which the server opens a round, supplies w, the sum v0
+that the server has of this node, and `reach`, the weight of the proximal term.
 
-Each row of a batch takes the step of Shalev-Shwartz and Zhang 2016 (Prox-SDCA, option III), shortened by one common
-factor for the batch. This module does not import torch.
+Each row of a batch takes the step of proximal stochastic dual coordinate ascent (Shalev-Shwartz and Zhang 2016, option
+III), shortened by one common factor for the batch. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class RowFit(NamedTuple):
     direction: Array
     """(rows, outputs): the step from the duals to the negative gradient of the loss."""
     duality_gap: Array
-    """(rows,): loss(z) + loss*(-a) + <a, z>, which is 0 only once the duals equal that negative gradient."""
+    """(rows,): loss(z) + loss*(-a) + <a, z> for the outputs z. It is 0 only if `direction` is 0."""
     convexity: float
     """The strong convexity of the conjugate loss, which is 1 / the largest curvature of the loss."""
 

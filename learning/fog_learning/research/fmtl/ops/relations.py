@@ -1,6 +1,6 @@
-"""The server's ops in MOCHA, which relate the nodes' linear models (Smith et al. 2017, section 3 and appendix B).
+"""The server's computations in federated multi-task learning (MOCHA, Smith et al. 2017, section 3 and appendix B).
 
-The models W have one row for each node, and the matrix Ω (the relation) couples them through the penalty
+The matrix W has each node's linear model as a row, and the matrix Ω (the relation) couples them through the penalty
 
     coupling tr(Ω (W Wᵀ + SMOOTHING I)) + ridge |W|²,  with tr Ω⁻¹ = 1.
 
@@ -8,8 +8,11 @@ The server keeps each node's newest sum of duals as a row of V, and the models f
 
     W = M V,  where M = (2 coupling Ω + 2 ridge I)⁻¹.
 
-A call is what the server sends one node: its model, its sum, and the weight of its proximal term (`reach`). This
-module does not import torch.
+`coupling` and `ridge` are settings of the job. A call is what the server sends one node to open a round: its model,
+its sum, and the weight of its proximal term (`reach`). A node is known by its slot, the number of its part of the data.
+
+The functions that take a `backend` are ops: the server requests them by name, and they map named `inputs` and scalar
+`params` to named outputs and metrics. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from fog_learning.strategies.update_checks import require_matching_tensors
 SMOOTHING: Final = 1e-3
 """Keeps Ω finite when the models span fewer dimensions than there are nodes."""
 MAX_FEATURE_VALUE: Final = 1e4
-"""The most that a node's rows may add to an entry of its sum, on average for each row."""
+"""The most that a node's examples may add to one element of its sum, on average for each example."""
 
 
 def first_relation(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -45,7 +48,7 @@ def first_relation(backend: ArrayBackend, task: str, inputs: dict[str, Any], par
 
 
 def vet_sum(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Raise OpError unless the update `add` has a sum shaped as in the call `like`, and plausible for `n` rows."""
+    """Raise OpError unless the update `add` has a sum shaped as in the call `like`, plausible for `n` examples."""
     _require_valid_sum(inputs["add"], inputs["like"], float(params["n"]))
     return {}, {}
 
@@ -53,9 +56,9 @@ def vet_sum(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Ar
 def take_sums(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Replace the nodes' old sums with their new ones, and update the relation if `relate` is 1.
 
-    The input `argument` lists the slots that answered. Each has a sum `add{slot}` over `n{slot}` rows, which is left
-    out if `vet_sum` would refuse it. `slots` is the number of nodes, and may have grown. If `clip` is present, longer
-    sums are shortened to that norm, or to the median norm if it is 0.
+    The input `argument` lists the slots that answered. Each has a sum `add{slot}` over `n{slot}` examples, which is
+    left out if `vet_sum` would refuse it. `slots` is the number of nodes, and may have grown. If `clip` is present,
+    longer sums are shortened to that norm, or to the median norm if it is 0.
 
     The outputs are `sums`, `relation` and, as `result`, the relation's correlations, packed by
     `fog_common.wire.control.pair_matrix`. Raise OpError if no sum is valid.
@@ -69,6 +72,7 @@ def take_sums(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
     old_sums, covariance = inputs["sums"]["sums"], inputs["relation"]["covariance"]
     sums = np.concatenate([old_sums, np.zeros((slots - len(old_sums), *old_sums.shape[1:]), old_sums.dtype)])
     if slots > len(old_sums):
+        # New nodes start unrelated to all others, and the trace of the covariance stays 1.
         covariance = (
             np.pad(covariance * len(old_sums) / slots, (0, slots - len(old_sums)))
             + np.diag(np.arange(slots) >= len(old_sums)) / slots

@@ -1,7 +1,13 @@
-"""The ops of a node in MOCHA, which learns the last layer of its model by dual ascent.
+"""A node's computations in federated multi-task learning (MOCHA, Smith et al. 2017).
 
-The blocks before that layer keep their initial weights. The input `weights` is the server's call, which holds the
-node's model and its last sum of duals. `dual_ascent.py` has the mathematics.
+The node learns the last layer of its model by dual ascent, and the blocks of layers before it keep their initial
+weights. `dual_ascent.py` has the mathematics. The node's examples (rows) are its slot, a numbered part of the job's
+data.
+
+`ascend_duals` and `rate_last_layer` are ops: the node's trainer `task` requests them by name, and they map named
+`inputs` and scalar `params` to named outputs and metrics. The `backend` holds the node's model and data. The input
+`weights` is the call, the message with which the server opens a round. It holds the node's model and its last sum of
+duals.
 """
 
 from __future__ import annotations

@@ -2,8 +2,11 @@
 
     Q = elu(q |W1(s)| + b1(s)) · |w2(s)| + V(s)
 
-Q is monotonic in each agent's value. s is the global state. W1, b1 and w2 are linear in it, and V has one hidden
-layer. In shapes, B is the batch size, n the number of agents and S the size of a state.
+Q is monotonic in each agent's value. s is the global state. W1, b1 and w2 are linear in it, and V has one hidden layer.
+In shapes, B is the batch size, n the number of agents and S the size of a state.
+
+`mix` trains this network on the mixer, the participant that receives all agents' values. It is an op, a computation
+that the mixer requests by name, and maps named `inputs` and scalar `params` to named outputs and metrics.
 """
 
 from __future__ import annotations
@@ -55,9 +58,10 @@ def team_value(weights: Mapping[str, Tensor], values: Tensor, state: Tensor) -> 
 def mix(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Take one optimiser step on the mixing network in place, and report the batch's mean squared error.
 
-    The input `argument` has each slot's q and max q', (2, B), and `result` has each slot's dloss/dq, (B,). `index` 0
-    begins the round's UpdateSession, which later updates get as `practice`. Without `weights`, it starts from the
-    initial weights.
+    The input `argument` has an array (2, B) for each agent, in the order of their numbers (slots): the values q of its
+    chosen actions, and its target network's best values for the next observations. The output `result` has each agent's
+    dloss/dq, (B,). The update with `index` 0 begins the round's UpdateSession, which later updates get as the input
+    `practice`. Without `weights`, the session starts from the initial weights.
     """
     session: UpdateSession = inputs["practice"] if params["index"] else _begin_session(backend, inputs, params)
     train = session.train

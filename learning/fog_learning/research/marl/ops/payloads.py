@@ -1,4 +1,8 @@
-"""Arrays in the body of a message. Only their little-endian bytes are sent, since both sides know shape and dtype."""
+"""Reads the arrays in the messages of multi-agent Q-learning, such as observations, actions and Q-values.
+
+Only their little-endian bytes are sent, since both sides know shape and dtype. An OpError fails the computation that
+reads a bad array.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,12 @@
-"""The ops of the world, the task that runs the environment. They play a round's episodes in parallel, step by step.
+"""Plays the episodes of a round of multi-agent Q-learning, in parallel and step by step.
 
-Exploring episodes fill the replay buffers, and evaluation episodes ("rated") give the reported return. The ops pass
-their WorldState on as `playing`. This module does not import torch.
+This code runs for the world, the participant of the job that owns the environment. Each agent's network runs on another
+node, and is known by its number, its slot. The mixer is the participant that combines the agents' values. Exploring
+episodes fill the replay buffers, and evaluation episodes ("rated") give the reported return.
+
+The functions with `inputs` and `params` are ops: the world requests them by name, and they return named outputs and
+metrics. They pass their WorldState on as `playing`. The `plan` is the method's settings. This module does not import
+torch.
 """
 
 from __future__ import annotations
@@ -48,7 +53,7 @@ def episode_seeds(plan: TeamPlan, seed: int, round_number: int) -> list[int]:
 def open_world(backend: JobBackend, round_number: int = 1) -> WorldState:
     """Open the job's environment for this round.
 
-    Raise ConfigError or Refused if it cannot be opened on this node, or does not fit the job's model.
+    Raise ConfigError if it cannot be opened or does not fit the job's model, and Refused if this node forbids it.
     """
     plan, model = team_plan(backend.job), backend.job.model
     settings = plan.environment_for_round(round_number)
@@ -72,6 +77,7 @@ def try_world(backend: JobBackend, task: str, inputs: dict[str, Any], params: Ar
 def begin_episodes(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Begin the episodes of `round`. The `result` is each slot's observations, as float32 (episodes, …)."""
     world_state, round_number = inputs["playing"], int(params["round"])
+    # With several layouts (variants of the environment), this round may need another one than the last round did.
     if world_state is None or (
         world_state.plan.layouts > 1 and world_state.settings != world_state.plan.environment_for_round(round_number)
     ):
@@ -118,6 +124,11 @@ def _observations_by_slot(observed: Observed) -> tuple[bytes, ...]:
 
 
 def _episode_reports(world_state: WorldState, lengths: Array) -> tuple[bytes, ...]:
+    """Return each slot's report of the exploring episodes, and last the mixer's, which is empty without QMIX.
+
+    A report has the rewards, how the episodes ended, and as `seen` the observations that its receiver still lacks. An
+    agent lacks only the last ones, and the mixer needs the global state of every step.
+    """
     plan, steps, last_step = world_state.plan, world_state.steps, world_state.steps[-1]
     assert world_state.first_observed is not None
 

@@ -1,4 +1,9 @@
-"""The state that one task of multi-agent Q-learning keeps while it takes a round's optimiser steps (updates)."""
+"""The state that a learner in multi-agent Q-learning keeps while it takes a round's optimiser steps (updates).
+
+A learner is an agent or, with QMIX, the mixer that combines the agents' values. A transition has the same id in the
+replay buffers of all learners, so that all draw the same batches. Each update may be a separate op, a computation that
+the learner requests by name, and the session carries the state from one to the next.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +28,10 @@ class UpdateSession:
     Ops pass the session on under the name `practice`.
 
     Args:
+        backend: The job and its model on this node.
         inputs: `weights`, `replay` and, after the first update, `target` and `opt`. The session changes the weights,
-            the target and the optimiser state in place, or its copies of them.
-        params: The `round`, the `first` transition id that all tasks hold, and the number of updates `done` so far (see
-            StartUpdates).
+            the target and the optimiser state in place. Read-only ones are copied first, by their method `own`.
+        params: The `round`, the `first` transition id that all learners hold, and the number of updates `done` so far.
         untrained: The names of the tensors that get no gradient.
 
     Raises:
@@ -69,7 +74,8 @@ class UpdateSession:
     def next_batch(self) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
         """Return the observations, next observations, actions, rewards and discounts for the next update.
 
-        Actions are int64 (B, 1), and rewards and discounts are (B,). The discount is 0 after a terminal step.
+        With the batch size B, actions are int64 (B, 1), and rewards and discounts are (B,). The discount is 0 after a
+        terminal step.
         """
         rows = self._replay.get_transitions(self._batch_ids[self.update_index])
         observations, next_observations, rewards, not_terminal = (

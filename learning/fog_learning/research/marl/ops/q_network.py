@@ -1,8 +1,13 @@
-"""The ops of an agent: deep Q-learning with a target network (Mnih et al. 2015).
+"""An agent's computations in multi-agent learning: deep Q-learning with a target network (Mnih et al. 2015).
 
-The job's model gives one value for each action. Networks compute on the CPU, and a custom module runs in evaluation
-mode. With VDN and QMIX, the mixer task combines the agents' values and returns dloss/dq. In shapes, B is the batch
-size, q is the value of the chosen action, and q' are the target network's values for the next observation.
+The job's model gives one value for each action. Networks compute on the CPU, and a user's custom module runs in
+evaluation mode. With value decomposition (VDN) and QMIX, another participant, the mixer, combines the agents' values
+and returns dloss/dq. An agent's slot is its number in the team. In shapes, B is the batch size, q is the value of the
+chosen action, and q' are the target network's values for the next observation.
+
+The functions with `inputs` and `params` are ops: the agent requests them by name, and they return named outputs and
+metrics. The input `argument` is the content of a received message, and the output `result` is that of the answer. The
+`backend` holds the job and its model on this node.
 """
 
 from __future__ import annotations
@@ -33,7 +38,8 @@ from fog_learning.training.backends.tensors import TensorBackend
 class QNetwork:
     """The job's model, computing directly on the tensors in `weights`.
 
-    `trained_parameters` are those among them that get gradients, as leaves of a graph.
+    `trained_parameters` are those among them that get gradients, as leaves of a graph. A plain stack of linear layers
+    and ReLUs runs as a DenseNetwork, which computes its gradients without autograd.
     """
 
     def __init__(
@@ -85,6 +91,7 @@ class AgentUpdateSession(UpdateSession):
             QNetwork(backend, self.weights, self.trained_parameters),
             QNetwork(backend, self.target),
         )
+        # When the mixer sums the agents' error terms, only the first one may include the team's reward.
         self._adds_reward = not self.plan.updates_via_mixer or int(params["slot"]) == 0
         self._actions = torch.empty(0)
         """The actions (B, 1) of the current batch."""
@@ -166,9 +173,10 @@ class ActingState(Trajectory):
 def act(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Choose epsilon-greedy actions for the observations in `argument`, and return them as `result`.
 
-    Only the exploring episodes take random actions. Their observations and actions are appended to the trajectory
-    `lived`, in place. `step` 0 of a round starts a new trajectory with the given `weights`. The random draws depend
-    only on the job's seed, the slot and the round.
+    The episodes run in parallel. The first ones explore, and the others evaluate and take no random actions. The
+    exploring episodes' observations and actions are appended to the trajectory, the input `lived`, in place. `step` 0
+    of a round starts a new trajectory with the given `weights`. The random draws depend only on the job's seed, the
+    slot and the round.
     """
     job, spec, trajectory = backend.job, backend.models.spec, inputs["lived"]
     if not params["step"]:

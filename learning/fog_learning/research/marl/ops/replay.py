@@ -1,7 +1,12 @@
-"""A task's replay buffer: the newest transitions in memory, backed by a log on disk with one entry a round (ADR 49).
+"""The replay buffer of multi-agent Q-learning: the newest transitions in memory, backed by a log on disk.
 
-A transition has the same id in all tasks. The ids of a round run step by step, and within a step episode by episode.
-A cursor marks the end of the buffer. With T steps and E exploring episodes, a log entry holds:
+Each agent has one, and so does the mixer, the participant that combines the agents' values, if it uses QMIX. They
+request the ops (named computations) `recall` to load it and `remember` to append a round. The rewards come in a report
+from the world, the participant that runs the environment.
+
+A transition has the same id in all buffers. The ids of a round run step by step, and within a step episode by episode.
+A cursor marks the end of the buffer. The log has one entry for each round. With T steps and E exploring (training)
+episodes, an entry holds:
 
     seen      (T + 1, E, …)  an agent's observations, or the global states for the mixer of QMIX
     actions   (T, E)         an agent's actions
@@ -29,7 +34,10 @@ from fog_learning.data.random_streams import stream
 from fog_learning.research.marl.plan import team_plan
 
 _Cursor = tuple[int, ...]
-"""A round, the id after its last transition, and two numbers that name the attempt in which it was played."""
+"""A round, the id after its last transition, and two numbers that name the attempt in which it was played.
+
+A round is attempted again after a failure. `_ROUND` and `_END` are the positions of the first two parts.
+"""
 _ROUND: Final = 0
 _END: Final = 1
 
@@ -152,7 +160,7 @@ def recall(backend: JobBackend, task: str, inputs: dict[str, Any], params: Argum
     replay, log, cursor = inputs["replay"], inputs["log"], tuple(inputs["argument"])
     if replay is None or replay.cursor != cursor:
         replay = ReplayBuffer.from_log(log, team_plan(backend.job).replay, cursor)
-    # Keep one more round, in case the root resumes from a replica of its previous checkpoint.
+    # Keep one more round, in case the mixer resumes from a replica of its previous checkpoint.
     log.trim(replay.oldest_round - 1)
     return {"replay": replay}, {"first": float(replay.first_id)}
 
@@ -167,7 +175,8 @@ def remember(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arg
     entry = _build_log_entry(Arrays.decode(report), team_plan(backend.job).episodes, inputs.get("lived"))
     entry["cursors"] = np.array([replay.cursor, tuple(cursor)], np.int64)
     replay.add(entry)
-    inputs["log"].append(cursor[_ROUND], bytes(entry.encode()))  # without room on the disk the round is in memory only
+    # If the disk is full, the log drops the entry, and the round stays in memory only.
+    inputs["log"].append(cursor[_ROUND], bytes(entry.encode()))
     return {}, {}
 
 

@@ -1,7 +1,11 @@
 """The team's temporal-difference error in value decomposition (Sunehag et al. 2018, section 3).
 
-With Q = Σ q_i, the error of a transition is δ = r + γ Σ max q'_i - Σ q_i. That is a sum of one term for each agent,
-of which the first includes r. B is the batch size. This module does not import torch.
+The team's value is Q = Σ q_i, where q_i is agent i's value of its chosen action. With the reward r, the discount γ and
+the target networks' values q'_i for the next observation, the error of a transition is δ = r + γ Σ max q'_i - Σ q_i.
+That is a sum of one term for each agent, of which the first includes r. B is the batch size.
+
+`add_errors` is an op, a computation that a `task` (a participant of the job) requests by name, and returns named
+outputs and metrics. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -26,9 +30,10 @@ def squared_td_error(error_terms: Sequence[Array]) -> tuple[float, Array]:
 
 
 def add_errors(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Add up the slots' error terms (B,) in `argument`, and report the batch's loss.
+    """Add up the agents' error terms (B,), and report the batch's loss.
 
-    The `result` has dloss/dq for each slot, which is the same for all.
+    The input `argument` has the terms in the order of the agents' numbers (slots). The output `result` has dloss/dq for
+    each agent, which is the same for all.
     """
     train = backend.job.train
     error_terms = [

@@ -1,6 +1,11 @@
-"""The op that evaluates a vertical model and measures each source's contribution to it.
+"""Evaluates a model of vertical federated learning, and measures each source's contribution to it.
 
-Each source runs a branch (the first blocks) on its view of the examples, and segments run the shared blocks.
+Each source is a node that sees some features (its view) of the same examples, and is known by its number, its slot. It
+runs a branch, its own copy of the model's first layers. Segments run the shared layers after them, and segment 0 may
+begin with a junction layer, a linear layer with one group of columns for each source.
+
+`joint_rate` is an op, a computation that a `task` (a participant of the job) requests by name. It maps named `inputs`
+and scalar `params` to named outputs and metrics. The `backend` holds this node's model and data.
 """
 
 from __future__ import annotations
@@ -37,8 +42,9 @@ def joint_rate(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     """Evaluate the model with the sources whose `branch{slot}` is among the inputs.
 
     It uses the test set in their views or, if `rows` is given, those labelled examples and their features `held{slot}`.
-    It reports the metrics, the mean loss and the number of examples. With `worth` = 1 it also reports each source's
-    contribution (see `fog_learning.core.source_contributions`).
+    It reports the metrics, the mean loss and the number of examples. With `worth` = 1 it also reports two measures of
+    each source's contribution: how much worse the primary metric is without the source (its added value), and its share
+    of the norms of the junction layer's columns.
     """
     slots = suffix_numbers(inputs, "branch")
     segments = [

@@ -1,12 +1,16 @@
-"""The tensor ops of vertical federated learning, in which several sources see the same examples.
+"""The tensor computations (ops) of vertical federated learning, in which several sources see the same examples.
 
-Each source has its own copy of the first blocks, called its branch. Their features are joined, and the remaining
-blocks are shared, in one or more segments. Each node does its part of the forward and backward pass and takes one
-optimiser step on its parameters, which together is one step of the full network. Only a codec in `method.wire` loses
-precision.
+A source is a node with some features (its view) of each example, and is known by its number, its slot. It has its own
+copy of the model's first blocks of layers, called its branch. The branches' outputs are joined, by concatenation or by
+a junction layer, a linear layer with one group of columns for each source. The remaining blocks are shared, in one or
+more segments. Each node does its part of the forward and backward pass and takes one optimiser step on its parameters,
+which together is one step of the full network. Only a codec in the job's setting `method.wire` loses precision.
 
-Each op returns its named outputs and its metrics, and is registered in `op_table.py`. In shapes, B is the batch
-size, R the number of examples, and Z the shape of an example at a cut.
+An op gets the `backend` (this node's model and data), the id of the calling `task`, named `inputs` and scalar `params`.
+It returns named outputs and metrics, and is registered in `op_table.py`. Among those names, `rows` holds the ids and
+labels of examples, `held` means held out, and `opt` is the optimiser state. In shapes, B is the batch size, R the
+number of examples, and Z the shape of an example's activations z at a cut. A spec with a `factory` describes a user's
+custom torch module instead of a built-in model.
 """
 
 from __future__ import annotations
@@ -55,14 +59,14 @@ from fog_learning.training.optimizers import prepare_optimizer_state
 from fog_learning.validation.job_reader import resolve_method
 
 COLUMNS_PREFIX: Final = "junction.columns."
-"""Prefix of the junction layer's columns of a slot."""
+"""Followed by a slot, this names the parameter that holds that source's columns of the junction layer."""
 TARGET_SCALE: Final = "target_scale"
 """The key of the stacked shift and divisor of a regression's targets, if it is evaluated on the sources."""
 
 
 @dataclass(slots=True)
 class VerticalModel:
-    """The job's model over the sources of its roster."""
+    """The job's model over all its sources, cut into branches and segments."""
 
     wire: CutCodec
     bounds: tuple[int, ...]
@@ -90,7 +94,7 @@ def _build_vertical_model(backend: TensorBackend) -> VerticalModel:
     plan = resolve_method(backend.job)[1]
     assert isinstance(plan, JointSettings)
     spec = backend.models.spec
-    check_no_side_heads(spec)
+    check_no_side_heads(spec)  # side heads are early exits
     spec = _outline_custom_module(spec) if spec.factory else spec
     bounds = (*cut_points(plan, spec.block_names), len(spec.block_names))
     branches = tuple(backend.models.branch_spec(slot, bounds[0]) for slot in range(backend.roster_size))
@@ -102,12 +106,14 @@ def _build_vertical_model(backend: TensorBackend) -> VerticalModel:
 
 
 def _outline_custom_module(spec: ModelSpec) -> ModelSpec:
+    """Build a custom module, and return its spec with a description of the blocks that it turns out to have."""
     return with_block_outline(spec, build_module(spec))
 
 
 def result_shapes(backend: TensorBackend) -> dict[str, Shape]:
     """Return the names and shapes of the tensors that `joint_whole` gives."""
-    joint = _build_vertical_model(backend)  # not kept: the preflight may have fewer columns or slots than the job
+    # Not cached, because this runs in a check before the job starts, which may see fewer columns or slots than the job.
+    joint = _build_vertical_model(backend)
     if not joint.spec.full_model.factory:
         return joint.spec.parameter_shapes()
     return {name: tuple(tensor.shape) for name, tensor in _custom_tensors(backend, joint).items()}
@@ -361,7 +367,7 @@ def resize_junction(backend: TensorBackend, task: str, inputs: dict[str, Any], p
     for slot in (*suffix_numbers(params, "add"), *suffix_numbers(params, "drop")):
         name = f"{COLUMNS_PREFIX}{slot}"
         for key in [key for key in opt if key.endswith(f"/{name}")]:
-            del opt[key]  # as before the first step
+            del opt[key]  # the optimiser state of these columns starts afresh
         weights.pop(name, None)
     if vertical_model_of(backend).init:
         segment_parameters = dict(segment_of(backend, 0).named_parameters())
@@ -408,11 +414,12 @@ def _backward_and_update(
 ) -> dict[str, Any]:
     """Run the backward pass and, unless deferred, the optimiser step. Absent sources' columns get a zero gradient."""
     defer, wire = bool(params.get("defer")), vertical_model_of(backend).wire
+    # The output of a frozen branch needs no gradient.
     gradients, grads = (
         backward(graph, output, gradient, defer_weight_gradients=defer)
         if output.requires_grad
         else ({}, WeightGradients())
-    )  # a frozen branch
+    )
     cut_gradients = {
         f"gradient{slot}": Weights(pack_activations("z", input_gradient, wire))
         for slot, input_gradient in gradients.items()
@@ -449,7 +456,7 @@ def joint_whole(backend: TensorBackend, task: str, inputs: dict[str, Any], param
         available_tensors |= inputs[f"segment{segment_number}"]
     zeros = partial(torch.zeros, dtype=backend.dtype)
     joint = vertical_model_of(backend)
-    if joint.spec.full_model.factory:  # what is not trained never travels
+    if joint.spec.full_model.factory:  # untrained tensors are never sent, so they come from this node's modules
         tensors, untrained = _custom_tensors(backend, joint), backend.models.untrained
         available_tensors |= {
             name: tensor.cpu() for name, tensor in tensors.items() if re.sub(r"^branches\.\d+\.", "", name) in untrained
