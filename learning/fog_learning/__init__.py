@@ -1,6 +1,7 @@
-"""foglearn's learning methods, models and data sets, and `load`, which opens a job's result.
+"""foglearn's learning methods, models and data sets, and `load`, which opens the model that a training job produced.
 
-Importing this package does not import torch. Read `core/method.py` first.
+A job trains either a torch model or a Learner, which is a user's own class with the training code. Importing this
+package does not import torch. Read `core/method.py` first.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
 deprecation.install()
 
-# onnxruntime reports to its maker unless this is set before its import.
+# onnxruntime sends telemetry to its maker unless this is set before its import.
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
 
 
@@ -52,10 +53,10 @@ def load(
         datasets: The paths that the Learner's `context.data(NAME)` returns, by name. Other names are looked up in
             $FOGLEARN_DATA.
         weights: The same for `context.weights(NAME)`, and for the `model.weights` of a result that lacks its frozen
-            base model.
+            base, the pretrained weights that the job did not train.
 
     Returns:
-        A torch module in evaluation mode that takes rows as they are stored. The result of a Learner gives a dict of
+        A torch module in evaluation mode that takes raw, unscaled examples. The result of a Learner gives a dict of
             numpy arrays, which needs neither torch nor the Learner's code. With `project`, or if `allow_models` names
             the Learner, it gives `Learner.module` of these arrays, unless the Learner has no module.
 
@@ -67,6 +68,7 @@ def load(
     from fog_learning.serving.results.result_file import SuppliedDetails, assumptions, read_learner_card
 
     supplied = SuppliedDetails(str(trained_on), scale, model)
+    # The model card is the description of the model in the file's metadata.
     if (card := read_learner_card(Path(path), supplied)) is not None:
         from fog_learning.serving.results.learner import load_learner
 

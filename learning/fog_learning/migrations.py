@@ -1,16 +1,20 @@
-"""Converts checkpoints of earlier format versions to the current state machines.
+"""Converts checkpoints of earlier format versions, so that a job can resume after an upgrade.
 
-Versions 2 and 3 have the current fields, except in compressed jobs of the method `fog` and of asynchronous rounds.
-There, each kind of task stored its compression channel in a different form, under the key "coding".
+A job consists of tasks, such as a server and its trainers. A task's checkpoint holds the fields of its state machine
+("machine"), the commands that it had yet to carry out, and its spool, the sent messages that it may have to send again.
+The checkpoint's label is its round number. A trainer's slot is the number of its part of the training data.
+
+Versions 2 and 3 have the current fields, except in compressed jobs of the method `fog` (aggregation in a tree of
+clusters, each led by a head) and of asynchronous ("buffered") rounds. There, each kind of task stored its channel, the
+state of the compression of models and updates, in a different form under the key "coding".
 
 Version 1 had five methods, whose roots (the tasks that close rounds) kept the job's history in their state. Such a
 checkpoint is converted by building a new task and copying in what had been learned: the weights, the optimiser state,
-the local blocks and the closed rounds. The round that was open is started again, so its messages are dropped. Every
-trainer repeats a round from the state with which it first began it.
+the layers that a node keeps to itself, and the closed rounds. The round that was open is started again, so its messages
+are dropped. Every trainer repeats a round from the state with which it first began it.
 
-The strings in this module are field names as they were stored, so they keep the older vocabulary. For example,
-"unrated" holds rounds that await evaluation, and "own" and "grown" are a trainer's local state before and after round
-"at". The `field(name=...)` declarations of each machine give the current names.
+The strings in this module are field names as they were stored, so they keep an older vocabulary, in which "rating"
+means evaluation. The `field(name=...)` declarations of each machine give the current names.
 """
 
 from __future__ import annotations
@@ -60,7 +64,7 @@ class _V1Checkpoint(Struct):
     """The rounds that move out of the machine's state into the checkpoint record."""
 
     def copy_fields(self, target: Struct, *names: str) -> None:
-        """Set fields of the target to the stored values. `names` are the stored names, which may differ from the attributes."""
+        """Set fields of the target to the stored values. `names` are the stored names, not those of the attributes."""
         by_stored_name = {each.encode_name: each for each in fields(target)}
         for name in names:
             target_field = by_stored_name[name]
@@ -104,6 +108,8 @@ class _V1Checkpoint(Struct):
 
 
 def _convert_server(server: Server, old: _V1Checkpoint) -> None:
+    # "branch" is a hash of the updates in the model, "moments" the optimiser's state, "heard" the slots whose updates
+    # arrived in each round, and "late" the updates that missed their round.
     old.copy_fields(server, "weights", "branch", "moments", "heard", "late")
     server.received_slots.pop(old.label + 1, None)
     server.closing_policy.recent_arrivals = old.state["recent"]
@@ -113,11 +119,13 @@ def _convert_server(server: Server, old: _V1Checkpoint) -> None:
 
 
 def _convert_trainer(trainer: Trainer, old: _V1Checkpoint) -> None:
+    # "own" and "grown" are the trainer's local state before and after round "at".
     old.copy_fields(trainer, "newest", "branch", "own", "grown", "at")
     old.drop_open_round()
 
 
 def _convert_center(center: Center, old: _V1Checkpoint) -> None:
+    """Convert the task of centralised training, to which all nodes send their data."""
     old.copy_fields(center, "weights", "opt", "sources", "samples", "counts")
     center.phase = "training"
     center.task_by_slot = {slot: task for task, slot in center.sources.items()}
@@ -125,12 +133,15 @@ def _convert_center(center: Center, old: _V1Checkpoint) -> None:
 
 
 def _convert_trunk(trunk: Trunk, old: _V1Checkpoint) -> None:
+    """Convert the task that trains the later layers of a split model."""
     old.copy_fields(trunk, "number", "attempt", "local", "trunk", "opt")
     trunk.phase = "ending" if old.state["phase"] == "ending" else "idle"
     old.fill_round_log(trunk.round_log, old.label, [old.state["unrated"]])
 
 
 def _convert_root(root: Root, old: _V1Checkpoint) -> None:
+    """Convert the top of a `fog` tree."""
+    # "base" is the full model.
     old.copy_fields(root, "weights", "base")
     root.head.size_bytes = old.state["head"]["size_bytes"]
     root.head.closing_policy.recent_arrivals = old.state["head"]["recent"]
@@ -147,6 +158,8 @@ def _convert_root(root: Root, old: _V1Checkpoint) -> None:
 
 
 def _convert_aggregator(aggregator: Aggregator, old: _V1Checkpoint) -> None:
+    """Convert an inner node of a `fog` tree."""
+    # "base" is the full model, "basis" its round, and "saved" the label of the last checkpoint.
     old.copy_fields(aggregator, "newest", "base", "basis", "period", "saved")
     aggregator.head.closing_policy.recent_arrivals = old.state["head"]["recent"]
     _keep_child_heads(aggregator.head, old)
@@ -166,6 +179,8 @@ def _convert_leaf(leaf: LeafTrainer, old: _V1Checkpoint) -> None:
 
 
 def _convert_observer(observer: Observer, old: _V1Checkpoint) -> None:
+    """Convert the task that records the rounds of gossip learning from the reports of the peers."""
+    # "told" is each peer's progress, "ahead" what it reported early, and "asked" the requests for a peer's model.
     old.copy_fields(observer, "peers", "told", "ahead", "reports", "asked", "result")
     observer.reports = {
         round_number: {peer: _without_sketch(each) for peer, each in reports.items()}
@@ -187,7 +202,10 @@ def _convert_peer(peer: GossipPeer, old: _V1Checkpoint) -> None:
 
 
 def _without_sketch(report: RoundReport) -> RoundReport:
-    """Drop the model's sketch. Version 1 scaled it by the peer's mass, which the observer would take for disagreement."""
+    """Drop the sketch, a short summary of a peer's model by which the observer measures how much the peers disagree.
+
+    Version 1 scaled it by the peer's averaging weight, which the observer would take for disagreement.
+    """
     return replace(report, sketch=None)
 
 
@@ -204,11 +222,18 @@ _V1_CONVERTERS: Final[
     Observer: (lambda state: "history" in state, _convert_observer),
     GossipPeer: (lambda state: "meetings" in state, _convert_peer),
 }
-"""For each machine, a test of whether its stored fields are of version 1, and the function that converts them."""
+"""For each machine, a test of whether its stored fields are of version 1, and the function that converts them.
+
+Each test looks for a field that only version 1 had, or that it lacked.
+"""
 
 
 def _stored_server_channel(job: JobFile, old: dict[str, Any], **extra_fields: Any) -> dict[str, Any]:
-    """Return the stored form of a server's channel that continues from the reference model and change log in `old`."""
+    """Return the stored form of a server's channel that continues from the fields in `old`.
+
+    "reference" is the approximation of the model that the clients hold, "trail" the log of its compressed changes, and
+    "down" the codec from server to clients.
+    """
     fresh_fields = _to_stored_fields(CompressedServerChannel.from_job(job))
     references = {} if old["reference"] is None else {str(msgspec.convert(old["down"], Scheme)): old["reference"]}
     return {**fresh_fields, "references": references, "trail": old["trail"], **extra_fields}
@@ -225,6 +250,7 @@ def _to_stored_fields(value: Struct | None) -> dict[str, Any]:
 
 def _convert_buffer_server(state: dict[str, Any], job: JobFile) -> None:
     old = state["coding"]
+    # "cast" is the digest of the last broadcast model, and "told" that of the model which each client holds.
     state["coding"] = _stored_server_channel(job, old, receipts=old["receipts"], cast=old["first"], told=old["holds"])
 
 
@@ -233,6 +259,7 @@ def _convert_buffer_trainer(state: dict[str, Any], job: JobFile) -> None:
     channel = _stored_client_channel(
         job, state["slot"], follower=old["follower"], residual=old["residual"], started=old["drawn"]
     )
+    # "made" holds the updates that the trainer remembers, and "saves" is its number of checkpoints.
     state |= {"coding": channel, "made": old["made"], "saves": old["saves"]}
 
 
@@ -252,7 +279,8 @@ def _convert_fog_channels(state: dict[str, Any], job: JobFile) -> None:
         state["residual"] = {**old["residual"], "learner": old.get("learner", False)}
     else:
         channel["residual"] = old["residual"]
-        # The commands that follow the checkpoint may include an op that encodes only the residual.
+        # The commands that follow the checkpoint may encode just the error-feedback residual. For that, the channel
+        # needs the model of the request that the trainer is working on ("doing").
         if model := (state["doing"] or {}).get("model"):
             base = msgspec.convert(model, ModelDelivery)
             last_sent = (old["residual"]["sent"] or [{}])[-1]
@@ -277,6 +305,8 @@ _V3_CONVERTERS: Final[dict[type[Machine], Callable[[dict[str, Any], JobFile], No
 def _convert_channel_state(
     record: CheckpointRecord, job: JobFile, codebook: MethodCodec, machine: type[Machine]
 ) -> CheckpointRecord:
+    """Convert a checkpoint of version 2 or 3, together with the smaller state that is replicated to another node."""
+
     def convert(content: bytes) -> bytes:
         if not (state := msgspec.msgpack.decode(content)).get("coding"):
             return content
@@ -294,7 +324,9 @@ def _convert_channel_state(
 
 
 def convert_checkpoint(record: CheckpointRecord, job: JobFile, codebook: MethodCodec) -> CheckpointRecord:
-    """Convert a checkpoint to the current format. The result refers to no blob that the stored record does not.
+    """Convert a checkpoint to the current format. The result refers to no blob (stored tensor data) that is new.
+
+    `codebook` encodes and decodes the checkpoints of the job's method.
 
     Raises:
         WireError: The record's fields match no known version.

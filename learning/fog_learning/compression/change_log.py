@@ -1,7 +1,11 @@
 """The reference model that a sender and its receivers share, and the log of its compressed changes.
 
-The reference model w̃ is the receivers' approximation of the sender's true weights. A digest identifies each version,
-and a compressed ("coded") change leads from one version to the next.
+When models are sent compressed, the receivers hold only an approximation of the sender's true weights, which is called
+the reference model. A digest identifies each version, and a compressed ("coded") change leads from one version to the
+next. A delivery is what a receiver is sent to reach a version: some changes, or the full model.
+
+This module handles only refs, which are references to tensors. The arithmetic is left to ops, the tensor computations
+that a `RunOp` requests by name.
 """
 
 from __future__ import annotations
@@ -21,7 +25,9 @@ class HeldModel(Struct, frozen=True, array_like=True):
     """A 48-bit hash of the model's values, which is never 0."""
     weights: Ref
     last_change: Ref | None = None
-    """The change that produced this model. It is kept only for the tcs codec, and ops call it `known`."""
+    """The change that produced this model, which ops call `known`. It is kept only for the tcs codec (time-correlated
+    sparsification), which predicts from it which values will change next.
+    """
 
     @classmethod
     def from_op_outputs(cls, refs: Mapping[str, Ref], metrics: Metrics) -> HeldModel:
@@ -44,7 +50,11 @@ class HeldModel(Struct, frozen=True, array_like=True):
 
 
 def first_reference_op(tag: Tag, layers: str = "") -> RunOp:
-    """Return the op that makes the first model. Every node draws it from the job's seed, so it need not be sent."""
+    """Return the op that makes the first model. Every node draws it from the job's seed, so it need not be sent.
+
+    `tag` comes back with the op's result. `layers` lists the parts of the model that are exchanged, and is empty for
+    all.
+    """
     return RunOp("first_reference", {}, tag, {"layers": layers})
 
 

@@ -1,12 +1,15 @@
-"""How models and updates travel between a server and its clients, either plain or compressed (ADR 82).
+"""How models and updates travel between a federated server and its clients, either plain or compressed.
 
-These classes are the part of a channel that all protocols share. Each protocol adds its own messages to them, as
-`protocols/star/server_channel.py` does. They do no I/O, and return ops (named tensor computations) for the runtime to
-run. The plain channels have no state.
+A channel is the part of a protocol that decides this. These classes are what the channels of all protocols share, and
+each protocol adds its own messages, as `protocols/star/server_channel.py` does. They do no I/O, and hold only refs
+(references to tensors). They return ops, named tensor computations for the runtime to run, each with a tag that comes
+back when it completes. The plain channels have no state.
 
-A client is a number that the protocol chooses, usually its slot. A "call" is the message that asks a client to train
-for a round. A "reference model" is the approximation of the server's weights that the clients hold, and a "receipt"
-tells a client which of its updates were counted.
+A client is a number that the protocol chooses, usually its slot (the number of its part of the training data). A "call"
+is the message that asks a client to train for a round. A "reference model" is the approximation of the server's weights
+that the clients hold, and a "delivery" brings a client to its newest version. A "receipt" tells a client which of its
+updates were counted, so that it can add the others back to its error-feedback residual. A "scheme" is a codec with its
+parameter; "up" is from client to server, and "down" the other way.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ class PlainServerChannel:
     __slots__ = ()
 
     rebuilds_models: ClassVar[bool] = False
-    """Whether checkpoint replicas leave out the models, so that `rebuild` has to make them again.
+    """Whether a checkpoint's replica (its copy on another node) leaves out the models, so `rebuild` has to make them.
 
     An op issued after a SaveCheckpoint would pull the models into the replica. So ops are issued before it, and a
     restart repeats them.
@@ -60,7 +63,7 @@ class PlainServerChannel:
     """Whether the op of `rebuild` is running. Other ops may use its weights, but messages and checkpoints may not."""
 
     def first_model_op(self, tag: Tag, layers: str = "") -> RunOp:
-        """Return the op that makes the first model."""
+        """Return the op that makes the first model. `layers` lists the exchanged parts, and is empty for all."""
         return RunOp("init", {}, tag, {"layers": layers})
 
     def on_first_model(self, refs: Mapping[str, Ref], metrics: Metrics) -> Ref:
@@ -117,8 +120,10 @@ class PlainServerChannel:
 
         Args:
             template: The server's weights, which the update must match.
-            into: The round's sum if the rule adds updates up, and otherwise a place for the client's model.
-            base: The model from which a compressed update was made. Only the tcs codec needs it.
+            into: The round's sum if the rule adds updates up as they arrive (`is_streaming`), and otherwise a place for
+                the client's model.
+            base: The model from which a compressed update was made. Only the tcs codec (time-correlated sparsification)
+                needs it.
         """
         return accept_update_op(aggregation, update, template, into, tag), None if aggregation.is_streaming else update[
             0
@@ -201,7 +206,7 @@ class CompressedServerChannel(Struct, omit_defaults=True):
     """The history of the main reference, which a replica holds in place of the models."""
     rebuilding: bool = False
     chooser: SchemeChooser | None = None
-    """Chooses each client's schemes if the job sets `up: auto`."""
+    """Chooses each client's schemes from the speed of its link, if the job sets `compression.up: auto`."""
     unpublished_weights: Ref | None = field(default=None, name="publishing")
     """The true weights while their changes are being coded."""
 
@@ -416,7 +421,7 @@ class CompressedServerChannel(Struct, omit_defaults=True):
         ]
         self.receipts.close_round(round_number, fingerprints, max(0, round_number + 1 - self.receipts.late_rounds))
 
-    # -- replicas (ADR 40) -----------------------------------------------------------------
+    # -- replicas --------------------------------------------------------------------------
 
     def state_for_replica(self) -> Self:
         """Return the channel for a checkpoint's replica, without the models that `rebuild` makes from `replica_log`."""
@@ -467,6 +472,7 @@ def decode_update_op(
 
     Servers use this, and so do cluster heads that relay a server's models.
     """
+    # The ops call the update "add", the model that it must match "like", and its weight "n".
     refs = {"add": update[0], "like": template, **({} if base is None else base.decoder_inputs)}
     params: OpParams = {"allowed": ",".join(map(str, allowed))}
     if aggregation.is_streaming:
@@ -520,7 +526,10 @@ class PlainClientChannel:
     def skip_training_op(
         self, round_number: int, model: CallModel, tag: Tag, up_scheme: Scheme | None = None
     ) -> RunOp | None:
-        """Return the op of `encode` if the residual is to be sent without training (`Residual.should_skip_training`)."""
+        """Return the op of `encode` if the residual is to be sent without training, and otherwise None.
+
+        That happens after several updates in a row were not counted.
+        """
         return None
 
     def encode(
@@ -569,7 +578,7 @@ class CompressedClientChannel(Struct):
     training_metrics: Metrics = field(default_factory=dict, name="measured")
     """`base`, `examples` and `training_metrics` belong to the update that is being encoded."""
     called_at: float | None = None
-    """The job time of the newest call. It is None unless the job sets `up: auto`."""
+    """When the newest call arrived, in seconds of the job's clock. It is None unless the job sets `up: auto`."""
 
     @classmethod
     def from_job(cls, job: JobFile, slot: int) -> Self | None:
@@ -595,9 +604,8 @@ class CompressedClientChannel(Struct):
         `called_at` is the current time if the message is a call.
         """
         self.follower.record_delivery(model)
-        if not self.follower.log.model_bytes and isinstance(
-            model.full_model, Blob
-        ):  # the size of the model limits how many changes are kept
+        # The size of the model limits how many changes are kept. Only a Blob, a ref to stored bytes, knows its size.
+        if not self.follower.log.model_bytes and isinstance(model.full_model, Blob):
             self.follower.log.model_bytes = model.full_model.size
         if self.called_at is not None and called_at is not None:
             self.called_at = called_at
@@ -622,6 +630,7 @@ class CompressedClientChannel(Struct):
 
     def on_fetched(self, event: OpCompleted) -> None:
         """Handle the completion of an op from `fetch` or `first_reference_op`."""
+        # `numbers` holds the op's metrics, and only the op that makes the first model reports a size.
         if "bytes" in event.numbers:
             self.follower.on_first_model(event.refs, event.numbers)
         else:
@@ -668,7 +677,7 @@ class CompressedClientChannel(Struct):
         )
 
     def on_encoded(self, round_number: int, event: OpCompleted, now: float) -> SentUpdate:
-        """Handle the completion of the op from `encode`. The caller must save a checkpoint before it sends the update."""
+        """Handle the completion of the op from `encode`. The caller must save a checkpoint before sending the result."""
         assert self.base is not None
         sent = self.residual.on_encoded(round_number, self.base, event.refs, event.numbers)
         if self.called_at is not None:

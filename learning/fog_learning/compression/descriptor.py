@@ -1,23 +1,31 @@
-"""The ops and traffic estimates that a method's descriptor needs in order to support compression.
+"""The ops and traffic estimates that a learning method declares in its descriptor (`Method`) to support compression.
 
-A descriptor declares a method's roles, messages and ops. `features/compression.py` checks the job's keys, and `ops.py`
-implements these ops. A question mark marks an optional value.
+An op is a tensor computation that is requested by name. It takes tensors and scalar params, and gives tensors and
+scalar metrics. `ops.py` implements those below, in which a question mark marks an optional value.
 
-- `first_reference` takes first? and the param layers. It gives reference and the metrics digest and bytes.
-- `code_change` takes weights, reference, known? and the params scheme, seed and remember. It gives coded?, reference,
-  known? and the metrics digest, bytes and left.
-- `follow_changes` takes reference?, known?, page0 …, change0 … and the params digest, remember and layers. It gives
-  reference, known? and the metric digest.
-- `bind_changes` takes change0 … and gives page.
-- `code_update` takes weights, reference, known?, rest?, back0 … and the params scheme, seed, feedback and sign0 …. It
-  gives coded, rest? and the metrics mark, bytes and left.
-- `accumulate_coded` takes sum?, add, like, known? and the params n, allowed and vote. It gives sum and the metric n.
-- `apply_sum` takes weights, sum and the params step and seed. It gives weights and the metric n.
-- `expand_update` takes add, like, known? and the param allowed. It gives weights.
+- `first_reference` makes the initial model. It takes first? (initial weights that the caller supplies) and the param
+  layers. It gives reference and the metrics digest and bytes.
+- `code_change` compresses the server's change of the model. It takes weights, reference, known? and the params scheme,
+  seed and remember. It gives coded?, reference, known? and the metrics digest, bytes and left.
+- `follow_changes` applies such changes. It takes reference?, known?, page0 …, change0 … and the params digest, remember
+  and layers. It gives reference, known? and the metric digest.
+- `bind_changes` bundles changes. It takes change0 … and gives the bundle, page.
+- `code_update` compresses a client's update. It takes weights, reference, known?, rest?, back0 …, known0? … and the
+  params scheme, seed, feedback, base, scale? and sign0 …. It gives coded, rest? and the metrics mark, bytes and left.
+- `accumulate_coded` adds an update to a sum. It takes sum?, add, like, known? and the params n, allowed and vote. It
+  gives sum and the metric n.
+- `apply_sum` adds the mean of that sum to the model. It takes weights, sum and the params step and seed. It gives
+  weights and the metric n.
+- `expand_update` turns an update into a full model. It takes add, like, known? and the param allowed. It gives weights.
 
-`reference` is the model that sender and receivers share, `known` its last change, and `page` a bundle of changes.
-`rest` is the error-feedback residual, `left` its norm, and `back0` an earlier update that returns to it. `mark` is an
-update's fingerprint, and `like` the model that the update `add` must match.
+`reference` is the approximate model that sender and receivers share, and `base` its digest. `known` is its last change,
+which the tcs codec (time-correlated sparsification) needs, and which is output if `remember` is 1. A `scheme` is a
+codec with its parameter, `allowed` lists the accepted ones, and `coded` is the compressed value.
+
+`rest` is the error-feedback residual, `scale` a factor for it, and `left` its norm. `back0` is an earlier update that
+is added to it or subtracted from it, as `sign0` says. `mark` is an update's fingerprint, `n` its number of examples,
+and `like` the model that the update `add` must match. With `vote`, signs are counted, and the majority moves each
+weight by `step`.
 """
 
 from __future__ import annotations
@@ -47,30 +55,34 @@ OPS: Final = ops_named(
     "expand_update",
 )
 COMPRESSION_MODEL_COPIES: Final = 8
-"""The memory that compression adds to a task, in models: references, residual, kept changes and the codec's work."""
+"""The memory that compression adds, in copies of the model: references, residual, kept changes and temporaries."""
 
 
 def is_first_model_seeded(job: JobFile) -> bool:
     """Whether every node can draw the same first weights from the seed.
 
-    A user's code may give other weights on another node, or not be installed there at all.
+    A user's code (a `learner` or a custom model) may give other weights on another node, or not be installed there.
     """
     return job.learner is UNSET and not is_custom_model(job.model)
 
 
 def codec_seed(job_seed: int, slot: int, round_number: int) -> int:
-    """Return a seed for a codec that differs for each sender and round. The root passes -1 as its slot."""
+    """Return a seed for a codec that differs for each sender and round.
+
+    A client passes its slot (the number of its part of the data), and the server passes -1.
+    """
     return ((job_seed * 1_000_003 + round_number) * 10_007 + slot + 1) % (1 << 53)
 
 
 def link_bytes(job: JobFile, spec: ModelSpec, updates: int, layers: Sequence[str] = ()) -> tuple[float, float] | None:
     """Estimate the (up, down) bytes of one node in a round, or return None if the job names no codecs.
 
-    The estimate for the `union` codec is too high, because it treats the senders' positions as independent.
+    The `union` codec sends down every value that any sparse update changed. Its estimate is too high, because it treats
+    the senders' positions as independent.
 
     Args:
         updates: The number of updates in the round.
-        layers: The blocks of the model that are sent. If it is empty, all of them are.
+        layers: The blocks (top-level layers) of the model that are sent. If it is empty, all of them are.
     """
     up, down = (None, None) if job.compression is None else (job.compression.up_scheme, job.compression.down_scheme)
     if up is None or down is None:

@@ -2,6 +2,10 @@
 
 An update is C(w_i − w̃ + e), where C is the codec, w_i the trained weights, w̃ the model that training began with, and
 e the residual. The new residual is whatever the codec has left out.
+
+The root, the server that aggregates the updates, says in receipts which of them it has counted. This module only keeps
+the books. It holds refs (references to tensors), and leaves the arithmetic to an op, a computation requested by name.
+The strings in `field(name=...)` are the names under which checkpoints store the fields.
 """
 
 from __future__ import annotations
@@ -34,8 +38,10 @@ class SentUpdate(Struct):
     base_digest: int = field(name="base")
     """The digest of the model from which the update was made."""
     coded: Ref
+    """The compressed update."""
     update_id: UpdateId = field(name="stamp")
     last_change: Ref | None = field(default=None, name="known")
+    """The change that produced the model with `base_digest`. Some codecs need it to decode the update."""
     examples: int = 0
     metrics: Metrics = field(default={}, name="numbers")
     evaluation: Metrics = field(default={}, name="rating")
@@ -52,12 +58,13 @@ class Residual(Struct):
     updates are kept, and the next `encode` adds or subtracts those whose status has changed.
 
     At all times, everything computed = `values` + the updates that are not `in_residual`. For this to hold after a
-    crash, the task must save a checkpoint before it sends an update.
+    crash, the sender must save a checkpoint before it sends an update.
     """
 
     feedback: bool = True
     """Whether error feedback is on. If not, updates are kept only so that they can be sent again."""
     late_rounds: int = 0
+    """The number of rounds by which an update may be late and still count."""
     values: Ref | None = field(default=None, name="rest")
     """The residual itself. None stands for all zeros."""
     sent_updates: list[SentUpdate] = field(default_factory=list, name="sent")
@@ -65,14 +72,15 @@ class Residual(Struct):
     start_round: int = field(default=0, name="life")
     """The round of the first update."""
     history_hash: int = field(default=0, name="line")
-    """The history hash of the last receipt, or 0 if it is unknown."""
+    """The root's hash of everything that it has counted, from the last receipt, or 0 if it is unknown."""
     oldest_open_round: int = field(default=0, name="open_from")
+    """Updates of earlier rounds can no longer count."""
     is_unambiguous: bool = field(default=False, name="sure")
     """Whether no update that this sender made before losing its disk can be mistaken for one in `sent_updates`."""
     has_fresh_receipt: bool = field(default=True, name="informed")
     """Whether a receipt has come since the last update was sent.
 
-    The task asks for one before its next update, because the root remembers only a few.
+    The sender asks for one before its next update, because the root remembers only a few.
     """
     toggled_indices: list[int] = field(default_factory=list, name="moving")
     """The indices in `sent_updates` of the updates that the running op adds to `values` or subtracts from it."""
@@ -113,6 +121,8 @@ class Residual(Struct):
 
         Pass its outputs to `on_encoded`. `seed` must differ for each sender and round.
         """
+        # The op calls the residual "rest", and an earlier update that it adds to it or subtracts from it "back{i}".
+        # "known{i}" is that update's `last_change`.
         refs = {"weights": weights, **base.op_inputs, **({} if self.values is None else {"rest": self.values})}
         params: dict[str, float | int | str] = {
             "scheme": str(scheme),
@@ -137,9 +147,8 @@ class Residual(Struct):
         """Record and return the new update. The caller adds whatever else it needs to send the update again."""
         for position in self.toggled_indices:
             self.sent_updates[position].in_residual = not self.sent_updates[position].in_residual
-        self.is_unambiguous = (
-            self.is_unambiguous if self.start_round else round_number == 1
-        )  # in round 1, an update made before a disk was lost is identical to this one
+        # In round 1, an update made before a disk was lost is identical to this one.
+        self.is_unambiguous = self.is_unambiguous if self.start_round else round_number == 1
         self.values, self.toggled_indices, self.start_round = refs.get("rest"), [], self.start_round or round_number
         update_id = UpdateId(int(metrics["mark"]), self.start_round, metrics["left"])
         sent = SentUpdate(
@@ -201,7 +210,10 @@ class Residual(Struct):
                 sent.status = "open"
 
     def apply_round_receipt(self, receipt: RoundReceipt, slot: int) -> None:
-        """Apply a broadcast receipt if it is unambiguous. Otherwise note that a `Receipt` must be requested."""
+        """Apply a broadcast receipt if it is unambiguous. Otherwise note that a `Receipt` must be requested.
+
+        `slot` is the number under which the receipt lists this sender.
+        """
         if receipt.history_hash == self.history_hash:
             return
         counted_rounds = {

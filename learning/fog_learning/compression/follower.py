@@ -1,4 +1,10 @@
-"""The receiver's side of compressed models."""
+"""The receiver's side of compressed models.
+
+A server sends its model as compressed changes of a reference model, the approximation that all receivers share. Each
+message carries a delivery: some changes, or the full model. This module holds only refs (references to tensors), and
+leaves the arithmetic to ops, the computations that a `RunOp` requests by name. The strings in `field(name=...)` are the
+names under which checkpoints store the fields.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +18,15 @@ from fog_learning.compression.messages import ModelDelivery
 
 
 class ModelFollower(Struct):
-    """Tracks a sender's reference model (the version that receivers share) by applying its compressed changes.
+    """Tracks a sender's reference model by applying its compressed changes.
 
     A change is added only to the model whose digest it names, and the digest of the result is checked.
     """
 
     keeps_last_change: bool = field(default=False, name="remembers")
-    """Whether a codec of the job (tcs) needs the model's last change."""
+    """Whether the job uses the tcs codec (time-correlated sparsification), which needs the model's last change."""
     relays_changes: bool = field(default=False, name="relays")
-    """Whether changes are kept after they are applied, so that a cluster head can pass them on to its members."""
+    """Whether changes are kept after they are applied, so that the leader of a cluster can pass them on to members."""
     models: list[HeldModel] = field(default_factory=list)
     """The newest model and the one before it, from which a sender continues if it rolls back by one round."""
     full_model: HeldModel | None = field(default=None, name="whole")
@@ -33,7 +39,7 @@ class ModelFollower(Struct):
         return self.full_model.digest if self.full_model else self.models[0].digest if self.models else 0
 
     def on_first_model(self, refs: Mapping[str, Ref], metrics: Metrics) -> None:
-        """Take the outputs of `first_reference_op`."""
+        """Take the outputs of the op that draws the job's initial model."""
         self.models, self.log.model_bytes = [HeldModel.from_op_outputs(refs, metrics)], int(metrics["bytes"])
 
     def record_delivery(self, delivery: ModelDelivery) -> None:
@@ -69,6 +75,7 @@ class ModelFollower(Struct):
         return None
 
     def on_followed(self, refs: Mapping[str, Ref], metrics: Metrics) -> HeldModel:
+        """Take the outputs of the op from `follow_op`, and return the new model."""
         model = HeldModel.from_op_outputs(refs, metrics)
         self.models, self.full_model = [model, *self.models[:1]], None
         if not self.relays_changes and model.digest in self.log.changes:

@@ -1,6 +1,10 @@
-"""The parts that compression adds to a method's messages.
+"""The parts that compression adds to the messages between a server and its clients.
 
-They are encoded as lists, without field names, because a compressed model may be only a few hundred bytes long.
+Models go to the clients as compressed changes. Updates come back compressed with error feedback, and the root (the
+server that aggregates them) says in receipts which it has counted, so that their senders can add the others back to
+their residuals. A `Ref` refers to tensors that travel with the message.
+
+The structs are encoded as lists, without field names, because a compressed model may be only a few hundred bytes long.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ ShortHash = Annotated[int, Meta(ge=0, lt=1 << 32)]
 class ModelDelivery(Struct, frozen=True, array_like=True, omit_defaults=True):
     """What a receiver needs to reach the model with this digest: compressed changes, or the full model.
 
-    It may arrive twice, late or never, because a `ModelFollower` only records it.
+    It may arrive twice, late or never, because the receiver only records it, and applies it when needed.
     """
 
     digest: NonNegativeInt
@@ -31,7 +35,7 @@ class ModelDelivery(Struct, frozen=True, array_like=True, omit_defaults=True):
     full_model: Ref | None = None
     """The model itself, sent in place of changes."""
     last_change: Ref | None = None
-    """The change that produced `full_model`, which the tcs codec needs."""
+    """The change that produced `full_model`, which the tcs codec (time-correlated sparsification) needs."""
 
 
 class UpdateId(Struct, frozen=True, array_like=True):
@@ -52,6 +56,7 @@ class Receipt(Struct, frozen=True, array_like=True):
     oldest_open_round: Round
     """Updates of earlier rounds can no longer count."""
     counted: Annotated[tuple[tuple[Round, ShortHash], ...], Meta(max_length=MAX_ITEMS)] = ()
+    """The (round, fingerprint) of the sender's latest counted updates."""
     complete_from_round: Round = 0
     """`counted` may lack updates of earlier rounds."""
 
@@ -69,5 +74,7 @@ class RoundReceipt(Struct, frozen=True, array_like=True):
     counted_slots_by_age: Annotated[
         tuple[Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)], ...], Meta(max_length=MAX_ITEMS)
     ] = ()
-    """Bitmaps (`Slots.bits`) of the slots whose counted update was made for `round`, for the round before, and so on.
+    """Bitmaps of the senders whose counted update was made for `round`, for the round before, and so on.
+
+    A sender's bit is its slot, the number of its part of the training data.
     """

@@ -1,10 +1,15 @@
-"""The ops (named tensor computations) of compression. `descriptor.py` lists their inputs and outputs.
+"""The ops of compression: the tensor computations that servers and clients request by name.
 
-In the formulas, C is the codec. `reference` is the model that a sender and its receivers share, and `known` is its last
-change, which the tcs codec needs. `like` is the model that the update `add` must match.
+An op takes tensors (`inputs`) and scalar `params`, and returns tensors and scalar metrics. `task` names the caller.
+`descriptor.py` lists the inputs and outputs of each.
+
+In the formulas, C is the codec, and the param `scheme` names it. `reference` is the approximate model that a sender and
+its receivers share, and `known` is its last change, which the tcs codec (time-correlated sparsification) needs. `like`
+is the model that the update `add` must match, and `n` a number of examples. Buffers are the tensors that no optimiser
+changes, and are not compressed.
 
 A decoded update is rounded to the fixed-point grid of `strategies.fedavg`, so that sums do not depend on the order of
-arrival. That rounding error goes into the sender's residual too.
+arrival. That rounding error goes into the sender's error-feedback residual too.
 """
 
 from __future__ import annotations
@@ -30,6 +35,7 @@ from fog_learning.strategies.update_checks import is_finite
 RESIDUAL_KEY: Final = "rest"
 """The name of the only tensor in an error-feedback residual."""
 UNION: Final = Scheme("union")
+"""The lossless sparse codec, which keeps every non-zero value."""
 
 
 def first_reference(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -67,7 +73,7 @@ def code_change(backend: ArrayBackend, task: str, inputs: dict[str, Any], params
 
 
 def follow_changes(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Add the changes in page0, page1 … and then change0, change1 … to `reference`.
+    """Add the changes in the bundles page0, page1 … and then change0, change1 … to `reference`.
 
     Without a `reference`, start from the first weights. If `remember` is 1, also output the last change as `known`.
     Raise OpError unless the result has the expected digest.
@@ -163,7 +169,7 @@ def code_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], params
 def decode_update(
     layout: VectorLayout, coded: Mapping[str, Array], last_change: Array | None = None, allowed: str = ""
 ) -> tuple[Array, Arrays]:
-    """Return the vector and the buffers of an update, exactly as the root counts it.
+    """Return the vector and the buffers of an update, exactly as the server counts it.
 
     `allowed` lists the accepted schemes with commas, and accepts any if it is empty. Raise OpError as
     `VectorLayout.unpack` does.
@@ -233,6 +239,7 @@ def _decode_last_change(layout: VectorLayout, last_change: Arrays | None) -> Arr
 
 
 def _numbered_inputs(inputs: Mapping[str, Any], name: str) -> list[Arrays]:
+    """Return the inputs NAME0, NAME1 … up to the first that is missing."""
     return [inputs[key] for key in takewhile(inputs.__contains__, (f"{name}{index}" for index in count()))]
 
 

@@ -1,6 +1,8 @@
-"""The root's record of which compressed updates it has counted, and which error-feedback residuals are lost.
+"""The server's record of which compressed updates it has counted, and which error-feedback residuals are lost.
 
-A sender adds an update that did not count back to its residual, so the root has to tell it, in a receipt.
+A sender adds an update that did not count back to its residual, so the server has to tell it, in a receipt. A sender is
+identified by its slot, the number of its part of the training data, and an update by its round and its fingerprint, a
+short hash. The strings in `field(name=...)` are the names under which checkpoints store the fields.
 """
 
 from __future__ import annotations
@@ -16,28 +18,33 @@ from fog_common.wire.control.slots import Slots
 from fog_learning.compression.messages import Receipt, RoundReceipt, UpdateId
 
 MAX_REMEMBERED_UPDATES: Final = 3
-"""The number of a sender's counted updates that the root remembers, in addition to late ones.
+"""The number of a sender's counted updates that the server remembers, in addition to late ones.
 
 A few are enough, because a sender gets a receipt before each update.
 """
 
 
 class SenderAccount(Struct, array_like=True):
-    """What the root remembers about one sender."""
+    """What the server remembers about one sender."""
 
     residual_start_round: int = 0
+    """The round in which the sender's residual began. A new value shows that the old residual was lost."""
     residual_norm: float = 0.0
-    """This field and the one above come from the sender's last `UpdateId`."""
+    """The norm of the residual, as reported with the sender's last update."""
     counted: list[tuple[int, int]] = field(default_factory=list)
     """The (round, fingerprint) of its latest counted updates, sorted."""
     complete_from_round: int = 0
+    """`counted` may lack updates of earlier rounds."""
 
 
 class ReceiptTracker(Struct):
     """Records the updates that each round has counted, and writes the senders' receipts."""
 
     late_rounds: int = 0
+    """The number of rounds by which an update may be late and still count."""
     newest: RoundReceipt = RoundReceipt(0, 1, 0, 0)
+    """The receipt of the last closed round, which is broadcast. Its `history_hash` covers all that was counted so far.
+    """
     accounts: dict[int, SenderAccount] = field(default_factory=dict)
     """The account of each sender, by slot."""
     lost_residual_count: int = field(default=0, name="losses")

@@ -1,7 +1,11 @@
 """The sender's side of compressed models.
 
 The sender has the true weights w, and shares a reference model w̃ with its receivers. It sends the compressed change D
-= C(w − w̃), and everyone sets w̃ += D. Whatever the codec C leaves out stays in w − w̃ for later rounds.
+= C(w − w̃), and everyone sets w̃ += D. Whatever the codec C leaves out stays in w − w̃ for later rounds. A scheme is a
+codec with its parameter, and a delivery is what a receiver is sent: some changes, or the full model.
+
+This module holds only refs (references to tensors), and leaves the arithmetic to ops, the computations that a `RunOp`
+requests by name. The strings in `field(name=...)` are the names under which checkpoints store the fields.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ from fog_learning.job.compression_scheme import Scheme
 MAX_TRAIL_MODELS: Final = 4
 """A `ReplicaChangeLog` takes a new snapshot once its changes are as large as this many models."""
 MAX_TRAIL_PAGES: Final = 64
-"""It also takes a new snapshot once its changes fill this many pages."""
+"""It also takes a new snapshot once its changes fill this many pages (bundles of changes)."""
 
 
 class ReferenceModel(Struct):
@@ -29,7 +33,10 @@ class ReferenceModel(Struct):
     current: HeldModel = field(name="held")
     log: ChangeLog
     keeps_last_change: bool = field(default=False, name="remembers")
-    """Whether a codec of the job (tcs) needs the model's last change."""
+    """Whether the job uses the tcs codec (time-correlated sparsification), which needs the model's last change.
+
+    Ops call that change `known`, and output it if their param `remember` is 1.
+    """
     previous_digest: int = field(default=0, name="before")
     """Digest of the previous model."""
     residual_norm: float = field(default=0.0, name="left")
@@ -56,7 +63,10 @@ class ReferenceModel(Struct):
 
     @property
     def is_exact(self) -> bool:
-        """Whether w̃ equals w but for rounding. The sender then continues from w̃, and sends no rounding errors."""
+        """Whether w̃ equals w but for rounding. The sender then continues from w̃, and sends no rounding errors.
+
+        `union` sends every changed value, and with `sign` a majority vote has moved all weights by the same amount.
+        """
         return self.scheme.codec in ("none", "union", "sign")
 
     def advance(self, weights: Ref, tag: Tag, seed: int) -> RunOp:
@@ -88,9 +98,10 @@ class ReferenceModel(Struct):
 
 
 class ReplicaChangeLog(Struct):
-    """A snapshot of w̃ and the compressed changes since then (ADR 40).
+    """A snapshot of w̃ and the compressed changes since then.
 
-    The replica of the root's checkpoint holds this in place of the models, which keeps replication small.
+    The server's checkpoint is replicated to another node. The replica holds this log in place of the models, which
+    keeps replication small.
     """
 
     model_bytes: int
@@ -99,12 +110,12 @@ class ReplicaChangeLog(Struct):
     snapshot: HeldModel | None = field(default=None, name="start")
     """The model before the first change. None stands for the first model, which any node draws from the seed."""
     pages: list[Ref] = field(default_factory=list)
-    """Older changes, packed MAX_KEPT_CHANGES to a page so that a checkpoint refers to few blobs."""
+    """Older changes, packed MAX_KEPT_CHANGES to a page so that a checkpoint refers to few files."""
     changes: list[CodedChange] = field(default_factory=list)
     size_bytes: int = 0
     """The total size of all changes, including those in pages."""
     residual_norm: float = field(default=0.0, name="left")
-    """The norm of w − w̃, which is lost if the root resumes from the replica."""
+    """The norm of w − w̃, which is lost if the server resumes from the replica."""
 
     @classmethod
     def begin(cls, reference: ReferenceModel, is_seeded: bool) -> ReplicaChangeLog:
@@ -130,9 +141,10 @@ class ReplicaChangeLog(Struct):
         self.residual_norm = 0.0 if reference.is_exact else reference.residual_norm
         if reference.current.digest == self.digest:
             return
+        # There is no change to append if the log has so far followed a different reference model.
         change = (
             reference.log.changes.get(reference.current.digest) if reference.previous_digest == self.digest else None
-        )  # None also if another reference has become the main one
+        )
         self.digest = reference.current.digest
         if (
             change is None

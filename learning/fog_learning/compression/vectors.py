@@ -19,7 +19,7 @@ from fog_learning.strategies.update_checks import require_matching_tensors
 
 
 class VectorLayout:
-    """The position of each trained tensor of `template` in the flat vector. They lie in the order of their names."""
+    """The position of each trained tensor of the model `template` in the flat vector, in the order of their names."""
 
     def __init__(self, template: Mapping[str, Array], untrained: Collection[str]) -> None:
         self.template = template
@@ -65,7 +65,8 @@ class VectorLayout:
     ) -> Arrays:
         """Compress the vector, and add the buffers in which `model` differs from `template`.
 
-        Raise OpError if the vector is not finite.
+        `scheme` is the codec with its parameter. `last_change` is the model's previous change, from which one codec
+        predicts the positions to send. Raise OpError if the vector is not finite.
         """
         code = np.frombuffer(coding.encode(vector, self.shapes, scheme, seed, last_change), np.uint8)
         changed = (
@@ -99,7 +100,7 @@ class VectorLayout:
 
 
 def has_changed(tensor: Array, before: Array) -> bool:
-    """Whether a buffer has changed by more than the rounding of float64 and of the grid in `strategies.fedavg`."""
+    """Whether a buffer has changed by more than the rounding of float64 and of the fixed-point sums of updates."""
     if tensor.tobytes() == before.tobytes():
         return False
     return tensor.dtype.kind != "f" or not np.allclose(tensor, before, rtol=2.0**-45, atol=2.0**-31, equal_nan=True)

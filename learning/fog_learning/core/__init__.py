@@ -1,4 +1,6 @@
-"""The types that the rest of the package builds on: Method, Role, Op, Backend, Arrays, RoundLog and the registry.
+"""The types that the rest of the package builds on.
 
-Read `method.py` first. The folder `costs/` estimates what a job will cost.
+`Method` describes a learning method, and `Role` a part of it such as its server. An `Op` is a named tensor computation
+that a `Backend` runs, for example on `Arrays`. `RoundLog` tracks a job's rounds, and the registry finds methods by
+name. The folder `costs/` estimates what a job will cost. Read `method.py` first.
 """

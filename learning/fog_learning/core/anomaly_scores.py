@@ -1,7 +1,8 @@
 """Collects the anomaly scores of held-out examples in a histogram, and derives the anomaly threshold from it.
 
-The histograms of several nodes can be added. Among the metrics of an evaluation, `scores/K` counts the scores above
-`upper_edge(K - 1)` and up to `upper_edge(K)`. Empty bins are left out.
+An evaluation is a dict of metrics, and a partial result is that of one batch or node. The histograms of several nodes
+can be added. Among the metrics, `scores/K` counts the scores above `upper_edge(K - 1)` and up to `upper_edge(K)`. Empty
+bins are left out.
 """
 
 from __future__ import annotations
@@ -19,9 +20,7 @@ SCORES_PREFIX: Final = "scores/"
 BINS_PER_OCTAVE: Final = 16
 """Bins between a score and its double, so each is 4.4 % wide."""
 LOWEST_BIN, HIGHEST_BIN = -20 * BINS_PER_OCTAVE, 40 * BINS_PER_OCTAVE
-"""The outer bins, which have no bound on their outer side. All bins together fit into fog_common.wire.types.MAX_ITEMS
-numbers.
-"""
+"""The outer bins, which have no bound on their outer side. With these limits, all bins fit into one message."""
 _BIN_BY_NAME: Final = {f"{SCORES_PREFIX}{bin_index}": bin_index for bin_index in range(LOWEST_BIN, HIGHEST_BIN + 1)}
 
 
@@ -53,8 +52,9 @@ def without_histogram(metrics: Metrics) -> Metrics:
 
 
 def is_histogram_consistent(partial_result: Metrics, examples: float) -> bool:
-    """Whether another node's evaluation has neither a mean score nor a histogram, or both, with each of its examples in
-    one bin.
+    """Whether the histogram in another node's evaluation is valid.
+
+    It must count each example in one bin, and be present exactly if the mean score is.
     """
     histogram = histogram_of(partial_result)
     if MEAN_SCORE not in partial_result:

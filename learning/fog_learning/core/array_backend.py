@@ -1,4 +1,4 @@
-"""The interfaces through which numpy ops (the engine `plain`) use their backend. It does not import torch.
+"""The interfaces through which ops that need only numpy use their backend. This module does not import torch.
 
 An op is a named tensor computation, and the backend runs the ops of one job on one node.
 """
@@ -33,7 +33,7 @@ class ArrayBackend(Protocol):
         ...
 
     def count_rows(self, slot: int) -> int:
-        """Return the number of training rows in one of this node's slots (shares of the data)."""
+        """Return the number of examples in one of this node's slots (numbered parts of the training data)."""
         ...
 
 
@@ -42,7 +42,7 @@ class OutputBackend(ArrayBackend, Protocol):
 
     @property
     def outputs(self) -> int:
-        """The number of values that the model outputs for one row."""
+        """The number of values that the model outputs for one example."""
         ...
 
 
@@ -54,13 +54,14 @@ class JobBackend(Protocol):
 
     @property
     def allow_models(self) -> Sequence[str]:
-        """The factories and modules that a job may import on this node."""
+        """The Python modules and model-building functions that a job may import on this node."""
         ...
 
 
 def run_numpy_op(backend: ArrayBackend, op: Op, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
-    """Run an op whose values are Arrays. numpy does not warn of overflow or NaN meanwhile: the ops look for these
-    themselves.
+    """Run an op whose values are Arrays. `task` names the part of the job that asks for it, such as a trainer.
+
+    numpy does not warn of overflow or NaN meanwhile, because the ops check for these themselves.
     """
     with np.errstate(all="ignore"):
         result: OpResult = resolve_function(op.function)(backend, task, dict(inputs), dict(params))

@@ -1,4 +1,7 @@
-"""Named numpy arrays, on which the ops without torch work, and their serialisation as safetensors."""
+"""Named numpy arrays, which hold models and updates where torch is not needed, and their safetensors encoding.
+
+A block is a top-level part of a model. An array belongs to the block that its name gives before the first dot.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +22,13 @@ ARRAY_TYPES: Final[dict[str, np.dtype[Any]]] = {
     "BF16": BFLOAT16,
     "BOOL": np.dtype(bool),
 }
+"""The numpy dtype for each type name of safetensors, such as F32, I64 or U8."""
 TYPE_NAMES: Final = {dtype: name for name, dtype in ARRAY_TYPES.items()}
 
 TRACKING_PREFIX = "z/"
-"""The prefix of the tensors for gradient tracking, which are sent with the model and named after its parameters."""
+"""The prefix of the tensors for gradient tracking, a method of decentralised optimisation. They are sent with the
+model, and named after its parameters.
+"""
 PAYLOAD_TENSOR: Final = "#"
 """The name of the tensor that holds the bytes of a compressed value."""
 BARE_PAYLOAD_MAGIC: Final = b"code"
@@ -74,10 +80,7 @@ class Arrays(dict[str, Array]):
         return Arrays({name: array.copy() for name, array in self.items()}) if self.frozen else self
 
     def only(self, blocks: set[str], inside: bool = True) -> Arrays:
-        """Return the arrays of these blocks, or of all others if `inside` is false.
-
-        An array's block is its name up to the first dot.
-        """
+        """Return the arrays of these blocks, or of all others if `inside` is false."""
         return Arrays(
             {name: array for name, array in self.items() if (name.split(".")[0] in blocks) is inside}, self.frozen
         )

@@ -1,14 +1,14 @@
 """The interface of a backend, which does the tensor work of one job on one node.
 
 A backend runs ops (named computations such as `train`), converts their values to and from bytes, and checks before the
-start whether the job can run. A task's state machine only names an op, references to its inputs, and params. The host
-that drives the machine passes the values to the backend and stores the outputs:
+start whether the job can run. A job consists of tasks, such as a server and trainers. A task's state machine only names
+an op, references to its inputs, and scalar params. The runtime passes the values to the backend and stores the outputs:
 
     outputs, metrics = backend.run("train", task, {"weights": …}, {"round": 3, "steps": 20, "slot": 1})
 
-Values are opaque outside the backend. An op leaves its inputs unchanged, unless the docstring of its function says `in
-place`. A backend runs one op at a time, except for those of a RunOpOnMessage with `aside`, which may run concurrently.
-This module does not import torch.
+A slot is one node's numbered part of the training data. Values are opaque outside the backend. An op leaves its inputs
+unchanged, unless the docstring of its function says `in place`. A backend runs one op at a time, except for those that
+are requested with `RunOpOnMessage.concurrent`. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -36,7 +36,11 @@ BACKENDS: Final = {
     "standin": ("fog_sim.standins.integers", "StandinBackend"),
     "shares": ("fog_sim.standins.shares", "SharesBackend"),
 }
-"""The module and class of each backend. A module is imported only when its backend is opened."""
+"""The module and class of each backend. A module is imported only when its backend is opened.
+
+`plain` needs only numpy, and `learner` runs a user's own training code. `onnx` serves models, and `exports` converts
+them to ONNX. The last three imitate ops for tests and simulations.
+"""
 
 
 class OpRunner(Protocol):
@@ -63,12 +67,15 @@ class Backend(OpRunner, Protocol):
 
     @property
     def blocks(self) -> tuple[BlockReport, ...]:
-        """The blocks of a custom module. It is empty before the preflight, and for built-in models."""
+        """The blocks (top-level layers) of a user's own model. Empty before the preflight, and for built-in models."""
         ...
 
     @property
     def weights(self) -> str:
-        """The digest of the file `model.weights`. It is empty before the preflight, and for random initial weights."""
+        """The digest of the file of initial weights that the job names in `model.weights`.
+
+        It is empty before the preflight, and for random initial weights.
+        """
         ...
 
     @property
@@ -91,9 +98,9 @@ class Backend(OpRunner, Protocol):
         """Set which of this node's tasks hold data.
 
         Args:
-            slots: The slot (numbered share of the training data) of each of these tasks, by task name.
+            slots: The slot of each of these tasks, by task name.
             roster_size: The number of slots in the whole job.
-            inputs: The job's inputs, once the job begins.
+            inputs: The shape, scaling and classes of the examples, which all nodes agree on once the job begins.
         """
         ...
 

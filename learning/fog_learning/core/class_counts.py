@@ -1,8 +1,8 @@
-"""The counts of a classifier's evaluation, which add up over batches and nodes. Pure; imports only the standard
-library.
+"""The counts of a classifier's evaluation, which add up over batches and nodes, and the limits on a job's metrics.
 
-They have one of two forms. The confusion matrix is `confusion/TRUE/PREDICTED`. Where that would not fit into a message,
-each class K has `hits/K`, `labels/K` and `predictions/K`. A count that is absent is 0.
+The counts have one of two forms. The confusion matrix is `confusion/TRUE/PREDICTED`. Where that would not fit into a
+message, each class K has `hits/K`, `labels/K` and `predictions/K`. A count that is absent is 0. This module imports
+only the standard library.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ RESERVED: Final = frozenset(
     | {"cumulative_seconds", "cumulative_bytes", "cumulative_joules", "energy_source"}
     | {"rated_loss", "consensus_error", "lost_norm", "slots", "mean_staleness", "most_staleness"}
 )
-"""The built-in columns of a job's history, whose names a metric may not take."""
+"""The built-in columns of a job's history (its table of rounds), whose names a user's metric may not take."""
 TRAIN_PREFIX: Final = "train_"
 """Prefix of the metrics of training, other than `loss`, in a job's history."""
 
@@ -99,8 +99,9 @@ def confusion_matrix(counts: Mapping[str, float]) -> dict[tuple[int, int], float
 
 
 def class_totals(counts: Mapping[str, float]) -> dict[int, ClassTotals]:
-    """Return the totals of each class that occurs as a label or a prediction, in order. The counts may mix both forms,
-    and other names.
+    """Return the totals of each class that occurs as a label or a prediction, in order.
+
+    The counts may mix both forms, and other names are ignored.
     """
     sums: dict[int, dict[str, float]] = defaultdict(lambda: dict.fromkeys(ClassTotals._fields, 0.0))
     for (true, predicted), value in confusion_matrix(counts).items():
@@ -116,9 +117,7 @@ def class_totals(counts: Mapping[str, float]) -> dict[int, ClassTotals]:
 
 
 def canonical_class_counts(counts: Mapping[str, float]) -> dict[str, float]:
-    """Return only the counts of classes: the confusion matrix if all have that form, otherwise the totals of each
-    class.
-    """
+    """Return the class counts in one form: the confusion matrix if all are in it, and otherwise the totals."""
     if not any(map(_TOTAL_PATTERN.fullmatch, counts)):
         return {name: value for name, value in counts.items() if _CELL_PATTERN.fullmatch(name) and value}
     return {

@@ -1,12 +1,13 @@
 """Pools the evaluations of batches and nodes, and computes a round's metrics from the total.
 
-A partial result is the evaluation of some rows. It holds `examples`, and means over those examples: `loss`, `accuracy`,
-and for each target k of a regression `error/k` (the squared error), `target/k` and `variance/k` (of the target about
-its mean in these rows).
+A partial result is the evaluation of some rows (examples), as a dict of numbers. It holds `examples`, and means over
+those examples: `loss`, `accuracy`, and for each target k of a regression `error/k` (the squared error), `target/k` and
+`variance/k` (of the target about its mean in these rows).
 
-If the job chooses its metrics (`job_metrics`), a partial result may also hold sums named `count/NAME`, and a Learner
-may name its means freely. That of an autoencoder holds `mean_score` and a histogram (`anomaly_scores`). Under
-differential privacy it holds only a noisy accuracy (`noisy_accuracy`).
+If the job chooses its metrics (`job_metrics`), a partial result may also hold sums named `count/NAME`, and a Learner (a
+user's own training code) may name its means freely. The partial result of an autoencoder holds `mean_score` and a
+histogram (`anomaly_scores`). Under differential privacy it holds only a noisy accuracy (`noisy_accuracy`). A name with
+a `/` is a breakdown, such as the value for one class or target.
 
 Partial results come from other nodes, so they are validated before they are pooled.
 """
@@ -52,7 +53,10 @@ MIN_RELATIVE_DEVIATION: Final = 1e-12
 """A target whose standard deviation is below this fraction of its mean counts as constant, apart from rounding."""
 ERROR_PREFIX, TARGET_PREFIX, VARIANCE_PREFIX = "error/", "target/", "variance/"
 PER_SLOT_PREFIX: Final = "own/"
-"""The metric `own/SLOT` of a round is the primary metric on the held-out rows of that slot alone."""
+"""A round's metric `own/SLOT` is the primary (most important) metric on the held-out rows of that slot alone.
+
+A slot is one node's numbered part of the data.
+"""
 
 
 def regression_partial_result(errors: Sequence[float], targets: Sequence[float], variances: Sequence[float]) -> Metrics:
@@ -125,7 +129,7 @@ def _sanitise_partial_result(partial_result: Metrics, job_metrics: JobMetrics) -
             if _is_metric_name(name.removeprefix(COUNT_PREFIX)) and name != f"{COUNT_PREFIX}loss"
         }
         is_valid = len(scalar_metrics) <= MAX_METRICS_PER_CALL and all(map(is_plausible, scalar_metrics.values()))
-    else:  # a loss that is NaN is passed on, so that the user hears of it
+    else:  # a loss that is NaN is passed on, so that the user sees it
         scalar_metrics = {name: partial_result[name] for name in ("accuracy", "loss") if name in partial_result}
         is_valid = _is_valid_partial_result(partial_result) and (
             not class_counts
@@ -194,6 +198,7 @@ def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
         for name in without_histogram(valid_results[0])
         if name != EXAMPLES
     }
+    # The pooled variance is the mean of the variances plus the variance of the means.
     for name in [name for name in total if name.startswith(VARIANCE_PREFIX)]:
         mean_name = TARGET_PREFIX + name.removeprefix(VARIANCE_PREFIX)
         total[name] += _mean_by_examples(
@@ -218,6 +223,7 @@ def pool_into_subtotals(
     for partial_result in filter(
         None, (_sanitise_partial_result(partial_result, job_metrics) for partial_result in partial_results)
     ):
+        # All class counts stand under one name, because a count that is absent is just 0.
         names = (
             COUNT_PREFIX if "/" in name.removeprefix(COUNT_PREFIX) else name
             for name, value in partial_result.items()

@@ -1,4 +1,4 @@
-"""The op that produces a job's initial weights."""
+"""The op (a tensor computation that is requested by name) that produces a job's initial weights."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from fog_learning.job.blocks import shared_blocks
 def init(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Return the initial model as the output `weights`, and its size as the metric `bytes`.
 
-    The param `layers` restricts the model to some blocks. It is a comma-separated list in the form that
-    `fog_learning.job.blocks` reads. With the param `slot`, the metric `examples` gives that slot's number of training
-    rows.
+    The param `layers` restricts the model to some blocks (top-level layers). It is a comma-separated list, in which
+    `!NAME` excludes a block. The param `slot` is the number of this node's part of the training data. If it is given,
+    the metric `examples` is the size of that part. `task` and `inputs` are unused, but all ops have this signature.
     """
     layers, full_weights = parse_block_names(params.get("layers")), backend.initial_arrays()
     weights = full_weights.only(shared_blocks(layers, full_weights)) if layers else full_weights

@@ -1,4 +1,8 @@
-"""Computes the metrics that a job chooses in `learner.metrics` or `evaluation.metrics` from a pooled evaluation."""
+"""Computes the metrics that a job chooses in `learner.metrics` or `evaluation.metrics`, for the record of a round.
+
+They are computed from an evaluation, a dict of numbers that has been pooled over all nodes. A name with a `/` in it is
+a count or a breakdown, such as the value for one class. A Learner is a user's own training code.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ EVALUATION_LOSS: Final = "rated_loss"
 CLASS_COUNTS_ROUND: Final = "counted/round"
 """The metric of a job's result that says which round's evaluation gave its class counts."""
 PER_CLASS_METRIC: Final = re.compile(r"(recall|hits|labels|predictions)_(0|[1-9][0-9]{0,2})")
-"""Names under which a job can read the counts of one class."""
+"""Names under which a job can read the counts of one class, such as `hits_3` for the true positives of class 3."""
 
 
 def configured_metrics(job: JobFile) -> dict[str, Metric]:
@@ -44,12 +48,18 @@ def recorded_name(name: str) -> str:
 
 
 class JobMetrics(Struct, frozen=True):
-    """The metrics that a job has chosen, in the form in which its root task stores and computes them."""
+    """The metrics that a job has chosen.
+
+    The server stores this in its checkpoint, under the names in `field(name=...)`.
+    """
 
     formulas: dict[str, str] = field(name="named")
-    """The formula of each metric by its recorded name, the most important first. It is empty for a plain metric."""
+    """The formula of each metric by its recorded name, the most important first.
+
+    The formula is empty for a metric that is taken as it is.
+    """
     has_learner: bool = field(name="learner")
-    """A user's Learner evaluates, so that its metrics may have any name and range."""
+    """Whether a Learner evaluates, so that the metrics may have any name and range."""
 
     @classmethod
     def from_job(cls, job: JobFile) -> JobMetrics | UnsetType:
@@ -89,7 +99,10 @@ class JobMetrics(Struct, frozen=True):
         }
 
     def formula_inputs(self, evaluation: Metrics) -> Metrics:
-        """Return every value that a metric or formula can name. A returned metric overrides a derived one."""
+        """Return every value that a metric or formula can name.
+
+        A metric that the evaluation returned overrides one that is derived from the class counts.
+        """
         counts = extract_counts(evaluation)
         returned_values = {name: value for name, value in (*evaluation.items(), *counts.items()) if "/" not in name}
         if EVALUATION_LOSS in returned_values:
@@ -97,8 +110,9 @@ class JobMetrics(Struct, frozen=True):
         return self._derive_class_metrics(class_totals(counts)) | returned_values
 
     def _derive_class_metrics(self, totals: dict[int, ClassTotals]) -> Metrics:
-        """Derive `accuracy`, `macro_f1` and those names of PER_CLASS_METRIC that the job reads. As in scikit-learn, the
-        macro average is over the classes that occur as a label or a prediction.
+        """Derive `accuracy`, `macro_f1` and those names of PER_CLASS_METRIC that the job reads.
+
+        As in scikit-learn, the macro average is over the classes that occur as a label or a prediction.
         """
         if not (rows := math.fsum(class_total.labels for class_total in totals.values())):
             return {}

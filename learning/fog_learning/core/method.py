@@ -1,12 +1,14 @@
 """`Method`, the descriptor that tells the rest of the system all that it needs to know about a learning method.
 
-Workers, placement, the simulator, status and metrics read it. Each method has one folder, and nothing outside
-`methods/NAME/` imports it or compares with its name: any question about a method is answered by a field of the
-descriptor.
+Workers, placement (the coordinator's choice of nodes), the simulator, status and metrics read it. Each method has one
+folder, and nothing outside that folder imports it or compares with its name: any question about a method is answered by
+a field of the descriptor. The fields are public, so some keep older words: "rate" means evaluate, "cast" broadcast,
+"own" personalised, and "headline" primary metric.
 
-A method consists of roles, such as server and trainer. A task is one instance of a role, and runs a state machine. A
-slot is a numbered share of the training data, held by one node. The plan is the job's parsed `method` section, and an
-op is a named tensor computation.
+A method consists of roles, such as server and trainer. A task is one instance of a role, and runs a state machine. The
+root is the task that closes rounds, such as the server. A slot is a numbered part of the training data, held by one
+node. The plan is the job's parsed `method` section, an op is a named tensor computation, and a block is a top-level
+layer of a model. A Learner is a user's own training code.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ AUTO: Final = "auto"
 """Value of a key of the `method` section that placement chooses."""
 
 EXPORTS: Final = "exports"
-"""The name of the result's entry that lists the exports; see `Method.gives_exports`."""
+"""The name of the result's entry that lists the exports (ONNX versions of a model); see `Method.gives_exports`."""
 Section = Literal[
     "data",
     "train",
@@ -63,7 +65,7 @@ With `held`, its task already has the model. With `derived`, its task computes i
 
 
 class PrimaryMetric(Struct, frozen=True):
-    """A metric of each round that users follow in status, watch, top, plot, the exporter and the demo."""
+    """A metric of each round that users follow in a job's status, in plots and in the exported telemetry."""
 
     name: str
     """Its key in the metrics of a RoundRecord and of the result."""
@@ -72,6 +74,7 @@ class PrimaryMetric(Struct, frozen=True):
     unit: str = ""
     """The base unit (s, J or B). It is empty for a ratio or a plain number."""
     better: Literal["more", "less"] = "more"
+    """Whether a larger or a smaller value is better."""
     most: float | None = None
     """The largest possible value, or None if there is no limit."""
     metric: str = ""
@@ -109,8 +112,8 @@ class Role(Struct, frozen=True):
     name as its id, and several have name-0, name-1 and so on.
     """
     talks_to: tuple[str, ...] = ()
-    """The roles to which its tasks may send; a host refuses messages from any other role. A task is given the peers of
-    these roles, and of the roles that send to it.
+    """The roles to which its tasks may send; a worker refuses messages from any other role. A task is told about the
+    tasks of these roles, and of the roles that send to it.
     """
     clustered: bool = False
     """Whether, among the tasks of clustered roles, a task needs to know only its parent, siblings and children."""
@@ -124,12 +127,12 @@ class Role(Struct, frozen=True):
     """The memory of a task in copies of the full model, for a method without `demands`. 0 means unknown."""
     insight: bool = False
     """Whether the tasks of a free or tree role receive samples, activations or labels of other nodes. If so, only nodes
-    with the right `see_samples` may run them or hold their checkpoints.
+    that have the permission `see_samples` may run them or hold their checkpoints.
     """
     heritable: bool = False
-    """Whether a node that leaves may hand its slot's task and checkpoint to a peer at its site, if the job lets samples
-    leave their nodes. In a job without a data set, a `stateful` task moves to any node that `nodes.select` admits when
-    its own node is drained or is gone for long.
+    """Whether a node that leaves may hand its slot's task and checkpoint to a peer in its local network, if the job
+    lets samples leave their nodes. In a job without a data set, a `stateful` task moves to any node that `nodes.select`
+    admits when its own node is drained or is gone for long.
     """
     rates: bool = False
     """Whether this free role evaluates in place of the root (`evaluation.by`). Its task runs on a node with data, and
@@ -170,7 +173,7 @@ def evaluation_metrics_of(job: JobFile) -> tuple[PrimaryMetric, ...]:
 
 
 def round_log_of(job: JobFile) -> RoundLog:
-    """Return a new round log for the root of a job that has the sections `train` and `evaluation`."""
+    """Return a new log of open and closed rounds for the root. The job must have `train` and `evaluation` sections."""
     primary_metric = evaluation_metrics_of(job)[0]
     best_metric_name = primary_metric.name if job.evaluation.keep_best else ""
     return RoundLog(
@@ -250,14 +253,14 @@ class Method(Struct, frozen=True):
     name: str
     title: str
     source: str
-    """Paper and section."""
+    """The paper, and the section of it, that the method implements."""
     plan: type[Struct]
     """Type of the job file's `method` section without `name` (frozen, forbid_unknown_fields)."""
     roles: tuple[Role, ...]
     messages: tuple[type[Struct], ...]
     """Types of all messages between its tasks (tagged structs)."""
     ops: tuple[Op, ...]
-    """Rows of all ops that its machines run."""
+    """All ops that its state machines run."""
     root: str
     """The role of the root task, whose Finish ends the job and whose checkpoints let senders delete the messages that
     they keep on disk. It is a free role with one task, or a slot role.
@@ -265,7 +268,7 @@ class Method(Struct, frozen=True):
     build: Callable[[JobFile, AnyPlan, Peer], Machine]
     """Returns the state machine of a task in its initial state, before the event Started."""
     sections: tuple[Section, ...] = ()
-    """Sections of the job file that its machines or ops read; the reader refuses the others."""
+    """Sections of the job file that its state machines or ops read. A job with any other is refused."""
     shape: Callable[[JobFile, AnyPlan], tuple[Shape, int] | None] = lambda job, plan: None
     """For a method without the section `data`, returns the model's input shape and number of outputs, which validation
     writes into `model`. If it returns None, the job must state them.
@@ -273,22 +276,25 @@ class Method(Struct, frozen=True):
     slots: Callable[[JobFile, AnyPlan], int | None] = lambda job, plan: None
     """Returns the exact number of slots, which validation writes into `nodes.count`, or None to leave it to the job."""
     rows: tuple[Literal["arrive", "shared", "public"], ...] = ()
-    """The keys of `data` that move rows or make them public and that the method supports. The others are refused."""
+    """The keys of `data` that it supports, among those that move examples or make them public. The others are refused.
+    """
     headline: tuple[PrimaryMetric, ...] = ()
     """The primary metrics of its rounds, the most important first. EVALUATION_METRICS stands for those of the job."""
     pairs: str = ""
-    """The title of the heat map of `RoundRecord.pairs`, such as 'nodes that are alike', if its rounds report one."""
+    """If its rounds report a value for each pair of nodes, the title of that heat map, such as 'nodes that are alike'.
+    """
     check: Callable[[JobFile, AnyPlan], None] = lambda job, plan: None
-    """Raises ConfigError for a job that this method cannot run. Pure, torch-free."""
+    """Raises ConfigError for a job that this method cannot run. It has no side effects, and does not import torch."""
     preflight: Callable[[ModelFacts, AnyPlan], list[str]] = lambda model, plan: []
-    """Returns a sentence for each reason why the method cannot train this model. A ConfigError that it raises counts as
-    one. It has no side effects.
+    """The check that a node makes before the job starts. It returns a sentence for each reason why the method cannot
+    train this model, and a ConfigError that it raises counts as one. It has no side effects.
     """
     shared: Callable[[AnyPlan], Sequence[str]] = lambda plan: ()
     """Returns the blocks that the job's result has, in the form that `shared_blocks` reads. Empty means all."""
     demands: Callable[[JobFile, AnyPlan, ModelSpec, int, int], tuple[Requirements, ...]] | None = None
-    """Given the job, plan, model, number of data tasks and number of test examples, returns the options among which
-    placement chooses. Without it, tasks are placed by tier and memory.
+    """Given the job, plan, model, number of tasks with data and number of test examples, returns the resource
+    requirements of each option among which placement chooses. Without it, tasks are placed by memory and by the kind of
+    node (thing, edge, fog or cloud).
     """
     traffic: (
         Callable[[JobFile, AnyPlan, ModelSpec, Sequence[RoundRecord], int | None], TrafficEstimate | None] | None
@@ -310,23 +316,24 @@ class Method(Struct, frozen=True):
     take models to other nodes although they are meant to stay.
     """
     own_to: Literal["result", "nodes"] = "result"
-    """Default of the job's `own_models.to`."""
+    """Where personalised models go unless the job sets `own_models.to`: into the result, or they stay on the nodes."""
     gives_exports: bool = False
     """Whether the result's entry EXPORTS is a JSON list of exports of the model, and its other entries are their files.
     The model registry checks and stores them.
     """
     branches: bool = False
-    """Whether each slot has its own branch of the model. Nodes may then see examples of different shapes
-    (`data.views`), no node can join with a new slot, and the result takes rows from every source.
+    """Whether each slot has its own first layers of the model, as in vertical federated learning. Nodes may then see
+    examples of different shapes (`data.views`), no node can join with a new slot, and the resulting model takes inputs
+    from every slot.
     """
     models_differ: bool = False
-    """No weights travel between its slots, so that these may have different models (the section `models`)."""
+    """Whether no weights travel between its slots, so that these may have different models (the section `models`)."""
     rates_at_slots: bool = False
     """Whether each slot evaluates its own model because there is no common one. With `evaluation.where: central` it
     does so on the test set, and the root needs no data.
     """
     side_heads: bool = False
-    """Its ops train the whole model on one node by `Loss.batch_loss`, so that side heads (`model.exits`) learn with it.
+    """Whether its ops train the whole model on one node, so that early-exit classifiers (`model.exits`) learn with it.
     """
     summed: str = ""
     """The op, if any, that turns its input `weights` into an update `weights` of which the root needs only the weighted
@@ -337,19 +344,18 @@ class Method(Struct, frozen=True):
     they all have (the command RollBack). They keep every checkpoint since the one from which the root would restart.
     """
     serves: bool = False
-    """Its jobs answer requests with a model of the registry until they are stopped: no rounds, no result, and no task
-    that the others need.
+    """Whether its jobs answer requests with a model of the registry until they are stopped. Such a job has no rounds,
+    no result, and no task that the others need.
     """
     registered: bool = False
-    """Its jobs work on a model of the registry, whose file their nodes are given. A method that serves need not say so.
-    """
+    """Whether its jobs work on a model of the registry, whose file their nodes are given. `serves` implies this."""
     variant: Callable[[JobFile], Method | None] = lambda job: None
     """Returns the descriptor that replaces this one for a job, or None to keep this one. A variant has the same name
     and plan, but other roles, messages or ops.
     """
     learners: bool = False
-    """It reaches model and rows only through the ops `init`, `train`, `evaluate` and `evaluate_local`, so a job may
-    bring a `learner`.
+    """Whether a job may bring a Learner. For that, the method must reach model and data only through the ops `init`,
+    `train`, `evaluate` and `evaluate_local`.
     """
     idle: Callable[[JobFile, AnyPlan], Iterable[IneffectiveKeys]] = lambda job, plan: ()
     """Returns the keys that have no effect in a job that has passed `check`. A file that sets one runs with a warning.
@@ -360,17 +366,18 @@ class Method(Struct, frozen=True):
     and pass the evaluations through its RoundLog.
     """
     strategies: bool = False
-    """Its root makes each model by ops with `Op.strategy`, so a job may bring a `strategy`."""
+    """Whether a job may bring a `strategy`, a user's own aggregation code. For that, the root must make each model by
+    ops with `Op.strategy`.
+    """
     refuses: Mapping[str, str] = {}
     """The features that the method refuses, by their names in `fog_learning.features.table`. Each reason is the rest of
     a sentence that begins with "method NAME".
     """
     secure: bool = False
-    """Its trainers mask their updates. A method that supports `privacy.secure_aggregation` has such a variant, as
-    `secure_variant` makes it.
+    """Whether its trainers mask their updates. A method that supports `privacy.secure_aggregation` has such a variant.
     """
     contacts: bool = False
-    """Whether its state machines get the event Nearby when they run on mobile nodes."""
+    """Whether its state machines are told which tasks are in direct reach (the event Nearby) when their nodes move."""
 
     @property
     def reads_data(self) -> bool:
@@ -422,7 +429,7 @@ class Method(Struct, frozen=True):
     def light_roles(self, job: JobFile) -> list[str]:
         """Return the roles whose tasks need no torch in this job.
 
-        Such a task knows a custom module only from the tensors in the file `model.weights`.
+        Such a task knows a user's own torch model only from the tensors in the file `model.weights`.
         """
         if job.learner is not UNSET:  # a Learner runs in a process of its own, whose preflight names what it lacks
             return [role.name for role in self.roles]

@@ -1,4 +1,7 @@
-"""The arithmetic of `learner.metrics.NAME.formula`. A formula is parsed and walked, never executed."""
+"""Evaluates the formulas with which a job file defines a metric from others, such as `2 * tp / (2 * tp + fp + fn)`.
+
+They stand under the key `learner.metrics.NAME.formula`. A formula is parsed and walked, never executed.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +37,9 @@ def formula_variables(formula: str) -> frozenset[str]:
 
 
 def evaluate_formula(formula: str, values: Mapping[str, float]) -> float | None:
-    """Return the value of a valid formula; None if a name has no value, or the result is undefined, as after a division
-    by zero.
+    """Return the value of a valid formula.
+
+    Return None if a name has no value, or if the result is undefined, as after a division by zero.
     """
     tree = _parse(formula)
     try:

@@ -1,12 +1,14 @@
 """Writes and reads model cards, and checks them against the stored tensors, without importing torch.
 
-A job's result is a safetensors file, and its model card describes the architecture, the inputs and their scaling. A
-result of format version 1 holds bare weights. From version 2 on the card is in the file's metadata, and later versions
-also record their version number there.
+A job's result is a safetensors file, and its model card describes the architecture and the `Inputs`: the shape, columns
+and classes of the examples, and their scale, which is the normalisation (value - shift) / divide. A result of format
+version 1 holds bare weights. From version 2 on the card is in the file's metadata, and later versions also record their
+version number there.
 
 A card may come from anybody, so it is not trusted. Throughout this module, `path` only names the result in errors, and
-`weights` maps names to tensors or arrays. A block is a named part of a model, and the zoo is the set of built-in
-models. A source is one of several nodes that each supply different features of the same examples.
+`weights` maps names to tensors or arrays. A spec describes an architecture, a block is a top-level layer of it, and a
+spec with a `factory` is a custom module, a user's own torch model. A Learner is a user's own training code. A source is
+one of several nodes that each supply different features (a view) of the same examples.
 """
 
 from __future__ import annotations
@@ -46,7 +48,10 @@ from fog_learning.models.spec import ModelSpec
 
 
 def shared_layout(job: JobFile, tensors: Mapping[str, tuple[str, Iterable[int]]]) -> str:
-    """Return the layout of the blocks in the job's result. `tensors` gives the full model's (dtype, shape) by name."""
+    """Return a digest of the names, dtypes and shapes of the tensors in the job's result.
+
+    `tensors` gives the full model's (dtype, shape) by name. Blocks that each node keeps to itself are left out.
+    """
     method, plan = plan_of(job)
     shared_block_names = shared_blocks(method.shared(plan), tensors)
     return layout(
@@ -137,8 +142,9 @@ def short_digest(base: str) -> str:
 
 
 def check_base_digest(path: str, card: ModelCard, base: str) -> None:
-    """Raise ConfigError unless a Learner whose `base_digest` gives `base` has the frozen weights with which a result
-    was trained.
+    """Raise ConfigError unless a Learner has the frozen, pretrained weights with which a result was trained.
+
+    `base` is the Learner's digest of these weights.
     """
     if card.base_digest and card.base_digest != short_digest(base):
         raise ConfigError(
@@ -241,7 +247,7 @@ def missing_model_error(path: str) -> ConfigError:
 
 
 def missing_scale_error(path: str, card: ModelCard) -> ConfigError:
-    """Make the error for a result without inputs."""
+    """Return the error for a result that does not say how its inputs were scaled."""
     data = card.version1 or Version1Data()
     files = (
         f"one node's files of {data.name}, since each had its own scale"
@@ -280,7 +286,7 @@ def served_model(card: ModelCard, inputs: Inputs) -> tuple[ModelSpec, Inputs]:
 
 
 def needs_float64(scale: Inputs | Scale) -> bool:
-    """Whether raw rows with this scale lie too far from 0 to be given as float32."""
+    """Whether unscaled examples with this scale lie too far from 0 to be given as float32."""
     columns = islice(zip(cycle(scale.shift), cycle(scale.divide)), max(len(scale.shift), len(scale.divide)))
     return any(abs(shift) / MAX_FLOAT32_OFFSET > abs(divisor) for shift, divisor in columns)
 
@@ -291,7 +297,7 @@ def without_vocabulary(card: ModelCard) -> ModelCard:
 
 
 def card_for_exporter(card: ModelCard, node: str) -> ModelCard:
-    """Return the card for the node that exports the model, without the input scales of other nodes.
+    """Return the card for the node that exports the model to ONNX, without the input scales of other nodes.
 
     One placeholder scale, which needs the same input dtype, stands in for theirs. A model over several sources keeps
     all scales, because they are part of its graph. The vocabulary is left out, because a job file is not encrypted.
@@ -339,10 +345,11 @@ def joint_spec(
     weights: Mapping[str, Any],
     outline: OutlineFunction | None = None,
 ) -> JointSpec:
-    """Return the spec of a model with one branch for each source, followed by blocks that the sources share.
+    """Return the spec of a model with one branch (its own first blocks) for each source, followed by shared blocks.
 
-    The shared blocks are recognised by their tensors, which keep their ordinary names. A custom module needs `outline`,
-    a function that finds its blocks, and the caller must then check the weights.
+    A junction layer may combine the branches. The shared blocks are recognised by their tensors, which keep their
+    ordinary names. A custom module needs `outline`, a function that finds its blocks, and the caller must then check
+    the weights.
 
     Raises:
         ConfigError: The weights do not fit the model.
@@ -382,7 +389,7 @@ def joint_spec(
 
 
 def check_no_missing_blocks(path: str, card: ModelCard, spec: ModelSpec, weights: Mapping[str, Any]) -> None:
-    """Raise ConfigError if a result of format version 1 lacks blocks of a model of the zoo."""
+    """Raise ConfigError if a result of format version 1 lacks blocks of a built-in model."""
     if (
         card.version1
         and not spec.factory
@@ -435,7 +442,7 @@ def node_inputs(path: str, card: ModelCard, inputs: Inputs, node: str) -> Inputs
     """Return the inputs with this node's scale, if the job scaled each node's data separately.
 
     Raises:
-        ConfigError: The node has no scale, or the scale does not fit the rows.
+        ConfigError: The node has no scale, or the scale does not fit the examples.
     """
     if card.scale == "per_node":
         if node not in card.scales:

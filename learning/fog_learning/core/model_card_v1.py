@@ -1,7 +1,8 @@
-"""Reconstructs model cards for results of format version 1, without importing torch.
+"""Reconstructs model cards for results (trained models) of format version 1, without importing torch.
 
-A model card describes a stored model and its inputs. Version 1 stored only the weights, so the description has to be
-inferred from the shapes of the tensors and the name of the data set.
+A model card describes a stored model and its inputs: their shape, their classes and their scale (normalisation).
+Version 1 stored only the weights, so the description has to be inferred from the shapes of the tensors and the name of
+the data set.
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ from fog_learning.models.layers import Shape
 
 
 def job_card(job: str, model: dict[str, Any], outputs: int | None, data: Version1Data) -> ModelCard:
-    """Describe the model of a job that stored no inputs. The card has inputs only if they follow from the name of its
-    data set.
+    """Describe the model of a job that stored no inputs.
+
+    The card has inputs only if they follow from the name of its data set.
     """
     card = ModelCard(job=job, model=model, outputs=outputs, version1=data)
     inputs, dataset = default_inputs(data.name), find_known_dataset(data.name)
@@ -32,13 +34,14 @@ def job_card(job: str, model: dict[str, Any], outputs: int | None, data: Version
 
 
 def default_inputs(data: str) -> Inputs | None:
-    """Return the inputs of a known data set in its usual files, or None if its scale is measured."""
+    """Return the inputs of a known data set in its usual files, or None if its scale must be computed from the data."""
     dataset = find_known_dataset(data)
     return None if dataset is None or dataset.scale is None else Inputs(dataset.input_shape, *dataset.scale)
 
 
 def infer_card_from_shapes(job: str, shapes: Mapping[str, Shape]) -> ModelCard | None:
     """Recognise a built-in model of version 1 by the names and shapes of its tensors. Return None for any other."""
+    # A block is a top-level layer. c1, c2 … are convolutional, f1 and fc1 … fully connected, and "head" is the output.
     block_shapes = {
         name.partition(".")[0]: shape
         for name, shape in shapes.items()
@@ -60,6 +63,7 @@ def infer_card_from_shapes(job: str, shapes: Mapping[str, Shape]) -> ModelCard |
     elif block_shapes.keys() == {"c1", "c2", "f1", "f2", "head"}:
         model = {"name": "lenet5"}
     elif block_shapes.keys() == {"c1", "c2", "f1", "f2"}:
+        # The CNN of the LEAF benchmark.
         model = {"name": "leaf_cnn", "hidden": block_shapes["f1"][0]}
     elif {"c1_1", "c5_3", "head"} <= block_shapes.keys():
         model = {"name": "vgg16", "norm": "group" if "c1_1.norm.weight" in shapes else "none"}

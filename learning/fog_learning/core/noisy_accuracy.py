@@ -1,7 +1,8 @@
-"""Federated evaluation under differential privacy: a node's noisy result, and the accuracy and error bar (ADR 76).
+"""Federated evaluation under differential privacy: a node's noisy result, and the accuracy with its error bar.
 
-A node releases one noisy number, the count of its correct answers, which changes by at most 1 if a held-out row is
-removed or replaced. Its partial result holds two means over `examples`, so `evaluation_sums` pools it like any other.
+A node releases one noisy number, the count of its correct answers, which changes by at most 1 if a held-out example is
+removed or replaced. Its partial result (its part of the evaluation) holds two means over `examples`, so the results of
+all nodes can be pooled by a weighted mean, like any other metric.
 """
 
 from __future__ import annotations
@@ -17,15 +18,19 @@ ACCURACY: Final = "noisy/accuracy"
 VARIANCE: Final = "noisy/variance"
 """The key of the variance of the noise in the count of correct answers, divided by the number of examples."""
 Z_95: Final = 1.959964
+"""The half width of a 95 % confidence interval, in standard deviations."""
 MAX_DEVIATIONS: Final = 10.0
 """A bound, in standard deviations, that no draw of the noise reaches in practice."""
 MAX_VARIANCE: Final = 1e18
 
 
 def noisy_partial_result(correct: int, examples: int, sigma: float, noise: float) -> Metrics:
-    """Return the result that may leave a node. `noise` is a secret draw from the standard normal distribution."""
+    """Return the result that may leave a node.
+
+    `sigma` is the standard deviation of the noise, and `noise` a secret draw from the standard normal distribution.
+    """
     count = correct + round(sigma * noise)  # an integer, so that a float's last bits reveal nothing
-    variance = sigma**2 + 1 / 12  # the rounding adds a little
+    variance = sigma**2 + 1 / 12  # 1/12 is the variance of the rounding error
     return {"examples": float(examples), ACCURACY: count / examples, VARIANCE: variance / examples}
 
 

@@ -1,7 +1,10 @@
 """`Op`, which describes a named tensor computation such as `train`, and helpers that estimate its cost.
 
-An Op names its function as a string, so importing it does not import torch. The simulator and placement read its FLOPs,
-the worker reads its training steps, and telemetry reads its family.
+A job consists of tasks, such as a server and trainers. Their state machines request ops by name, and a backend, which
+holds the model and the data, runs them. A slot is one node's numbered part of the training data.
+
+An Op names its function as a string, so importing it does not import torch. The simulator and the coordinator's
+placement of tasks read its FLOPs, the worker reads its training steps, and telemetry reads its family.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ Arguments = Mapping[str, float | int | str]
 """The params that a state machine passes to an op in RunOp."""
 
 Engine = Literal["plain", "torch", "onnx", "exports"]
-"""The library that computes an op, by the name of its backend. `plain` is numpy alone."""
+"""The library that computes an op, by the name of its backend. `plain` is numpy, and `exports` converts to ONNX."""
 
 CONSUME_PARAM: Final = "consume"
 """The param that says that the task no longer needs the input `weights`, so the op may empty it to free memory."""
@@ -48,9 +51,10 @@ class Workload(Struct, frozen=True):
     batch_size: int
     test_examples: int
     slots: int = 1
-    """The number of slots, which are the nodes' shares of the job's data."""
+    """The number of slots in the job."""
     segments: tuple[float, ...] = ()
-    """FLOPs of one example's forward pass through each segment of a cut model, from the input up; () for a whole model.
+    """For a model that is split between nodes, the FLOPs of one example's forward pass through each segment, from the
+    input up. It is empty for any other model.
     """
 
     def segment(self, index: int) -> float:
@@ -73,16 +77,20 @@ def codec_flops(workload: Workload, params: Arguments) -> float:
 
 
 def adaptation_flops(workload: Workload, params: Arguments) -> float:
+    """Return the FLOPs of fine-tuning on a node's data. A training step costs three forward passes."""
     return 3.0 * workload.batch * float(params["adapt_steps"])
 
 
 def robust_rule_flops(parameters: int, updates: float, rule: str) -> float:
-    """Return the FLOPs of comparing `updates` models value by value, and for Krum also pair by pair."""
+    """Return the FLOPs of robust aggregation, which compares `updates` models value by value.
+
+    Krum (Blanchard et al. 2017) also compares them pair by pair.
+    """
     return parameters * updates * (SORT_FLOPS + (2.0 * updates if "krum" in rule else 0.0))
 
 
 def row_fraction(params: Arguments) -> float:
-    """Return the fraction of a step's rows that an op takes, which is the param `share` or else 1."""
+    """Return the fraction of a step's examples that an op takes, which is the param `share` or else 1."""
     return float(params.get("share", 1))
 
 
@@ -116,7 +124,7 @@ class Op(Struct, frozen=True, kw_only=True):
     function: str
     """Its function as 'package.module:function', which maps (backend, task, inputs, params) to (outputs, metrics)."""
     family: str
-    """The value of the label `op` in telemetry."""
+    """The group under which telemetry counts it (the label `op`), such as "train" or "average"."""
     engine: Engine = "torch"
     """Decides what the function receives. `plain` gives it an ArrayBackend and Arrays, in any worker. `torch` gives it
     a TensorBackend and Weights, `onnx` a SessionBackend, and `exports` an ExportBackend.
@@ -127,16 +135,16 @@ class Op(Struct, frozen=True, kw_only=True):
     """Training steps of one run; 0 for an op that does not train."""
     trial: str = ""
     """The function for a dry run, if any, as 'package.module:function' with the signature (backend, slot) -> None. A
-    node with data calls it before the job starts, on a copy of the backend whose batches have two rows.
+    node with data calls it before the job starts, on a copy of the backend whose batches have two examples.
     """
     rows: bool = False
-    """Whether the op decides where training rows go. It then gets the input `may_move`, a function that takes the
-    owner's slot and the receiver's slot and returns whether everyone consents.
+    """Whether the op moves training examples between nodes. It then gets the input `may_move`, a function that takes
+    the owner's slot and the receiver's slot and returns whether everyone consents.
     """
     files: bool = False
     """Whether it gets the node's FileStore as the input `files`."""
     log: bool = False
-    """Whether it gets its task's TaskLog as the input `log`. It must then not run beside other ops (`aside`)."""
+    """Whether it gets its task's durable local storage as the input `log`. It must then not run concurrently."""
     tells: Statistic | None = None
     """The kind of statistic that its metrics reveal, where "rating" means evaluation results. If the node's policy
     withholds that kind, the state machine gets none of them.
@@ -146,11 +154,11 @@ class Op(Struct, frozen=True, kw_only=True):
     'package.module:function', that takes the backend and returns the shapes of those tensors by name.
     """
     strategy: bool = False
-    """Whether it gets the user's Strategy as the input `strategy`, if the job has one. Only the root may then run it,
-    and not beside other ops (`aside`).
+    """Whether it gets the user's own aggregation code as the input `strategy`, if the job has any. Only the task that
+    closes rounds may then run it, and not concurrently with other ops.
     """
     secrets: bool = False
-    """Whether it gets the node's NodeSecrets as the input `secrets`."""
+    """Whether it gets the node's keys and secret randomness as the input `secrets`."""
 
 
 keep_old_names(__name__)

@@ -1,11 +1,15 @@
-"""The table of the ops that methods share. An op is a named tensor computation, such as `train` or `evaluate`.
+"""The table of the ops that learning methods share. An op is a named tensor computation, such as `train`.
 
 The table only describes the ops, so importing it does not import torch. Backends run them
 (`fog_learning.core.backend`), and the module that implements an op documents its inputs and outputs. An op leaves its
 inputs unchanged unless the docstring of its function says `in place`, and an autograd graph can be used for only one
-backward pass.
+backward pass. A method lists its custom ops in `Method.ops`; they need no entry here.
 
-A method lists its custom ops in `Method.ops`; they need no entry here. `Op` explains the fields of an entry.
+An entry gives the op's function and its family, the group under which telemetry counts it. `engine="plain"` says that
+it needs only numpy. `flops` estimates one run from the op's params and the job's workload, whose `forward` and `batch`
+are the FLOPs of a forward pass of one example and of one batch. `strategy` passes the op a user's own aggregation code.
+`tells="rating"` says that it reveals evaluation results, and `rows` that it moves training examples between nodes, both
+of which a node's policy may forbid.
 """
 
 from __future__ import annotations
@@ -36,6 +40,7 @@ def op_from_function(function: str, family: str, dry_run: str = "", **op_fields:
 
 
 _SHARED_OPS: Final = (
+    # Local training and evaluation. A training step costs three forward passes. `track` is for gradient tracking.
     op_from_function("core.init_op:init", "train", engine="plain", strategy=True),
     op_from_function(
         "training.ops:train",
@@ -58,6 +63,7 @@ _SHARED_OPS: Final = (
         tells="rating",
         flops=lambda workload, params: adaptation_flops(workload, params) + workload.batch,
     ),
+    # Aggregation. `vet` checks an update, and `value_updates` estimates the Shapley value of each.
     op_from_function("strategies.fedavg:accumulate", "average", engine="plain"),
     op_from_function(
         "strategies.fedavg:accumulate_all",
@@ -89,6 +95,7 @@ _SHARED_OPS: Final = (
     ),
     op_from_function("strategies.server_optimizers:server_opt", "average", engine="plain"),
     op_from_function("strategies.custom:aggregate", "average", engine="plain", strategy=True),
+    # The choice of the nodes that may send over a radio link (GRANT_OP).
     Op(
         name="grant",
         function="fog_learning.protocols.rounds.link_grants:grant_all",
@@ -96,6 +103,7 @@ _SHARED_OPS: Final = (
         engine="plain",
         flops=lambda workload, params: 0.0,
     ),
+    # Asynchronous rounds, in which the server buffers updates.
     op_from_function("protocols.buffered.ops:difference", "train", engine="plain"),
     op_from_function(
         "protocols.buffered.ops:advance",
@@ -110,6 +118,7 @@ _SHARED_OPS: Final = (
             )
         ),
     ),
+    # Compression of models and updates.
     op_from_function("compression.ops:first_reference", "train", engine="plain", strategy=True),
     op_from_function("compression.ops:code_change", "average", engine="plain", flops=codec_flops),
     op_from_function("compression.ops:follow_changes", "average", engine="plain"),
@@ -118,6 +127,7 @@ _SHARED_OPS: Final = (
     op_from_function("compression.ops:accumulate_coded", "average", engine="plain"),
     op_from_function("compression.ops:apply_sum", "average", engine="plain"),
     op_from_function("compression.ops:expand_update", "average", engine="plain"),
+    # Average consensus among the nodes of a cluster. The `public_` ops exchange compressed values.
     op_from_function("protocols.tree.ops.consensus:pair", "consensus", engine="plain"),
     op_from_function("protocols.tree.ops.consensus:mix", "consensus", engine="plain"),
     op_from_function("protocols.tree.ops.public_copies:public_pair", "consensus", engine="plain", flops=codec_flops),
@@ -126,6 +136,7 @@ _SHARED_OPS: Final = (
     op_from_function("protocols.tree.ops.consensus:join", "consensus", engine="plain"),
     op_from_function("protocols.tree.ops.consensus:sketch", "consensus", engine="plain"),
     op_from_function("protocols.tree.ops.consensus:spread", "consensus", engine="plain"),
+    # Sharing training examples (rows) with other nodes, and offloading them.
     op_from_function("protocols.offload.sharing.ops:sample_rows", "other"),
     op_from_function("protocols.offload.sharing.ops:check_samples", "other"),
     op_from_function("protocols.offload.sharing.ops:share_rows", "other", rows=True),
@@ -149,4 +160,4 @@ def ops_named(*names: str) -> tuple[Op, ...]:
 
 
 GRANT_OP: Final = "grant"
-"""The op by which a root asks its radio link which nodes may send in a round (`participation.grants`)."""
+"""The op by which a server asks its radio link which nodes may send in a round (`participation.grants`)."""

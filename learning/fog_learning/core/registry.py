@@ -1,9 +1,10 @@
-"""The learning methods that this process may load, and the method and plan that a job's section `method` names.
+"""The learning methods that this process may load, and the lookup of the one that a job's section `method` names.
 
-The methods in `methods/` and `research/` (one folder each) are always allowed. Others come with installed packages: an
-entry point of the group `foglearn.methods`, whose name is the method's and whose object is its descriptor, and the
-method's name in the configuration of the process (`methods: [NAME, ...]` of agent, coordinator and fogctl). A job only
-names a method; it never brings code along.
+Each method has a descriptor, a `Method` object that declares what it consists of. The methods in `methods/` and
+`research/` (one folder each) are always allowed. Others come with installed packages, as an entry point of the group
+`foglearn.methods` whose name is the method's and whose object is its descriptor. The configuration of the process must
+then allow the name (`methods: [NAME, ...]` of agent, coordinator and the command-line tool fogctl). A job only names a
+method; it never brings the method's code along.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ BUILT_IN_METHODS: Final = {
 """The import path of each built-in method's descriptor, by the method's name."""
 ENTRY_POINT_GROUP: Final = "foglearn.methods"
 JOB_GAUGES: Final = {"", *(metric.name for metric in METRICS if metric.labels == ("job",))}
-"""The gauges that a PrimaryMetric may name. The empty name means that only `fog_job_headline` exports it."""
+"""The telemetry gauges that a method may name for its primary metrics, which `Method.headline` lists.
+
+The empty name means that only the general gauge `fog_job_headline` exports the metric.
+"""
 
 
 class MethodRegistry(Mapping[str, Method]):
@@ -121,7 +125,10 @@ METHODS: Final = MethodRegistry(BUILT_IN_METHODS)
 
 
 def method_of(job: JobFile) -> Method:
-    """Return the descriptor of the job's method, in its variant for this job. Raise ConfigError if it is unknown."""
+    """Return the descriptor of the job's method. Raise ConfigError if it is unknown.
+
+    A job's settings, such as asynchronous rounds, may select a variant of the descriptor.
+    """
     name = job.method.get("name")
     if not isinstance(name, str):
         raise ConfigError(
@@ -145,10 +152,12 @@ def plan_of(job: JobFile) -> tuple[Method, Struct]:
 
 def personalised_model_terms(job: JobFile) -> CollectionPolicy | None:
     """Return how the job collects the personalised models of its nodes, or None if it does not."""
+    # In the names of job keys and descriptor fields, "own" means personalised.
     (method, plan), section = plan_of(job), job.own_models or PersonalisedModelsSection()
     kind, destination = method.own(plan), section.to or method.own_to
     if kind == "none" or destination == "nowhere":
         return None
+    # The models are with the role (such as "trainer") that runs once for each slot, a node's part of the data.
     role = next(role.name for role in method.roles if role.bound == "slot")
     return CollectionPolicy(
         role, kind == "derived", method.gives_model, destination == "nodes", section.wait_s, section.most_mb * 1_000_000

@@ -1,4 +1,8 @@
-"""The round log, in which a job's root task tracks rounds from their opening until they enter the job's history."""
+"""The round log, which tracks rounds from their opening until they enter the job's history.
+
+It belongs to the job's root, the task that closes rounds, such as the server of federated averaging. A round's record
+has its metrics in `numbers`, and a `Ref` is a reference to a model's tensors.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +44,7 @@ class RoundLog(Struct):
     rounds: int
     """Number of rounds of the job."""
     evaluation: Evaluation
+    """The job's settings for evaluation: where and how often it happens, and which models are kept."""
     round: int = 0
     """The open round, or the last closed one."""
     unrated: dict[int, RoundRecord] = field(default_factory=dict)
@@ -55,15 +60,18 @@ class RoundLog(Struct):
     held: dict[int, Ref] = field(default_factory=dict)
     """The models of rounds that await their evaluation, if the job may keep them."""
     kept: dict[int, Ref] = field(default_factory=dict)
-    """Models of earlier rounds that the job keeps; the host hands them in with the result."""
+    """The models of earlier rounds that the job keeps. They are delivered with its result."""
     best: tuple[int, float] | None = None
     """The number and the metric value of the best round so far."""
     over: bool = False
-    """The job has finished or failed, and the root ignores all further events."""
+    """Whether the job has finished or failed. The root then ignores all further events."""
     metrics: JobMetrics | UnsetType = UNSET
     """The metrics that the job has chosen, or UNSET if it has only those of its loss."""
     classes: tuple[int, Metrics] | UnsetType = UNSET
-    """The round and class counts of the newest evaluation that has any. They go with the result, not with a record."""
+    """The round and the class counts (confusion matrix or per-class totals) of the newest evaluation that has any.
+
+    They go with the result, not with a record.
+    """
 
     def open(self) -> int:
         """Open the next round and return its number, counted from 1."""
@@ -127,6 +135,7 @@ class RoundLog(Struct):
         `weights` is the round's model, if it is not held already. No commands are returned for a round that does not
         await an evaluation.
         """
+        # An anomaly detector's histogram of scores is replaced by the threshold that follows from it.
         metrics = with_threshold(metrics, self.evaluation.false_alarm_share)
         if self.metrics is not UNSET:
             if (
@@ -141,10 +150,11 @@ class RoundLog(Struct):
         record = self.unrated.pop(round_number, None)
         if record is None:
             return []
+        # Breakdowns, the values for single nodes or classes, are only recorded.
         metric_reports: list[Command] = [
             ReportMetric(name, metrics[name]) for name in sorted(without_breakdowns(metrics))
         ]
-        # A ReportMetric becomes a gauge, and a user's code must not choose the names of gauges.
+        # A ReportMetric becomes a gauge, and a user's own code (a Learner) must not choose the names of gauges.
         if metric_reports and self.metrics is not UNSET and self.metrics.has_learner:
             metric_reports = [ReportMetric("evaluated_round", float(round_number))]
         return [*self._add_complete_record(replace(record, numbers={**record.numbers, **metrics})), *metric_reports]
@@ -234,6 +244,7 @@ class RoundLog(Struct):
         return [CloseRound(self.rated.pop(round_number)) for round_number in complete_rounds]
 
 
+# Custom methods may still use the earlier names, which are on the left.
 keep_old_members(
     RoundLog,
     {

@@ -1,7 +1,7 @@
 """The per-slot metrics, such as `adds/SLOT`, that say how much each node contributes to a model.
 
-A slot is a node's numbered share of the data. In vertical learning each slot is a source, which supplies some of the
-features of every example, and a junction layer combines the sources.
+A slot is a node's numbered part of the data. In vertical federated learning each slot is a source, which supplies some
+of the features of every example, and a fully connected junction layer combines the sources.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from fog_common.runtime.machine import Metrics
 ADDED_VALUE_PREFIX: Final = "adds/"
 """By how much the most important metric is better with the source than with its features at 0, in the metric's unit."""
 SHARE_PREFIX: Final = "share/"
-"""The source's part of the norms of the columns by which the junction layer weighs its sources, 0 to 1."""
+"""The source's fraction, from 0 to 1, of the norms of the junction layer's weight columns."""
 GAIN_PREFIX: Final = "gain/"
-"""With `contributions`, the slot's part of the round's gain, in the unit of the chosen metric. More is better."""
+"""If the job sets `contributions`, the slot's part of the round's improvement of the chosen metric. More is better."""
 POOLED_PREFIX: Final = "pooled/"
-"""Present if the slot's gain is a share of its cluster's gain, in proportion to its examples."""
+"""Present if only the gain of the slot's cluster of nodes is known, which is then divided by numbers of examples."""
 MAX_REPORTED_SLOTS: Final = 400
 """The most slots that a round reports on, because its record holds only `fog_common.wire.types.MAX_ITEMS` metrics."""
 
 
 def contribution_metrics(metrics: Metrics) -> Metrics:
-    """Return the metrics of an evaluation that value its sources, for slots below MAX_REPORTED_SLOTS."""
+    """Return the metrics `adds/SLOT` and `share/SLOT` of an evaluation, for slots below MAX_REPORTED_SLOTS."""
     return {
         f"{prefix}{slot}": value
         for prefix in (ADDED_VALUE_PREFIX, SHARE_PREFIX)

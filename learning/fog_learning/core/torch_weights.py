@@ -1,4 +1,4 @@
-"""Named torch tensors in CPU memory, on which torch ops work, and their conversion to numpy and safetensors."""
+"""Named torch tensors in CPU memory, which hold models and updates, and their conversion to numpy and safetensors."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from fog_learning.models.custom_checks import DTYPES
 DTYPE_NAMES = {dtype: name for name, dtype in DTYPES.items()}
 
 with warnings.catch_warnings():
-    # torch warns once per process that a received buffer must not be written to; Weights.frozen says so
+    # torch warns once per process about a read-only buffer. Use up that warning, since `Weights.frozen` tracks them.
     warnings.simplefilter("ignore")
     torch.from_numpy(np.frombuffer(b"\0", np.uint8))
 
@@ -30,7 +30,7 @@ class Weights(dict[str, Tensor]):
         super().__init__(items or {})
         self.frozen = frozen
         self.content: bytearray | memoryview | None = None
-        """The serialised buffer into which the tensors point, if they are packed (see `Arrays.packed`)."""
+        """The serialised buffer into which the tensors point, if they were allocated inside it ("packed")."""
 
     @property
     def size_bytes(self) -> int:
@@ -55,7 +55,7 @@ def decode(content: bytes | bytearray | memoryview) -> Weights:
 def select_blocks(value: dict[str, Tensor], blocks: set[str], inside: bool = True) -> Weights:
     """Return the tensors of these blocks, or of all others if `inside` is false.
 
-    A tensor's block is its name up to the first dot.
+    A block is a top-level layer of the model, and a tensor's block is its name up to the first dot.
     """
     return Weights({name: tensor for name, tensor in value.items() if (name.split(".")[0] in blocks) is inside})
 

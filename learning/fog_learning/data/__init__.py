@@ -17,7 +17,10 @@ __all__ = ["DataError", "Dataset", "LoadOptions", "NoData", "check_partition", "
 
 
 def dataset_search_paths(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> list[Path]:
-    """Return the paths at which this node looks for a data set, in order."""
+    """Return the paths at which this node looks for a data set, in order.
+
+    `paths` holds those that the node's configuration gives by name, and `env` the environment variables.
+    """
     if name in paths:
         return [Path(paths[name]).expanduser()]
     return [Path(env["FOGLEARN_DATA"]).expanduser() / name] if env.get("FOGLEARN_DATA") else []

@@ -1,4 +1,7 @@
-"""Validate arrays read from files and convert them for torch, using little extra memory."""
+"""Validates the arrays that are read from a data set's files, and converts them for torch with little extra memory.
+
+A row is one example. A `DataError` takes two messages: a detailed one, and one without file names or values.
+"""
 
 from __future__ import annotations
 
@@ -92,15 +95,14 @@ def to_torch_compatible(location: object, array: Array) -> Array:
             f"{location} holds {array.max()}; the largest whole number accepted is {np.iinfo(promoted_dtype).max}",
             "an array holds a whole number that is too large",
         )
-    with np.errstate(over="ignore", invalid="ignore"):  # a value that becomes infinite is found later, with its place
+    with np.errstate(over="ignore", invalid="ignore"):  # a value that becomes infinite is reported by a later check
         return np.ascontiguousarray(array, dtype=promoted_dtype or array.dtype.newbyteorder("="))
 
 
 def fits_float32(x: Array) -> bool:
     """Whether all values are finite and within the range of float32, in which models compute."""
-    return (
-        x.dtype.kind != "f" or not x.size or bool(x.min() >= -FLOAT32_MAX and x.max() <= FLOAT32_MAX)
-    )  # false for NaN, too
+    # The comparisons are false for NaN, too.
+    return x.dtype.kind != "f" or not x.size or bool(x.min() >= -FLOAT32_MAX and x.max() <= FLOAT32_MAX)
 
 
 def float32_problem(value: str | float) -> str | None:
@@ -160,7 +162,7 @@ def split_rows_in_place(x: Array, train_rows: Array, test_rows: Array) -> tuple[
     `train_rows` must be ascending, so that no row is overwritten before it has been moved.
     """
     test = x[test_rows]
-    if isinstance(x, LazyRows):
+    if isinstance(x, LazyRows):  # these are read on demand, so selecting them copies only indices
         return x[train_rows], test
     for first in range(0, len(train_rows), BLOCK_ROWS):
         x[first : first + BLOCK_ROWS][: len(train_rows) - first] = x[train_rows[first : first + BLOCK_ROWS]]

@@ -1,8 +1,11 @@
-"""Chooses a compression scheme for each node's link when a job sets `compression.up: auto`.
+"""Chooses a compression scheme (a codec and its parameter) for each node's link if a job sets `compression.up: auto`.
 
-The schemes are ordered in levels, from no compression (level 0) to the strongest. The root measures the links and the
-training loss, and `CostModel` finds the cheapest level for each slot (one node's share of the data). A "call" is the
-message that asks a node to train, and its "answer" is the update. This module does no I/O.
+The schemes are ordered in levels, from no compression (level 0) to the strongest. The server measures the links and the
+training loss, and `CostModel` finds the cheapest "choice", which is a level for each slot (one node's numbered part of
+the data). A "call" is the message that asks a node to train, and its "answer" is the update. "Up" is from node to
+server, and "down" the other way.
+
+This module does no I/O. The strings in `field(name=...)` are the names under which checkpoints store the fields.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ HANDLING_S: Final = 0.02
 MAX_HANDLING_S: Final = 0.15
 """The upper bound of that overhead until it has been measured."""
 MIN_BYTE_S: Final = 1e-10
+"""The lower bound of a link's rate, in seconds per byte."""
 RELATIVE_NOISE: Final = 0.1
 """The timing noise as a fraction of an answer's total time. The noise is at least MIN_NOISE_S."""
 MIN_NOISE_S: Final = 0.02
@@ -64,10 +68,11 @@ class LinkEstimator(Struct, array_like=True):
     """
 
     byte_s: float
+    """The rate of the link, in seconds per byte."""
     base_s: float
     max_base_s: float
     announced_byte_s: float
-    """The initial value of `byte_s`, in seconds per byte."""
+    """The initial value of `byte_s`."""
     is_guess: bool
     """Whether the rate has been neither announced nor measured."""
     recent_compute_s: list[float] = field(default_factory=list)
@@ -154,9 +159,10 @@ class LossTrend(Struct, omit_defaults=True):
 
     def record_loss(self, round_number: int, loss: float, round_multiple: float) -> None:
         """Record the loss of a round that ran under a choice with this round multiple."""
+        # The first round of a new choice is skipped, because it still carries the old one's error-feedback residuals.
         if max(round_multiple / self.round_multiple, self.round_multiple / round_multiple) >= MIN_COMPARABLE_RATIO:
             self.round_multiple, self.log_losses = round_multiple, []
-        elif isfinite(loss) and loss > 0:  # the round of a change also carries the old residuals
+        elif isfinite(loss) and loss > 0:
             self.log_losses.append(log(loss))
         if len(self.log_losses) < TREND_WINDOW_ROUNDS:
             return
@@ -216,9 +222,11 @@ class SlotState(Struct, array_like=True):
     node: str
     link: LinkEstimator
     rows: int
+    """The number of training examples."""
     watts: tuple[float, float]
     """The power of the idle node, and of one busy core."""
     byte_j: float
+    """The energy of transferring one byte, in joules."""
     level: int = -1
     """The index of the slot's scheme in `SchemeChooser.level_schemes`, or -1 if it has none yet."""
     reason: CodecReason = "free"
@@ -237,6 +245,7 @@ class SchemeChooser(Struct, omit_defaults=True):
 
     level_schemes: list[Scheme] = field(name="ladder")
     prices: Prices
+    """What a second, a joule and a megabyte cost in this job."""
     rounds: int
     """The total number of rounds of the job."""
     busy_s: float
@@ -244,7 +253,9 @@ class SchemeChooser(Struct, omit_defaults=True):
     down_scheme: Scheme | None = field(default=None, name="down")
     """The scheme of the models sent down, or None if each slot uses its upload scheme both ways."""
     value_bytes: int = 4
+    """The size of one uncompressed value of the model."""
     participation: Participation | None = None
+    """How many nodes are sampled for each round, or None if all take part."""
     value_count: int = field(default=0, name="values")
     """The number of values in the model."""
     slots: dict[int, SlotState] = field(default_factory=dict)
@@ -266,6 +277,7 @@ class SchemeChooser(Struct, omit_defaults=True):
             return None
         placement = job.placement or PlacementSection()
         prices = Prices(*(OBJECTIVES[placement.objective].price(unit, placement.weights) for unit in UNIT_COSTS))
+        # The other aggregation rules compare updates value by value, which is impossible with sparse ones.
         level_schemes = [
             scheme
             for scheme in ROUNDS_BY_SCHEME
@@ -282,7 +294,7 @@ class SchemeChooser(Struct, omit_defaults=True):
         )
 
     def add_peer(self, peer: Peer) -> None:
-        """Register a live task that has data. A slot keeps its measurements for as long as it stays on its node."""
+        """Register a live trainer. A slot keeps its measurements for as long as it stays on its node."""
         existing = self.slots.get(peer.slot)
         if existing is None or existing.node != peer.node:
             board, link = resolve_board(None, peer.tier, core_w=peer.link.core_w), peer.link
@@ -348,7 +360,8 @@ class SchemeChooser(Struct, omit_defaults=True):
     def slowest_first(self, slots: Iterable[int]) -> list[int]:
         """Return the slots by the speed of their links, slowest first.
 
-        The order matters because, among the slots that share a down scheme, the first keeps its reference model.
+        The order matters because the slots with one down scheme share one approximation of the model. That of the first
+        slot is kept, and a slot that held another needs a full model.
         """
         return sorted(slots, key=lambda slot: (-self.slots[slot].link.byte_s, slot))
 

@@ -1,8 +1,9 @@
-"""The schemes among which `up: auto` chooses, and the search for the cheapest choice (docs/how-to/compress.md).
+"""The search for the cheapest compression scheme (a codec and its parameter) for each node of a federated job.
 
-Stronger compression makes a round cheaper, but training needs more rounds. So the cost of a choice is the number of
-rounds times the price of a round. A round lasts as long as its slowest node. The number of rounds is the geometric mean
-over the nodes' schemes, weighted by the nodes' rows. This module does no I/O.
+It serves jobs that set `compression.up: auto` (docs/how-to/compress.md). Stronger compression makes a round cheaper,
+but training needs more rounds. So the cost of a choice is the number of rounds times the price of a round. A round
+lasts as long as its slowest node. The number of rounds is the geometric mean over the nodes' schemes, weighted by the
+nodes' numbers of examples. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -25,10 +26,11 @@ ROUNDS_BY_SCHEME: Final = {
     Scheme("ternary", 0.01): 26.3,
     Scheme("ternary", 0.0025): 65.7,
 }
-"""The rounds needed to reach 0.95 with each scheme used both ways, least compressed first.
+"""The rounds needed to reach an accuracy of 0.95 with each scheme used both ways, least compressed first.
 
-They are means over seeds 100 to 102 of the experiment `compression-auto`. 8 bits took 10.7 rounds, and are entered as
-equal to no compression.
+`quantize` takes the bits per value. `ternary` takes the fraction of values whose signs are sent. The numbers are means
+over seeds 100 to 102 of the experiment `compression-auto`. 8 bits took 10.7 rounds, and are entered as equal to no
+compression.
 """
 COST_TOLERANCE: Final = 1.03
 """Costs within this factor count as equal, because the table is no more exact. The less compressed choice then wins."""
@@ -52,10 +54,13 @@ class NodeCosts(Struct, frozen=True):
     fixed_s: float
     byte_s: float
     rows: float = 1.0
+    """The number of training examples."""
     idle_w: float = 0.0
+    """The power of the idle node, in watts."""
     work_j: float = 0.0
     """The energy of one round's computation, in joules."""
     byte_j: float = 0.0
+    """The energy of transferring one byte, in joules."""
 
     def response_s(self, level: CompressionLevel) -> float:
         return self.fixed_s + level.size_bytes * self.byte_s
@@ -70,6 +75,7 @@ class CostModel(Struct, frozen=True):
     levels: Sequence[CompressionLevel]
     nodes: Sequence[NodeCosts]
     prices: Prices = Prices()
+    """The prices of a second (`latency`), a joule (`energy`) and a megabyte (`bytes`)."""
 
     def round_s(self, choice: Sequence[int]) -> float:
         """Return the duration of a round, which is the response time of its slowest node."""
@@ -117,7 +123,11 @@ class CostModel(Struct, frozen=True):
         return min((self._refine_choice(start, least_compressed, seconds) for start in starts), key=self.cost)
 
     def reasons(self, choice: Sequence[int]) -> list[CodecReason]:
-        """Return, for each node, the reason why it does not use a less compressed level."""
+        """Return, for each node, the reason why it does not use a less compressed level.
+
+        "free" means that it does not compress, and "time" that sending more would lengthen the round. "steady" means
+        that a less compressed level is cheaper, but not by enough to switch, and "price" that it would cost more.
+        """
         seconds = self.round_s(choice)
 
         def reason(node: NodeCosts, level_index: int, cheapest: int) -> CodecReason:

@@ -1,1 +1,1 @@
-"""Tensors to bytes and back (docs/reference/codecs.md). Read `coding.py` first."""
+"""The codecs that compress tensors to bytes and back (docs/reference/codecs.md). Read `coding.py` first."""

@@ -1,8 +1,11 @@
-"""Compresses the activations and gradients that cross the cut point of a split model.
+"""Compresses the activations and gradients that cross the cut point, where a model is split between two nodes.
 
-A batch has R rows of N values. Each row is encoded by itself, so that no result depends on the other rows of its batch,
-and all encoded rows have the same length. Any bytes of that length can be decoded: a row that no encoder would write
-becomes NaN, which a sender could equally have sent as float32.
+A batch has R rows (examples) of N values. Each row is encoded by itself, so that no result depends on the other rows of
+its batch, and all encoded rows have the same length. Any bytes of that length can be decoded: a row that no encoder
+would write becomes NaN, which a sender could equally have sent as float32.
+
+A `Scheme` names a codec and its `amount`. `quantize` sends that many bits per value. `topk` sends that fraction of the
+values, the largest ones, and `ternary` sends only their signs and their mean magnitude.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from fog_learning.core.costs.cut_codecs import SCALE_BYTES, position_encoding
 from fog_learning.job.compression_scheme import Scheme
 
 TINY: Final = np.finfo(np.float32).tiny
+"""The smallest normal float32, which keeps divisors above 0."""
 MAX_FLOAT16: Final = 65504.0
 UNSIGNED_FLAG: Final = 0x80
 """The sign bit of a quantized row's first scale. It says that no value is negative, as after a ReLU.
@@ -108,7 +112,7 @@ def decode_min_max_rows(content: bytes, count: int) -> Array:
     return values
 
 
-# -- quantize: two short scales, then the codes ----------------------------------------------
+# -- quantize: two bfloat16 scales, then codes -----------------------------------------------
 
 
 def _encode_quantized(rows: Array, bits: int) -> list[Array]:
@@ -138,6 +142,7 @@ def _quantize_unsigned(rows: Array, bits: int) -> tuple[Array, Array]:
 
 
 def _decode_quantized(header: Array, body: Array, size: int, bits: int) -> tuple[Array, Array]:
+    """Return the rows, and a mask of those that are valid."""
     unsigned = header[:, 1] >= UNSIGNED_FLAG
     header[:, 1] &= UNSIGNED_FLAG - 1
     scales = bfloat16_to_float32(header.view("<u2"))
@@ -202,11 +207,13 @@ def _encode_positions(positions: Array, size: int) -> Array:
         for bit_index in range(low_bits):
             bits[:, bit_index : count * low_bits : low_bits] = positions >> bit_index & 1
         ones = count * low_bits + (positions >> low_bits) + np.arange(count)
+    # Padding positions set the spare last bit, which is then cut off.
     np.put_along_axis(bits, np.where(positions < size, ones, length), 1, 1)
     return np.packbits(bits[:, :length], axis=1, bitorder="little")
 
 
 def _decode_sparse(header: Array, body: Array, size: int, scheme: Scheme) -> tuple[Array, Array]:
+    """Return the rows, and a mask of those that are valid."""
     count = kept_value_count(scheme.amount, size)
     low_bits, length = position_encoding(count, size)
     bits, fields = np.unpackbits(body, axis=1, count=length, bitorder="little"), body[:, -(-length // 8) :]
@@ -217,6 +224,7 @@ def _decode_sparse(header: Array, body: Array, size: int, scheme: Scheme) -> tup
         positions = positions - rank << low_bits
         for bit_index in range(low_bits):
             positions |= bits[row, rank * low_bits + bit_index].astype(np.int64) << bit_index
+    # A row is invalid if one of its positions is out of range, or if they do not ascend.
     valid[row[positions >= size]] = False
     valid[row[1:][(np.diff(positions) <= 0) & (np.diff(row) == 0)]] = False
     if scheme.codec == "topk":

@@ -1,5 +1,9 @@
 """Encodes a model's trained tensors, flattened into one vector, as bytes, and decodes them again.
 
+A `Scheme` names a codec and its parameter (`amount`). `quantize` sends a few bits per value, and `sign` only signs.
+`topk` sends the largest values, `ternary` only their signs, and `union` every non-zero value. `lowrank` sends two thin
+factors of each matrix. `tcs` (time-correlated sparsification) mostly sends the positions that changed most last time.
+
 docs/reference/codecs.md has the formats. The bytes begin with the codec's number and its parameter. Decoding gives the
 same bits on every machine, but encoding need not.
 """
@@ -109,6 +113,7 @@ def scheme_of(content: Buffer, shapes: Shapes, allowed: Collection[Scheme]) -> S
 
 
 def _header_parameter(scheme: Scheme, size: int) -> int:
+    """Return the number of values that a sparse codec keeps, or else the bits per value, the rank, or 0."""
     return kept_value_count(scheme.amount, size) if scheme.codec in SPARSE_CODECS else int(scheme.amount)
 
 

@@ -1,4 +1,8 @@
-"""Writers for the little-endian fields of compressed values, and a reader that checks lengths before it allocates."""
+"""Writers for the little-endian fields of compressed tensors, and a reader that checks lengths before it allocates.
+
+The codecs build their formats from these. A code is a small unsigned integer that stands for a quantised value, and a
+scale is the factor that turns it back into a float.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +19,7 @@ MIN_SCALE: Final = 2.0**-100
 """A smaller scale travels as 0, so no decoded value is subnormal: processors differ in whether they flush those."""
 MAX_SCALE: Final = 2.0**120
 MAX_VALUE: Final = 2.0**50
-"""The largest magnitude that a codec accepts. The sum of the squares of a row of such values still fits into float32.
-"""
+"""The largest magnitude that a codec accepts. A sum of many squares of such values still fits into float32."""
 FLOAT16_EXPONENTS: Final = range(-100, 100)
 PACKING_SHIFTS: Final = {8: (), 4: (4,), 2: (6, 12)}
 """For each code width in bits, the shifts that convert between packed codes and one code per byte."""
@@ -71,6 +74,7 @@ def write_scales(scales: Array) -> bytes:
 
 
 def write_magnitude(value: float) -> bytes:
+    """Encode one scale as float32."""
     return np.array(value if value >= MIN_SCALE else 0, "<f4").tobytes()
 
 

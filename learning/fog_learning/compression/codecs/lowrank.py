@@ -21,6 +21,7 @@ OVERSAMPLING: Final = 4
 
 
 def write_lowrank(values: Array, shapes: Shapes, rank: int, rng: np.random.Generator) -> bytes:
+    """Encode the vector `values`, which holds tensors of these shapes one after the other."""
     fields, start = [], 0
     for shape in shapes:
         tensor, start = values[start : start + prod(shape)], start + prod(shape)

@@ -1,4 +1,7 @@
-"""Encodes a set of positions in a vector as a bitmap, as varint gaps or as Rice-coded gaps, whichever is shortest."""
+"""Encodes which positions of a vector a sparse codec sends: as a bitmap, or as varint or Rice-coded gaps.
+
+The shortest of these formats is used.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +54,7 @@ def _write_bitmap(positions: Array, size: int) -> bytes:
 
 def _write_gaps(gaps: Array, format_id: int) -> bytes:
     if format_id == VARINTS:
+        # Column k holds a gap without its lowest 7k bits. A byte's top bit is set if the next column is not 0.
         shifted = gaps[:, None] >> np.arange(0, int(gaps.max()).bit_length() + 8, 7)
         used = shifted[:, :-1] > 0
         used[:, 0] = True
@@ -75,7 +79,7 @@ def read_positions(reader: FieldReader, size: int, max_count: int) -> Array:
         if format_id == VARINTS
         else _read_rice_gaps(reader, count, size, format_id - RICE)
     )
-    # A sum of floats cannot wrap around.
+    # The gaps are summed as floats, because hostile ones could overflow an integer sum.
     if gaps.sum(dtype=np.float64) + count > size:
         raise WireError(f"compressed values: a position lies beyond the {size} values")
     return np.cumsum(gaps + 1) - 1

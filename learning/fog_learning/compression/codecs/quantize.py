@@ -1,6 +1,7 @@
 """The quantising codec, which sends a few bits for each value and separate scales for each row.
 
-For a model, the rows are buckets: stretches of QUANTIZE_BUCKET_SIZE values of one tensor.
+Arrays of shape (R, N) hold R rows of N values. For a model, the rows are buckets: stretches of QUANTIZE_BUCKET_SIZE
+values of one tensor. A code is the small integer that stands for a value.
 
 With 8 or 4 bits, a value is a whole number of steps from -L to L, where L is 127 or 7 and the step is the row's largest
 magnitude divided by L. With 2 bits, it is a sign and one of two magnitudes. With 1 bit, it is only a sign.
@@ -23,7 +24,7 @@ from fog_learning.core.arrays import Array
 from fog_learning.core.costs.codec_sizes import QUANTIZE_BUCKET_SIZE, Shapes, scales_per_bucket, total_values
 
 BLOCK: Final = 128 * QUANTIZE_BUCKET_SIZE
-"""Values that are worked on together; their temporaries stay in the processor's cache."""
+"""The number of values that are processed at a time, so that their temporaries stay in the processor's cache."""
 
 
 def quantize_rows(rows: Array, bits: int, rng: np.random.Generator | None = None) -> tuple[Array, Array]:
@@ -76,6 +77,7 @@ def dequantize_rows(codes: Array, scales: Array, bits: int, out: Array | None = 
         values -= (1 << bits - 1) - 1
         values *= scales
         return values
+    # The floats are assembled from their bits. A code's bit 0 is the sign, and its bit 1 selects one of two scales.
     value_bits: Array = values.view(np.uint32)
     scale_bits: Array = scales.view(np.uint32)
     if bits == 2:

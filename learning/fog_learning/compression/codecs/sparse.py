@@ -1,7 +1,8 @@
-"""The codecs that send only some positions of a vector and their values.
+"""The codecs that compress a model update by sending only some positions of its vector, and their values.
 
-topk sends the largest values as float16. ternary sends only their signs and their mean magnitude (Sattler et al. 2019,
-algorithm 1). union sends every non-zero value without loss.
+topk sends the largest values as float16. ternary sends only their signs and their mean magnitude (sparse ternary
+compression, Sattler et al. 2019, algorithm 1). union sends every non-zero value without loss, which suits the sum of
+several sparse updates.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from fog_learning.compression.codecs.positions import read_positions, write_posi
 from fog_learning.core.arrays import Array
 
 SAMPLE_STRIDE: Final = 61
-"""A prime, so that a sample does not follow the columns of a matrix."""
+"""The distance between sampled values. It is a prime, so that a sample does not follow the columns of a matrix."""
 
 
 def largest_positions(values: Array, count: int) -> Array:
@@ -38,6 +39,7 @@ def largest_positions(values: Array, count: int) -> Array:
 
 def _candidates(magnitudes: Array, count: int) -> Array:
     """Return a superset of the largest positions, using a sample to find a bound that most values fall below."""
+    # The bound's rank in the sample has a margin of 25 % plus 16, so that it rarely lets too few values through.
     sample, rank = magnitudes[::SAMPLE_STRIDE], count * 5 // (4 * SAMPLE_STRIDE) + 16
     if (
         rank < len(sample)

@@ -1,8 +1,9 @@
 """The tcs codec: time-correlated sparsification with fractional quantisation.
 
-The source is Ozfatura, Ozfatura and Gündüz 2021, arXiv 2101.08837. Most values are sent for the "global mask": the
-largest positions of a vector that both ends know, so these positions cost no bits. The other values are the largest
-outside the mask, and are sent with their positions.
+The source is Ozfatura, Ozfatura and Gündüz 2021, arXiv 2101.08837. The codec compresses a model update. Most values are
+sent for the "global mask": the largest positions of the global model's last change, which both ends know, so these
+positions cost no bits. The other, "local" values (a fraction TCS_LOCAL_SHARE) are the largest outside the mask, and are
+sent with their positions.
 
 Each value is a sign and one of 16 intervals of magnitudes, whose bounds fall geometrically from the largest magnitude
 to the smallest. The mean of each interval is sent too.

@@ -1,1 +1,4 @@
-"""Estimates a job's FLOPs, bytes and memory by formula, for placement and status. Read `demands.py` first."""
+"""Estimates a job's FLOPs, bytes and memory by formula, to choose its nodes and to show in its status.
+
+Read `demands.py` first.
+"""

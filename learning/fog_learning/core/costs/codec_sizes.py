@@ -1,7 +1,9 @@
 """Estimates how many values and bytes a compression codec sends, for the cost models. It does not import numpy.
 
-Two codecs have short names: `tcs` is time-correlated sparsification, and `union` sends exactly the values that a
-round's sparse updates changed.
+A `Scheme` names a codec and its `amount`: the bits per value for `quantize`, the rank for `lowrank`, and the fraction
+of values that a sparse codec keeps. Of the sparse ones, `topk` sends the largest values and `ternary` only their signs.
+`tcs` is time-correlated sparsification (Ozfatura, Ozfatura and Gündüz 2021), and `union` sends exactly the values that
+a round's sparse updates changed.
 """
 
 from __future__ import annotations
@@ -18,7 +20,10 @@ Shapes = Sequence[tuple[int, ...]]
 QUANTIZE_BUCKET_SIZE: Final = 512
 """The number of a tensor's values that share their scale factors in `quantize`."""
 TCS_LOCAL_SHARE: Final = 1 / 11
-"""The share of the values sent by `tcs` whose positions the sender chooses. The paper adds 0.001 to 0.01."""
+"""The share of the values sent by `tcs` whose positions the sender chooses, and so has to send.
+
+In the paper, the sender chooses 0.001 of all positions, in addition to 0.01 that both ends know.
+"""
 TCS_BITS: Final = 5
 """The bits of one value in `tcs`: a sign, and one of 16 magnitudes."""
 
@@ -58,6 +63,7 @@ def payload_bytes(scheme: Scheme, shapes: Shapes, value_bytes: int = 4) -> int:
     """
     size, amount = total_values(shapes), int(scheme.amount)
     count = kept_value_count(scheme.amount or 1.0, size)
+    # The constant that begins each sum is the size of the codec's header and other fixed fields.
     match scheme.codec:
         case "none":
             return 2 + size * value_bytes

@@ -1,7 +1,8 @@
 """The names and sizes of the codecs for activations that cross a cut, in training and in serving.
 
-A cut is the point at which a model is split between two nodes. A row holds the values of one example at that point.
-This module does not import numpy.
+A cut is the point at which a model is split between two nodes. A row holds the values of one example at that point. A
+`Scheme` names a codec and its `amount`. `quantize` sends that many bits per value. `topk` sends that fraction of the
+values, the largest ones, and `ternary` sends only their signs. This module does not import numpy.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from fog_learning.job.compression_scheme import Scheme
 
 CutType = Literal["float32", "float16", "int8"]
 CutCodec = CutType | CodecChoice
-"""A value of `method.wire` or `method.activations`."""
+"""A value of the job file's key `method.wire` (in training) or `method.activations` (in serving)."""
 BYTES_PER_VALUE: Final = {"float16": 2, "int8": 1}
 """The size of one encoded value."""
 SCALE_BYTES: Final = 4
@@ -38,7 +39,7 @@ def check_cut_codec(codec: CutCodec, key: str) -> None:
 
 
 def cut_codec_name(codec: CutCodec) -> str:
-    """Return the codec as an op's param: the name of the dtype, or the text that `Scheme.parse` reads."""
+    """Return the codec as text: the name of the dtype, or the form that `Scheme.parse` reads."""
     return codec if isinstance(codec, str) else str(codec.scheme)
 
 

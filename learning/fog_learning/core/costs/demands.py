@@ -1,11 +1,15 @@
-"""Describes the FLOPs, bytes and memory that a method's tasks require, so that placement can compare nodes.
+"""Describes the FLOPs, bytes and memory that a learning method requires, so that the coordinator can choose nodes.
+
+That choice is called placement. A method has roles, such as server and trainer, and a task is one instance of a role. A
+slot is one node's part of the training data, and an op is one tensor computation that a task dispatches. A `ModelSpec`
+describes a model as blocks (top-level layers), and has a `factory` if the model is a user's own code.
 
 Training repeats a cycle, which is a sequence of phases. In a phase, all tasks of one role compute in parallel and then
 send. The next phase begins when the slowest message has arrived. FLOPs are counted as in `fog_learning.models.layers`,
 and a backward pass costs two forward passes.
 
-For example, this is the cycle of the split-learning method `fcddt`, whose `front` tasks hold the data and the first
-blocks, and whose `trunk` task holds the rest of the model:
+For example, this is the cycle of the split-learning method `fcddt` (decomposed deep training, Qian and Barzegaran
+2021), whose `front` tasks hold the data and the first blocks, and whose `trunk` task holds the rest of the model:
 
 1. The fronts run forward and send their activations to the trunk.
 2. The trunk computes for the cost of two forward passes and returns the gradients at the cut.
@@ -40,6 +44,7 @@ def expected_steps(job: JobFile, local_steps: int, slots: int) -> int:
     data = job.data
     known_train_examples = DATASETS[data.name].train_examples if data.name in DATASETS and not data.local else 0
     rows: float = min(filter(None, (known_train_examples, data.train_limit)), default=0)
+    # The slots divide the data set, unless each node has its own files (`local`) or sees all examples (`views`).
     if not (data.local or data.views):
         rows /= max(1, slots)
     if job.evaluation.where == "federated" and not data.views:
@@ -53,7 +58,7 @@ TORCH_FREE_WORKER_BYTES: Final = 60_000_000
 """Memory of a worker that has not imported torch, without a model."""
 LARGE_MODEL_EXTRA_BYTES: Final = 70_000_000
 LARGE_TORCH_FREE_EXTRA_BYTES: Final = 30_000_000
-"""What a worker with and without torch adds for a large model: full transfer windows, and its libraries' pages."""
+"""What a worker with and without torch adds for a large model: full transfer buffers, and its libraries' pages."""
 TORCH_FREE_MARKER: Final = 999
 """The last three digits that mark a memory requirement of WORKER_BYTES or more as one without torch.
 
@@ -64,8 +69,9 @@ SERVING_WORKER_BYTES: Final = 110_000_000
 TRANSFORMERS_BYTES: Final = 300_000_000
 """What a pretrained model adds besides its weights: the library, one example's activations, and the cache of images."""
 UPDATE_FLOPS: Final = 8.0
-"""FLOPs per parameter of an operation that touches the weights once (an optimiser step, a mean); bound by memory, hence
-more than its arithmetic.
+"""The FLOPs per parameter of an operation that touches the weights once, such as an optimiser step or a mean.
+
+This is more than its arithmetic, because memory bandwidth limits its speed.
 """
 BACKWARD_PASS_COST: Final = 2.0
 """Cost of a backward pass, in forward passes."""
@@ -119,13 +125,14 @@ class Requirements(Struct, frozen=True, kw_only=True):
     cycles: int = 1
     """Cycles in a round."""
     overlaps: bool = False
-    """Cycles overlap, so that the slowest phase sets the pace instead of the sum of all."""
+    """Whether cycles overlap, so that the slowest phase sets the pace instead of the sum of all."""
     chosen: int | None = None
     """The number of data tasks that are sampled for a cycle, or None if all take part."""
     waits_for: float = 1.0
     """The fraction of the participating data tasks for which a phase waits, counted from the fastest."""
     buffered: bool = False
-    """All data tasks work all the time, and a cycle ends whenever `chosen` of them are done."""
+    """Whether rounds are asynchronous: data tasks work all the time, and a cycle ends when `chosen` of them are done.
+    """
     round: tuple[Phase, ...] = ()
     """Additional phases, once per round."""
     beside: tuple[Phase, ...] = ()

@@ -1,6 +1,8 @@
-"""Estimates the memory and disk space that tasks need for a large model, counted in copies of the model (ADR 65).
+"""Estimates the memory and disk space that training needs for a large model, counted in copies of the model.
 
-`python -m bench --only large` compares the estimates with live workers.
+The coordinator uses this to choose nodes for a job's tasks, such as its trainers and its root (the server that makes
+each round's model). A `ModelSpec` has a `factory` if the model is a user's own torch module. `python -m bench --only
+large` compares the estimates with live workers.
 """
 
 from __future__ import annotations
@@ -16,12 +18,15 @@ from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 
 MARGIN_COPIES: Final = 0.2
+"""A safety margin."""
 PENDING_UPDATE_BYTES: Final = 500_000
 """The memory that a server needs for each update that waits in a file."""
 MIXING_COPIES: Final = 12
 """The copies on a node that averages with two neighbours: their values and its own, in float64, for two iterations."""
 MASKING_COPIES, UNMASKING_COPIES, NOISE_COPIES = 2.5, 1.5, 8
-"""What `privacy` adds: at a trainer that masks, at the task that unmasks, and wherever noise is added."""
+"""What privacy adds: for secure aggregation at a trainer and at the unmasking server, and wherever differential privacy
+adds noise.
+"""
 CHECKPOINTS_ON_DISK: Final = 3
 """The checkpoints on a disk at one time: the two that are kept, and the one that is being written."""
 _OPTIMIZER_MOMENTS: Final = {"momentum": 1, "adam": 2, "yogi": 2}
@@ -74,7 +79,7 @@ def averaging_copies(job: JobFile, spec: ModelSpec, updates: int = 0, is_root: b
 
 
 def checkpoint_bytes(job: JobFile, spec: ModelSpec) -> int:
-    """Return the disk space that the root's checkpoints take, on its node and again on its replica holder."""
+    """Return the disk space that the root's checkpoints take, on its node and again on the node with their replica."""
     kept_model_count = 0 if job.evaluation.keep_every is None else job.train.rounds // job.evaluation.keep_every
     return large_shared_bytes(job, spec) * (CHECKPOINTS_ON_DISK * (1 + _moment_count(job)) + kept_model_count)
 

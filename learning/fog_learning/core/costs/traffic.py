@@ -1,6 +1,7 @@
-"""Types and helpers for estimating the bytes that a method sends. The estimate is shown beside the measured bytes.
+"""Types and helpers for estimating the bytes that a learning method sends, which are shown beside the measured bytes.
 
-Each method has its own formulas (`Method.traffic`). Only tensor payloads count, not headers or retransmissions.
+Each method has its own formulas (`Method.traffic`). Only tensor payloads count, not headers or retransmissions. A row
+is one example's activations at the cut, the point where a model is split between two nodes.
 """
 
 from __future__ import annotations
@@ -11,7 +12,11 @@ from fog_learning.core.costs.cut_codecs import BYTES_PER_VALUE, SCALE_BYTES, Cut
 
 
 class Traffic(Struct, frozen=True):
-    """The bytes of one step, or their mean if steps differ. A `broadcast` is published once for all receivers."""
+    """The bytes of one training step, or their mean if steps differ.
+
+    `up` goes from the nodes with data to the server, and `down` back. A `broadcast` is published once for all
+    receivers.
+    """
 
     up: float
     down: float
@@ -48,7 +53,7 @@ class TrafficEstimate(Struct, frozen=True):
     formula_bytes: float
     """The bytes that this implementation should send."""
     paper_bytes: float | None
-    """The bytes by the paper's formula, with values as wide as the job's dtype, or None if the paper has none."""
+    """The bytes by the formula in the method's paper, with values as wide as the job's dtype. None if it has none."""
     step_name: str = "step"
     """The method's word for a step."""
     comparison_bytes: dict[str, float] = {}
