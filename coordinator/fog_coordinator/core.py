@@ -173,7 +173,8 @@ class Core:
         for name, record in self.node_table.records.items():
             self.broker_users.add_member(name, "device" if record.device else "node")
         self.job_keys = fleet_state.desired_state.job_keys
-        all_jobs_read = len(self.job_table) == len((tables or {}).get("jobs", []))
+        job_rows = (tables or {}).get("jobs", [])
+        all_jobs_read = len(self.job_table) == len(job_rows)
         keep_versions = rules.keep if all_jobs_read else None  # a job that cannot be read may use any version
         self.registrar = Registrar(
             self.models,
@@ -304,7 +305,8 @@ class Core:
         It is either empty, and only shows that the node is alive, or the full heartbeat that it builds on is missing.
         """
         self.ensure_started(now)
-        if not self.node_table.mark_alive(now, name) or delta.data:
+        marked_alive = self.node_table.mark_alive(now, name)
+        if not marked_alive or delta.data:
             self._request_announcement(now, name, delta.site)
 
     def on_broker_users(self, now: float, payload: bytes | UserListing) -> None:
@@ -390,15 +392,16 @@ class Core:
                 now, finished_job, f"its history lacks {missing_rounds} rounds: {finished_job.root} could not read them"
             )
         finished_job.metrics = {name: value for name, value in metrics.items() if isfinite(value)}
-        finished_job.digest, finished_job.kept_digests = digest, dict(kept_digests)
+        finished_job.digest = digest
+        finished_job.kept_digests = dict(kept_digests)
         self.registrar.on_result(now, entry, files)
         if not reason:
-            running = {
+            running_nodes = {
                 name
                 for name in finished_job.participants()
                 if (node := self.node_table.get(name)) is not None and node.online and job in node.workers
             }
-            self.ending_jobs.add(now, job, running)
+            self.ending_jobs.add(now, job, running_nodes)
         self._fleet_state.end_job(
             now,
             finished_job,
@@ -487,11 +490,8 @@ class Core:
         job.sealed = self.credentials.seals_jobs  # whether its messages are encrypted end to end
         self.job_table.add(job)
         self._fleet_state.reindex_job(now, job)
-        self._fleet_state.log(
-            now,
-            job,
-            f"submitted by {job.user}: {job.method}, {job.spec['model'].get('registry') or f'{job.rounds} rounds'}",
-        )
+        workload = job.spec["model"].get("registry") or f"{job.rounds} rounds"
+        self._fleet_state.log(now, job, f"submitted by {job.user}: {job.method}, {workload}")
         self._fleet_state.prune_ended_jobs()
         self._reconciler.admit_waiting_jobs(now)
         self._fleet_state.write_job(job)
@@ -583,9 +583,8 @@ class Core:
     def debug_trace(self, job: str) -> list[str]:
         """Return the recent events that concern a job, interleaved with the job's log, one line each."""
         entry = self.job_table[job]
-        return self._trace.lines_for(
-            job, {*entry.job.roster, *(assignment.node for assignment in entry.job.assignments)}, entry.log.lines
-        )
+        nodes = {*entry.job.roster, *(assignment.node for assignment in entry.job.assignments)}
+        return self._trace.lines_for(job, nodes, entry.log.lines)
 
     def validate_state(self) -> list[str]:
         """Return one sentence for each broken invariant. The list is empty if the state is sound."""

@@ -25,13 +25,13 @@ def contribution_report(core: Core, entry: JobEntry) -> ContributionReport | Uns
     job = entry.job
     if "contributions" not in job.spec or (section := entry.file.valuation) is None:
         return UNSET
+    # For each of a node's slots: its total gain, its measured rounds, and how many of those were pooled.
     gains_by_node: dict[str, list[tuple[float, int, int]]] = {}
-    for slot, node in enumerate(job.roster if entry.history.gains else ()):
-        gains_by_node.setdefault(node, []).append(entry.history.gains.get(slot, (0.0, 0, 0)))
-    gains, usage = (
-        {node: sum(gain for gain, _, _ in slot_gains) for node, slot_gains in gains_by_node.items()},
-        usage_by_node(core, job),
-    )
+    if entry.history.gains:
+        for slot, node in enumerate(job.roster):
+            gains_by_node.setdefault(node, []).append(entry.history.gains.get(slot, (0.0, 0, 0)))
+    gains = {node: sum(gain for gain, _, _ in slot_gains) for node, slot_gains in gains_by_node.items()}
+    usage = usage_by_node(core, job)
     total_gain = sum(max(0.0, gain) for gain in gains.values())
     nodes = tuple(
         NodeContribution(

@@ -29,7 +29,8 @@ def list_devices(core: Core) -> DeviceList:
 
 def add_devices(core: Core, now: float, user: str, request: AddDevices) -> DeviceList:
     """Add all the devices, or none if one is refused. A known device regains its right, at the requested site."""
-    records, record = core.node_table.records, NodeRecord("thing", request.site, device=True)
+    records = core.node_table.records
+    record = NodeRecord("thing", request.site, device=True)
     for name in request.devices:
         if name in (user, COORDINATOR) or name in core.operators:
             raise ConfigError(
@@ -38,9 +39,9 @@ def add_devices(core: Core, now: float, user: str, request: AddDevices) -> Devic
         if reason := core.revocations.refusal(name):
             raise Refused(reason)
         old_record = records.get(name)
-        if (old_record is not None and not old_record.device) or (
-            old_record is None and core.node_table.get(name) is not None
-        ):
+        is_recorded_node = old_record is not None and not old_record.device
+        is_unrecorded_node = old_record is None and core.node_table.get(name) is not None
+        if is_recorded_node or is_unrecorded_node:
             raise ConfigError(f"{name!r} is a node; `fogctl node set {name} --right infer` lets it send requests")
     if (count := len({*records.inference_clients(), *request.devices})) > MAX_DEVICES:
         raise Refused(
@@ -62,9 +63,8 @@ def revoke_devices(core: Core, now: float, request: RevokeDevices) -> DeviceList
         raise ConfigError(f"device {unknown[0]!r} has no record; `fogctl device list` shows the devices")
     for name in request.devices:
         if (record := records.get(name)) is not None and "infer" in record.effective_rights:
-            core.admit_node(
-                now, name, replace(record, rights=tuple(right for right in record.effective_rights if right != "infer"))
-            )
+            other_rights = tuple(right for right in record.effective_rights if right != "infer")
+            core.admit_node(now, name, replace(record, rights=other_rights))
     return _device_list(core, request.devices)
 
 

@@ -30,6 +30,7 @@ from fog_coordinator.state.jobs.job import Job, new_job
 from fog_learning.job.flower import without_added_strategy
 from fog_learning.job.sections import job_spec
 
+_MAX_JOB_ID_CHARS: Final = 32
 MAX_SPEC_BYTES: Final = 64 * 1024
 MAX_UNENDED_JOBS: Final = 1000
 """While this many jobs have not ended, new ones are refused."""
@@ -54,7 +55,9 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
     for job in core.job_table.jobs:
         if job.token == token:
             # Compare what the user wrote, without the model versions and the Flower strategy that were filled in.
-            if without_added_strategy(unpinned_spec(job.spec)) != without_added_strategy(unpinned_spec(job_spec(file))):
+            earlier_spec = without_added_strategy(unpinned_spec(job.spec))
+            new_spec = without_added_strategy(unpinned_spec(job_spec(file)))
+            if earlier_spec != new_spec:
                 raise ConfigError(f"token: it was used for another job ({job.id}); choose a new one")
             return JobSubmitted(job=job.id, state=job_status.displayed_state(core, job), repeated=True)
     # Replace references to the model registry, such as tags, by fixed version numbers.
@@ -91,11 +94,8 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
         and (version := core.models.get(*job.pinned_model)) is not None
     ):
         check_owner(core, user, version.ref, version.user)
-        if (
-            version.card is not None
-            and version.card.inputs is not None
-            and any(vocabulary_of(inputs := version.card.inputs))
-        ):
+        inputs = version.card.inputs if version.card is not None else None
+        if inputs is not None and any(vocabulary_of(inputs)):
             # The model card lists the values of categorical columns (the vocabulary). As part of the job's inputs,
             # they reach the node encrypted.
             job.inputs = Inputs(inputs.shape, columns=inputs.columns)
@@ -112,13 +112,14 @@ def _free_id(core: Core, name: str, user: str) -> str:
     A failed attempt of the same user does not take an id. A job that only the nodes know does, because reusing its id
     would make them delete its checkpoints.
     """
-    job_id, number = name, 1
+    job_id = name
+    number = 1
     while core.adoption.nodes_with_job(job_id) or (
         job_id in core.job_table and not _is_failed_attempt(core, core.job_table[job_id].job, name, user)
     ):
         number += 1
         suffix = f"-{number}"
-        job_id = name[: 32 - len(suffix)] + suffix
+        job_id = name[: _MAX_JOB_ID_CHARS - len(suffix)] + suffix
     return job_id
 
 
@@ -179,7 +180,8 @@ def remove(core: Core, now: float, job: Job, discard_digest: str) -> None:
     """Remove an ended job. If it has a model, `discard_digest` must be that model's digest, to confirm the loss."""
     if (state := job_status.displayed_state(core, job)) not in ENDED_STATES:
         raise Refused(f"{job.id} is {state.replace('_', ' ')}; end it first: `fogctl job cancel {job.id}`")
-    if (job.digest or next(iter(job.personalised_digests), "")) not in ("", discard_digest):
+    model_digest = job.digest or next(iter(job.personalised_digests), "")
+    if model_digest not in ("", discard_digest):
         version = core.models.get(job.name, job.registered_as)
         consequence = "be lost" if version is None else f"stay only as {version.ref} in the registry"
         raise Refused(

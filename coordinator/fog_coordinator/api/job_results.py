@@ -29,15 +29,16 @@ def job_result(core: Core, now: float, job: Job, requested_round: str) -> JobRes
     # A job that was cancelled, or that failed at its end, may have a model too.
     has_model = job.state in ENDED_STATES and (job.digest or job.personalised_digests)
     if job.state != FINISHED and not has_model:
-        raise Refused(
-            f"{job.id} is {job.state.replace('_', ' ')} and has no result{': ' + job.reason if job.reason else ''}"
-        )
-    history, round_ = core.job_table[job.id].history, _resolve_round(core, job, requested_round)
+        reason_suffix = f": {job.reason}" if job.reason else ""
+        raise Refused(f"{job.id} is {job.state.replace('_', ' ')} and has no result{reason_suffix}")
+    history = core.job_table[job.id].history
+    round_ = _resolve_round(core, job, requested_round)
+    metrics = history.rounds[round_].record.numbers if round_ in history.rounds else job.metrics
     return JobResult(
         now=now,
         job=job.id,
         state=job.state,
-        numbers=without_breakdowns(history.rounds[round_].record.numbers if round_ in history.rounds else job.metrics),
+        numbers=without_breakdowns(metrics),
         rounds=history.newest_round,
         digest=job.kept_digests[round_] if round_ else job.digest,
         round=round_,
@@ -55,18 +56,21 @@ def _resolve_round(core: Core, job: Job, requested_round: str) -> int:
     entry = core.job_table[job.id]
     last_round = entry.history.newest_round
     if requested_round == "best":
-        best = best_round(entry, {*job.kept_digests, last_round} if entry.file.evaluation.keep_best else None)
+        candidate_rounds = {*job.kept_digests, last_round} if entry.file.evaluation.keep_best else None
+        best = best_round(entry, candidate_rounds)
         if best is None:
             raise Refused(f"no round of {job.id} was evaluated")
-        round_number, hint = best, "evaluation.keep_best: true"
+        round_number = best
+        hint = "evaluation.keep_best: true"
     elif not requested_round or requested_round.isdecimal():
-        round_number, hint = int(requested_round or last_round), "evaluation.keep_every"
+        round_number = int(requested_round or last_round)
+        hint = "evaluation.keep_every"
     else:
         raise ConfigError(f"round: expected best or the number of a round, got {requested_round!r}")
     if round_number == last_round:
         return 0
     if round_number not in job.kept_digests:
-        kept_rounds = ", ".join(str(each) for each in (*sorted(job.kept_digests), last_round))
+        kept_rounds = ", ".join(str(number) for number in (*sorted(job.kept_digests), last_round))
         raise Refused(
             f"the model of round {round_number} was not kept, only of {kept_rounds}; set {hint} in the job file"
         )

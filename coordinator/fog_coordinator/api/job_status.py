@@ -88,29 +88,29 @@ from fog_learning.validation.job_warnings import flat_tree_warnings
 
 def class_metrics(job: Job) -> ClassMetrics | UnsetType:
     """Return the per-class metrics, or UNSET unless the job has ended with plausible class counts."""
-    counts, round_number = extract_counts(job.metrics), job.metrics.get(CLASS_COUNTS_ROUND, 0.0)
-    if (
-        not is_plausible(round_number, 1, job.rounds)
-        or not are_counts_consistent(counts)
-        or not (totals := class_totals(counts))
-    ):
+    counts = extract_counts(job.metrics)
+    round_number = job.metrics.get(CLASS_COUNTS_ROUND, 0.0)
+    if not is_plausible(round_number, 1, job.rounds) or not are_counts_consistent(counts):
+        return UNSET
+    totals = class_totals(counts)
+    if not totals:
         return UNSET
     names = dict(enumerate(job.inputs.classes if job.inputs is not None else ()))
     classes = tuple(
         ClassInfo(
-            label=k,
-            name=names.get(k, str(k))[:64],
+            label=label,
+            name=names.get(label, str(label))[:64],
             examples=int(class_total.labels),
             recall=class_total.recall,
             precision=class_total.precision,
             f1=class_total.f1,
         )
-        for k, class_total in totals.items()
+        for label, class_total in totals.items()
     )
     cells = confusion_matrix(canonical_class_counts(counts))
-    matrix = (
-        tuple(tuple(int(cells.get((true, predicted), 0)) for predicted in totals) for true in totals) if cells else ()
-    )
+    matrix: tuple[tuple[int, ...], ...] = ()
+    if cells:
+        matrix = tuple(tuple(int(cells.get((true, predicted), 0)) for predicted in totals) for true in totals)
     return ClassMetrics(round=int(round_number), classes=classes, confusion=matrix)
 
 
@@ -130,10 +130,11 @@ SHOW_ENDED_FOR_S = 300.0
 def require_job(core: Core, name: str) -> Job:
     """Return the job with this id, or raise ConfigError."""
     if name not in core.job_table:
-        raise ConfigError(
-            f"job {name!r}: "
-            f"{config.unknown_name_message(name, sorted(core.job_table.names), 'job') if len(core.job_table) else 'there are no jobs yet'}"
-        )
+        if len(core.job_table):
+            problem = config.unknown_name_message(name, sorted(core.job_table.names), "job")
+        else:
+            problem = "there are no jobs yet"
+        raise ConfigError(f"job {name!r}: {problem}")
     return core.job_table[name].job
 
 
@@ -174,14 +175,17 @@ def is_recent(job: Job, now: float) -> bool:
 
 def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
     """Return the job's full status, with one page of the rounds after `after_round`."""
-    entry, sent = core.job_table[job.id], job.sent_bytes()
+    entry = core.job_table[job.id]
+    sent = job.sent_bytes()
     records = [closed_round.record for closed_round in entry.history.rounds_after(0)]
     job_summary = summary(core, now, job, with_all_nodes=True)
     nodes_by_slot = dict(
         sorted((assignment.slot, assignment.node) for assignment in job.assignments if assignment.slot >= 0)
     )
     averaged_peers = peer_models(job, nodes_by_slot)
-    sums, slot_infos = usage_by_round(core, job), () if job.serves else data_slots(entry)
+    round_usage = usage_by_round(core, job)
+    slot_infos = () if job.serves else data_slots(entry)
+    version = core.models.get(job.name, job.registered_as)
     return JobStatus(
         **msgspec.structs.asdict(job_summary),
         now=now,
@@ -200,12 +204,10 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
             *_worker_problems(core, job),
         ),
         waits=tuple(_wait_info(wait, now) for wait in job_waits(core, now, job)),
-        watching=tuple(name for name in job.standby_nodes if (node := core.node_table.get(name)) and node.online)
-        if job.state in PLACED_STATES
-        else (),
+        watching=_online_standby_nodes(core, job),
         tasks=_task_infos(core, job),
         history=tuple(
-            _round_info(closed_round, sums[closed_round.record.round], job_summary.headline, nodes_by_slot)
+            _round_info(closed_round, round_usage[closed_round.record.round], job_summary.headline, nodes_by_slot)
             for closed_round in _first_page(entry.history.rounds_after(after_round))
         ),
         # If the result is the mean of the peers' models, one peer's metrics must not pass for those of the result.
@@ -229,7 +231,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         # A slot without data, as in reinforcement learning, can move to another node.
         slots_move=any(assignment.dataless_slot for assignment in job.assignments),
         step_bytes=_step_bytes(entry, records),
-        plan=plans.plan_report(job, entry.history, sums),
+        plan=plans.plan_report(job, entry.history, round_usage),
         sources=source_infos(entry),
         contributions=contribution_report(core, entry),
         slots=slot_infos,
@@ -242,7 +244,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         budgets=tuple(usage.to_api() for usage in budget_usages(core, job, now)),
         buddies=dict(job.replica_holders),
         digest=job.digest,
-        version=version.ref if (version := core.models.get(job.name, job.registered_as)) is not None else "",
+        version=version.ref if version is not None else "",
         module=job.module,
         # A warning if cluster heads (intermediate aggregators) train as well.
         heads_with_data=heads_with_data_warning(job) or "",
@@ -250,6 +252,13 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         rows_stay=row_move_refusals(job, core.node_table) if job.state in PLACED_STATES else (),
         rows_moved=row_movement_report(job, records),
     )
+
+
+def _online_standby_nodes(core: Core, job: Job) -> tuple[str, ...]:
+    """Return the online nodes that joined late and found no free slot."""
+    if job.state not in PLACED_STATES:
+        return ()
+    return tuple(name for name in job.standby_nodes if (node := core.node_table.get(name)) and node.online)
 
 
 def _bytes_by_use(entry: JobEntry, records: Sequence[RoundRecord]) -> BytesByUse:
@@ -298,8 +307,11 @@ def _step_bytes(entry: JobEntry, records: Sequence[RoundRecord]) -> StepBytes | 
 def current_round(core: Core, job: Job) -> int:
     """Return the round that the root task (such as the FedAvg server) has open, or else the last closed one."""
     newest_round = core.job_table[job.id].last_round
-    state = root_state(core, job)
-    return newest_round if state is None or job.state != RUNNING else max(newest_round, state[0].round)
+    root = root_state(core, job)
+    if root is None or job.state != RUNNING:
+        return newest_round
+    root_report, _ = root
+    return max(newest_round, root_report.round)
 
 
 def status_line(core: Core, now: float, job: Job) -> str:
@@ -311,9 +323,10 @@ def status_line(core: Core, now: float, job: Job) -> str:
         rounds = f" after {history.newest_round} of {job.rounds} rounds" if job.rounds else ""
         missing_lines = [] if job.state == FAILED else missing_update_lines(core.job_table[job.id])
         reason = "; ".join(text for text in (job.reason, *missing_lines) if text)
-        if (reason_suffix := reason.removeprefix(f"{job.state} ")) != reason:
+        reason_suffix = reason.removeprefix(f"{job.state} ")
+        if reason_suffix != reason:
             return f"{job.state}{rounds}, {reason_suffix}"  # cancelled after 3 of 9 rounds, by its user
-        return f"{job.state}{rounds}{f': {reason}' if reason else ''}"
+        return f"{job.state}{rounds}: {reason}" if reason else f"{job.state}{rounds}"
     if job.state == PAUSED:
         return (
             f"{job.reason} after {current_round(core, job)} of {job.rounds} rounds; "
@@ -376,15 +389,14 @@ def _last_rounds(rounds: Sequence[ClosedRound], slots: Sequence[int]) -> dict[in
     last_rounds: dict[int, int] = {}
     remaining_mask = sum(1 << slot for slot in set(slots))
     for closed_round in reversed(rounds):
-        counted_mask = (
-            remaining_mask & int.from_bytes(closed_round.record.slots, "little")
-            if closed_round.record.slots
-            else remaining_mask
-        )
+        counted_mask = remaining_mask
+        if closed_round.record.slots:
+            counted_mask &= int.from_bytes(closed_round.record.slots, "little")
         remaining_mask ^= counted_mask
         while counted_mask:
             slot = counted_mask.bit_length() - 1
-            last_rounds[slot], counted_mask = closed_round.record.round, counted_mask ^ (1 << slot)
+            last_rounds[slot] = closed_round.record.round
+            counted_mask ^= 1 << slot
         if not remaining_mask:
             break
     return last_rounds
@@ -395,12 +407,11 @@ def task_info(core: Core, job: Job, assignment: Assignment, last_round: int) -> 
 
     `last_round` is shown if the task reports no round, because it has ended or is restarting, or its node is offline.
     """
-    worker: WorkerState | None = (
-        None if job.state in ENDED_STATES else worker_of(job, core.node_table.get(assignment.node))
-    )
-    state = (
-        next((state for state in worker.tasks if state.task == assignment.task), None) if worker is not None else None
-    )
+    worker: WorkerState | None = None
+    if job.state not in ENDED_STATES:
+        worker = worker_of(job, core.node_table.get(assignment.node))
+    reported_states = worker.tasks if worker is not None else ()
+    state = next((state for state in reported_states if state.task == assignment.task), None)
     return TaskInfo(
         task=assignment.task,
         role=assignment.role,
@@ -422,18 +433,13 @@ def task_info(core: Core, job: Job, assignment: Assignment, last_round: int) -> 
 
 def _first_page(rounds: list[ClosedRound]) -> list[ClosedRound]:
     """Return as many of the first rounds as fit into one reply."""
-    first = rounds[:MAX_ROUNDS]
-    return first[
-        : bisect_right(
-            list(
-                accumulate(
-                    len(closed_round.record.order) + len(metrics_by_slot(closed_round.record.numbers, GAIN_PREFIX))
-                    for closed_round in first
-                )
-            ),
-            MAX_ARRIVALS,
-        )
-    ]
+    page = rounds[:MAX_ROUNDS]
+    entry_counts = (
+        len(closed_round.record.order) + len(metrics_by_slot(closed_round.record.numbers, GAIN_PREFIX))
+        for closed_round in page
+    )
+    fitting_count = bisect_right(list(accumulate(entry_counts)), MAX_ARRIVALS)
+    return page[:fitting_count]
 
 
 def _round_info(
@@ -441,15 +447,16 @@ def _round_info(
 ) -> RoundInfo:
     """Describe one closed round. `nodes_by_slot` has all the job's slots, in ascending order."""
     record = closed_round.record
+    absent_slots: tuple[int, ...] = ()
+    if record.updates != len(nodes_by_slot):
+        absent_slots = tuple(islice(_absent_slots(record, nodes_by_slot), MAX_ABSENT_SLOTS))
     return RoundInfo(
         round=record.round,
         wall_s=record.closed_at,
         updates=record.updates,
         examples=record.examples,
         **msgspec.structs.asdict(sums),
-        absent=()
-        if record.updates == len(nodes_by_slot)
-        else tuple(islice(_absent_slots(record, nodes_by_slot), MAX_ABSENT_SLOTS)),
+        absent=absent_slots,
         order=record.order,  # the order in which the updates of an asynchronous round arrived
         numbers={
             **dict.fromkeys((metric.name for metric in primary_metrics), None),
@@ -465,12 +472,12 @@ def _absent_slots(record: RoundRecord, nodes_by_slot: dict[int, str]) -> Iterato
 
     `record.slots` is a bitmap of the slots that contributed, and `record.unchosen` of those that were not sampled.
     """
-    width = next(reversed(nodes_by_slot), 0) // 8 + 1 if record.slots else 0
-    absent_mask = (
-        (1 << 8 * width) - 1
-        & ~int.from_bytes(record.slots[:width], "little")
-        & ~int.from_bytes(record.unchosen[:width], "little")
-    )
+    highest_slot = next(reversed(nodes_by_slot), 0)
+    width_bytes = highest_slot // 8 + 1 if record.slots else 0
+    full_mask = (1 << 8 * width_bytes) - 1
+    contributed_mask = int.from_bytes(record.slots[:width_bytes], "little")
+    unsampled_mask = int.from_bytes(record.unchosen[:width_bytes], "little")
+    absent_mask = full_mask & ~contributed_mask & ~unsampled_mask
     return (slot for slot in set_bits(absent_mask) if slot in nodes_by_slot)
 
 

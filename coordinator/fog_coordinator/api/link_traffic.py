@@ -56,9 +56,10 @@ def transfers(core: Core, job: Job) -> tuple[TransferInfo, ...]:
     for node in sorted(nodes, key=lambda node: node.last_heartbeat_at):
         for transfer in node.link.transfers if node.link else ():
             if transfer.job == job.id:
-                sender, receiver = (
-                    (node.node, printable(transfer.peer)) if transfer.sending else (printable(transfer.peer), node.node)
-                )
+                if transfer.sending:
+                    sender, receiver = node.node, printable(transfer.peer)
+                else:
+                    sender, receiver = printable(transfer.peer), node.node
                 by_pair[sender, receiver] = TransferInfo(
                     sender=sender,
                     receiver=receiver,
@@ -66,6 +67,5 @@ def transfers(core: Core, job: Job) -> tuple[TransferInfo, ...]:
                     size_bytes=transfer.size_bytes,
                     left_s=transfer.left_s,
                 )
-    return tuple(
-        sorted(by_pair.values(), key=lambda transfer: transfer.done_bytes - transfer.size_bytes)[:MAX_LISTED_TRANSFERS]
-    )
+    most_left_first = sorted(by_pair.values(), key=lambda transfer: transfer.done_bytes - transfer.size_bytes)
+    return tuple(most_left_first[:MAX_LISTED_TRANSFERS])

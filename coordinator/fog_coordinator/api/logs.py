@@ -52,17 +52,16 @@ def worker_log(core: Core, now: float, user: str, job: Job, node: Node, request:
         return replace(empty_log, absent=f"{node.node} is offline: {node.reason}")
     chunk, waited_s = core.log_relay.fetch(now, user, request, node.profile.site)
     if chunk is None:
-        return (
-            replace(empty_log, absent=f"{node.node} does not answer")
-            if waited_s >= NO_ANSWER_AFTER_S
-            else replace(empty_log, ended=False)
-        )
+        if waited_s >= NO_ANSWER_AFTER_S:
+            return replace(empty_log, absent=f"{node.node} does not answer")
+        return replace(empty_log, ended=False)
     if chunk.refusal:
         raise Refused(f"{node.node} does not show its log: {printable(chunk.refusal)}")
     lines = tuple(
         printable(line, MAX_LOG_CHUNK_BYTES) for line in chunk.text.decode(errors="replace").split("\n") if line
     )
-    lines = lines[-request.lines :] if request.after is None else lines
+    if request.after is None:
+        lines = lines[-request.lines :]
     return replace(
         empty_log,
         lines=lines,

@@ -64,12 +64,10 @@ def list_models(core: Core, now: float, name: str) -> ModelList:
 def model_details(core: Core, now: float, request: ReadModel) -> ModelDetails:
     """Describe a version. Raise FogError if the request wants an export that is missing and not being made."""
     version = core.models.resolve(request.model)
-    if (
-        request.wanted is not None
-        and isinstance(export := core.models.export(version, request.wanted), MissingExport)
-        and not export.pending
-    ):
-        raise FogError(export.reason)
+    if request.wanted is not None:
+        export = core.models.export(version, request.wanted)
+        if isinstance(export, MissingExport) and not export.pending:
+            raise FogError(export.reason)
     return ModelDetails(
         now=now,
         version=with_version_privacy(version, core.models),
@@ -80,9 +78,8 @@ def model_details(core: Core, now: float, request: ReadModel) -> ModelDetails:
 
 
 def _find_pushed_version(core: Core, check: CheckModel) -> ModelPushed | None:
-    if (
-        version := next((each for each in core.models.versions(check.name) if each.source == check.source), None)
-    ) is None:
+    version = next((stored for stored in core.models.versions(check.name) if stored.source == check.source), None)
+    if version is None:
         return None
     return ModelPushed(
         model=version.ref, notes=version.exports["float32"].notes if "float32" in version.exports else UNSET
@@ -91,7 +88,8 @@ def _find_pushed_version(core: Core, check: CheckModel) -> ModelPushed | None:
 
 def push(core: Core, user: str, request: PushModel) -> ModelPushed:
     """Queue an uploaded model for its check. The reply names no version until the check has made one."""
-    checks, check = core.models.checks, CheckModel(request.model, 0, request.file, user=user)
+    checks = core.models.checks
+    check = CheckModel(request.model, number=0, source=request.file, user=user)  # 0: it has no version number yet
     _check_uploaded(core, check.source)
     check_model_name(core.models, check.name)
     if (pushed := _find_pushed_version(core, check)) is not None:
@@ -104,9 +102,11 @@ def push(core: Core, user: str, request: PushModel) -> ModelPushed:
 
 def push_state(core: Core, request: ReadPush) -> ModelPushed:
     """Return the version that a push has made, or an empty name while it is checked. Raise ConfigError if it failed."""
-    check = CheckModel(request.model, 0, request.file)
-    if (pushed := _find_pushed_version(core, check)) is not None or core.models.checks.has(check):
-        return pushed or ModelPushed(model="")
+    check = CheckModel(request.model, number=0, source=request.file)
+    if (pushed := _find_pushed_version(core, check)) is not None:
+        return pushed
+    if core.models.checks.has(check):
+        return ModelPushed(model="")
     raise ConfigError(
         f"no version of {check.name} was made: "
         f"{core.models.checks.recent_failure(check) or 'push the file again to learn why'}"
@@ -115,7 +115,8 @@ def push_state(core: Core, request: ReadPush) -> ModelPushed:
 
 def set_tag(core: Core, user: str, request: TagModel) -> ModelTagged:
     """Add or remove a tag. Adding it takes it away from any other version of the model."""
-    version, tag = core.models.resolve(request.model), request.tag
+    version = core.models.resolve(request.model)
+    tag = request.tag
     if tag == LATEST:
         raise ConfigError(f"the tag {LATEST} always means the newest version; choose another")
     tagged_version = next(
@@ -157,7 +158,8 @@ def remove(core: Core, user: str, ref: str) -> ModelRemoved:
 
 def push_module(core: Core, now: float, user: str, request: PushModule) -> ModelPushed:
     """Register an uploaded, signed Python module as a new version."""
-    module, name = request.module, request.model
+    module = request.module
+    name = request.model
     if module.name != name:
         raise ConfigError(f"module: it is signed as {module.name!r}, not as {name!r}")
     _check_uploaded(core, module.file)
@@ -172,20 +174,16 @@ def push_module(core: Core, now: float, user: str, request: PushModule) -> Model
         )
     if versions and versions[-1].module == replace(module, version=versions[-1].number):
         return ModelPushed(model=versions[-1].ref, repeated=True)
-    return ModelPushed(
-        model=core.registrar.add(
-            now, ModelVersion(name=name, source=module.file, format="py", user=user, module=module)
-        ).ref
-    )
+    new_version = ModelVersion(name=name, source=module.file, format="py", user=user, module=module)
+    return ModelPushed(model=core.registrar.add(now, new_version).ref)
 
 
 def push_weights(core: Core, now: float, user: str, request: PushWeights) -> ModelPushed:
     """Register uploaded weights as a base version, from which jobs can start."""
     _check_uploaded(core, request.file)
     check_model_name(core.models, request.model)
-    if existing := next(
-        (version for version in core.models.versions(request.model) if version.source == request.file), None
-    ):
+    versions = core.models.versions(request.model)
+    if existing := next((version for version in versions if version.source == request.file), None):
         return ModelPushed(model=existing.ref, repeated=True)
     base = ModelVersion(name=request.model, source=request.file, user=user, is_base=True, provenance=request.provenance)
     return ModelPushed(model=core.registrar.add(now, base).ref)

@@ -24,7 +24,8 @@ from fog_coordinator.core import Core
 def drain(core: Core, now: float, request: DrainNode) -> NodeDrained:
     """Begin to move the jobs' tasks off a node or, with `request.undo`, let it take tasks again."""
     node = require_node(core, request.node)
-    if node.drain == request.undo:
+    should_drain = not request.undo
+    if node.drain != should_drain:
         core.drain(now, node, request.undo)
     return NodeDrained(
         node=node.node, state=node.state, moving=() if request.undo else tuple(movable_tasks_on(core, node.node))
@@ -36,11 +37,8 @@ def remove(core: Core, now: float, name: str) -> None:
 
     It is refused while a training job needs the node for its data (the job's `roster`), a task or a checkpoint.
     """
-    node = (
-        core.node_table.get(name)
-        if name in core.node_table.records or name in core.enrolments
-        else require_node(core, name)
-    )
+    has_record_or_token = name in core.node_table.records or name in core.enrolments
+    node = core.node_table.get(name) if has_record_or_token else require_node(core, name)
     if node is not None and node.state != OFFLINE:
         raise Refused(
             f"{name} {'is' if node.online else 'may still be'} online; "
@@ -63,19 +61,19 @@ def set_record(core: Core, now: float, user: str, request: SetNode) -> NodeUpdat
 
     Rights that nobody has set explicitly follow the tier.
     """
-    name, old_record = validate_id(request.node, "node"), core.node_table.records.get(request.node)
+    name = validate_id(request.node, "node")
+    old_record = core.node_table.records.get(request.node)
     if name == user or name in core.operators:
         raise ConfigError(f"node {name!r} is the user of an operator; a node needs a name of its own")
     if reason := core.revocations.refusal(name):
         raise Refused(reason)
-    labels, node = _updated_labels(core, name, request), core.node_table.get(name)
+    labels = _updated_labels(core, name, request)
+    node = core.node_table.get(name)
     if request.link is not UNSET:
         node = require_node(core, name)
-    if (
-        old_record is None
-        and (labels is not None or request.link)
-        and not (request.tier or request.site or request.rights or request.without)
-    ):
+    sets_labels_or_link = labels is not None or request.link
+    sets_record_fields = request.tier or request.site or request.rights or request.without
+    if old_record is None and sets_labels_or_link and not sets_record_fields:
         node = require_node(core, name)
         _set_labels_and_link(core, now, request, labels)
         # The right "infer", to send inference requests, always needs a record.
@@ -90,10 +88,8 @@ def set_record(core: Core, now: float, user: str, request: SetNode) -> NodeUpdat
         )
     if conflicting := sorted({*request.rights} & {*request.without}):
         raise ConfigError(f"rights: {conflicting[0]} is both granted and taken away; choose one")
-    tier, site = (
-        request.tier or (old_record.tier if old_record else ""),
-        request.site or (old_record.site if old_record else ""),
-    )
+    tier = request.tier or (old_record.tier if old_record else "")
+    site = request.site or (old_record.site if old_record else "")
     record = config.convert(
         {
             "tier": tier,
@@ -130,7 +126,8 @@ def _set_labels_and_link(core: Core, now: float, request: SetNode, labels: dict[
 
 def _updated_labels(core: Core, name: str, request: SetNode) -> dict[str, str] | None:
     """Return the labels that operators will have set on the node after the request, or None if it names none."""
-    added, removed = request.labels or {}, set(request.without_labels or ())
+    added = request.labels or {}
+    removed = set(request.without_labels or ())
     if conflicting := sorted(added.keys() & removed):
         raise ConfigError(f"labels: {conflicting[0]} is both set and removed; choose one")
     if unprintable_keys := [key for key, value in added.items() if not value.isprintable()]:

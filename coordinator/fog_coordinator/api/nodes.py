@@ -27,6 +27,12 @@ from fog_coordinator.state.nodes.node import Node
 
 def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
     profile = node.profile
+    notes = [
+        _state_note(core, now, node),
+        *node_problems(core, now, node),
+        _clock_warning(core, node),
+        core.refused_senders.problem_of(now, node.node),
+    ]
     return NodeSummary(
         node=node.node,
         state=node.state,
@@ -47,26 +53,16 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
         labels=node.labels,
         disk_free_bytes=free_disk_bytes(node),
         certificate_ends_at=node.certificate_holder.expires_at if node.certificate_holder is not None else None,
-        note="; ".join(
-            filter(
-                None,
-                [
-                    _state_note(core, now, node),
-                    *node_problems(core, now, node),
-                    _clock_warning(core, node),
-                    core.refused_senders.problem_of(now, node.node),
-                ],
-            )
-        ),
+        note="; ".join(filter(None, notes)),
     )
 
 
 def node_problems(core: Core, now: float, node: Node) -> list[str]:
     """Return the node's problems, including an agent that is too old for sealed (end-to-end encrypted) jobs."""
-    version_problem = (
-        sealing_refusal(node.profile.version) if core.credentials.seals_jobs and not node.exclusion_reason else None
-    )
-    return [*filter(None, [version_problem]), *node.problems(now), *core.enrolments.problems(now, node)]
+    must_seal = core.credentials.seals_jobs and not node.exclusion_reason
+    version_problem = sealing_refusal(node.profile.version) if must_seal else None
+    version_problems = [version_problem] if version_problem else []
+    return [*version_problems, *node.problems(now), *core.enrolments.problems(now, node)]
 
 
 def clock_skew_s(core: Core, node: Node) -> float | None:
@@ -76,11 +72,9 @@ def clock_skew_s(core: Core, node: Node) -> float | None:
 
 def _clock_warning(core: Core, node: Node) -> str | None:
     skew_s = clock_skew_s(core, node) or 0.0
-    return (
-        f"its clock is {format_clock_skew(skew_s)} the coordinator's (see `fogctl doctor`)"
-        if abs(skew_s) > MAX_CLOCK_SKEW_S
-        else None
-    )
+    if abs(skew_s) > MAX_CLOCK_SKEW_S:
+        return f"its clock is {format_clock_skew(skew_s)} the coordinator's (see `fogctl doctor`)"
+    return None
 
 
 def node_details(core: Core, now: float, node: Node) -> NodeDetails:
@@ -90,29 +84,29 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
     it has, and its `provider` is the ONNX Runtime execution provider. `ledgers` hold the differential privacy budget
     that the node has spent on each data set.
     """
-    workers = tuple(
-        WorkerInfo(
-            job=worker.job,
-            phase=worker.phase,
-            incarnation=worker.incarnation,
-            view=worker.view,
-            problems=worker.problems,
-            tasks=tuple(state.task for state in worker.tasks if state.since_view),
-            gauges=worker.gauges,
-            counters=worker.counters,
-            provider=provider,
-            provider_note=provider_note,
+    workers = []
+    for worker in node.workers.values():
+        serving_report = next((task.serving for task in worker.tasks if task.serving is not None), None)
+        provider, provider_note = provider_info(serving_report)
+        workers.append(
+            WorkerInfo(
+                job=worker.job,
+                phase=worker.phase,
+                incarnation=worker.incarnation,
+                view=worker.view,
+                problems=worker.problems,
+                tasks=tuple(state.task for state in worker.tasks if state.since_view),
+                gauges=worker.gauges,
+                counters=worker.counters,
+                provider=provider,
+                provider_note=provider_note,
+            )
         )
-        for worker in node.workers.values()
-        for provider, provider_note in [
-            provider_info(next((task.serving for task in worker.tasks if task.serving is not None), None))
-        ]
-    )
     return NodeDetails(
         **msgspec.structs.asdict(node_summary(core, now, node)),
         now=now,
         profile=node.profile,
-        workers=workers,
+        workers=tuple(workers),
         gauges=node.gauges,
         counters=node.counters,
         energy_j=node.energy_j,
@@ -134,16 +128,12 @@ def require_node(core: Core, name: str) -> Node:
 
 def movable_tasks_on(core: Core, name: str) -> list[str]:
     """Return the movable tasks, such as 'server of digits', that run on the node or still need a checkpoint from it."""
-    return _matching_tasks(
-        core,
-        name,
-        lambda assignment: (
-            assignment.movable
-            and (
-                assignment.node == name or (assignment.checkpoint_source == name and not assignment.checkpoint_fetched)
-            )
-        ),
-    )
+
+    def holds_up_drain(assignment: Assignment) -> bool:
+        needs_checkpoint = assignment.checkpoint_source == name and not assignment.checkpoint_fetched
+        return assignment.movable and (assignment.node == name or needs_checkpoint)
+
+    return _matching_tasks(core, name, holds_up_drain)
 
 
 def format_elapsed(now: float, since: float) -> str:
@@ -162,7 +152,8 @@ def _state_note(core: Core, now: float, node: Node) -> str:
     if node.state == OFFLINE:
         return f"offline{format_elapsed(now, node.since)}: {node.reason}"
     if node.leaving:
-        moving, finishing = movable_tasks_on(core, node.node), _finishing_tasks_on(core, node.node)
+        moving = movable_tasks_on(core, node.node)
+        finishing = _finishing_tasks_on(core, node.node)
         remaining = [
             f"{', '.join(tasks)} to {action}"
             for tasks, action in ((moving, "move"), (finishing, "finish the round"))

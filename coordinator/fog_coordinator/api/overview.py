@@ -53,6 +53,12 @@ def ping(core: Core, now: float, user: str) -> Pong:
     `unknown` warns of jobs that nodes run but the coordinator does not know. `open` says whether any node, or any
     operator, is trusted without a check. `unreadable_rows` describes damage to the coordinator's journal.
     """
+    unrestricted = []
+    if core.node_table.records.is_open_fleet:
+        unrestricted.append("nodes")
+    if core.operators.is_unrestricted:
+        unrestricted.append("operators")
+    problems_by_node = ((node.node, text) for node in core.node_table for text in node_problems(core, now, node))
     return Pong(
         now=now,
         nonce=core.nonce,
@@ -65,14 +71,7 @@ def ping(core: Core, now: float, user: str) -> Pong:
         unknown=tuple(
             f"{node.node} {text}" for node in core.node_table for text in core.adoption.describe_unknown_jobs(node)
         ),
-        open=tuple(
-            name
-            for name, is_restricted in (
-                ("nodes", not core.node_table.records.is_open_fleet),
-                ("operators", not core.operators.is_unrestricted),
-            )
-            if not is_restricted
-        ),
+        open=tuple(unrestricted),
         clocks={
             node.node: round(skew_s, 1) for node in core.node_table if (skew_s := clock_skew_s(core, node)) is not None
         },
@@ -84,12 +83,7 @@ def ping(core: Core, now: float, user: str) -> Pong:
             *core.broker_users.problems(now),
             *core.files.damage_reports(),
             *core.models.problems(),
-            *merge_problems(
-                [
-                    *((node.node, text) for node in core.node_table for text in node_problems(core, now, node)),
-                    *core.refused_senders.problems(now),
-                ]
-            ),
+            *merge_problems([*problems_by_node, *core.refused_senders.problems(now)]),
         ),
     )
 
@@ -116,7 +110,8 @@ def _overview_job(core: Core, now: float, job: Job) -> OverviewJob:
     The bytes are split by route: up and down the aggregation tree, device to device (`d2d`), and broadcast (`cast`). If
     the model combines several data sources, `sources` has those that add most and least to it.
     """
-    history, sent = core.job_table[job.id].history, job.sent_bytes()
+    history = core.job_table[job.id].history
+    sent = job.sent_bytes()
     round_metrics = [
         history.rounds[round_number].record.numbers for round_number in sorted(history.rounds)[-PLOTTED_ROUNDS:]
     ]

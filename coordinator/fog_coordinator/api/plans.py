@@ -66,17 +66,14 @@ def planned_codecs(job: Job, file: JobFile, node_table: NodeTable) -> tuple[str,
 
     There are none unless the job chooses its compression automatically and the costs of its model are known.
     """
-    chooser, assignments = (
-        SchemeChooser.from_job(file),
-        [assignment for assignment in job.assignments if assignment.slot >= 0],
-    )
+    chooser = SchemeChooser.from_job(file)
+    assignments = [assignment for assignment in job.assignments if assignment.slot >= 0]
     if chooser is None or not assignments:
         return ()
     try:
-        chooser.value_count, training_phase = (
-            planner.model_spec_of(file).parameters,
-            planner.requirement_options(file, len(assignments))[0].cycle[0],
-        )
+        chooser.value_count = planner.model_spec_of(file).parameters
+        requirements = planner.requirement_options(file, len(assignments))[0]
+        training_phase = requirements.cycle[0]  # the first of the phases that the job repeats
     except ConfigError:
         return ()
     if not chooser.value_count:
@@ -157,12 +154,14 @@ def _assign_helpers(job: Job, file: JobFile, method: Method, node_table: NodeTab
     """Assign helpers to a serving job that splits its model, and return its note. Other jobs get an empty note."""
     if (split_state := new_split_state(file)) is None or not split_state.plan.is_cut:
         return ""
-    pool, shortages = HelperPool(job, file, method, node_table), []
+    pool = HelperPool(job, file, method, node_table)
+    shortages = []
     for entry in filter(None, map(node_table.get, job.roster[:MAX_DRY_RUN_ENTRIES])):
         helpers = pool.shortlist(entry, (), split_state.plan.helpers)
         pool.entry_counts.update(map(pool.task_id_on, helpers))
-        for node in (node for node in helpers if not job.assignment_index.on_node(node.node)):
-            job.assignment_index.append(pool.new_assignment(node))
+        for node in helpers:
+            if not job.assignment_index.on_node(node.node):
+                job.assignment_index.append(pool.new_assignment(node))
         if len(helpers) < max(1, len(split_state.plan.cuts)):
             shortages.append((entry.node, pool.shortage_reason(entry)))
     shortage_suffix = f"; too few nodes behind {'; '.join(merge_problems(shortages)[:3])}" if shortages else ""
@@ -183,11 +182,9 @@ def _dry_run_note(job: Job) -> str:
         )
     if job.spec.get("topology") == "auto":
         return "the tree is chosen from the links"
-    return (
-        ""
-        if job.plan is not None
-        else f"the costs of {job.method} on this model are not known here: tasks are placed by tier"
-    )
+    if job.plan is not None:
+        return ""
+    return f"the costs of {job.method} on this model are not known here: tasks are placed by tier"
 
 
 def _faster_plan_by_placement(core: Core, job: Job) -> PlacementPlan | None:
@@ -209,11 +206,9 @@ def _faster_plan_by_placement(core: Core, job: Job) -> PlacementPlan | None:
         )
     except ConfigError:
         return None
-    return (
-        choice.plan
-        if choice.plan is not None and job.plan is not None and choice.plan.seconds < job.plan.seconds
-        else None
-    )
+    if choice.plan is not None and job.plan is not None and choice.plan.seconds < job.plan.seconds:
+        return choice.plan
+    return None
 
 
 def plan_info(plan: PlacementPlan, rounds: int) -> PlanInfo:
@@ -239,13 +234,14 @@ def plan_report(job: Job, history: RoundHistory, sums: Mapping[int, RoundSums]) 
     if job.plan is None:
         return None
     measured = measure_step_costs(job, history, sums)
+    relative_error = None
+    if measured is not None and measured.step_s:
+        relative_error = (job.plan.seconds - measured.step_s) / measured.step_s
     return PlanReport(
         predicted=plan_info(job.plan, job.rounds),
         runner_up=None if job.runner_up is None else plan_info(job.runner_up, job.rounds),
         measured=measured,
-        error=None
-        if measured is None or not measured.step_s
-        else (job.plan.seconds - measured.step_s) / measured.step_s,
+        error=relative_error,
     )
 
 
@@ -259,15 +255,17 @@ def measure_step_costs(job: Job, history: RoundHistory, sums: Mapping[int, Round
     if len(rounds) < 2 or job.plan is None:
         return None
     # The first evaluation loads its data during the second round.
-    first, last = rounds[1 if len(rounds) > 3 else 0], rounds[-1]
+    first = rounds[1] if len(rounds) > 3 else rounds[0]
+    last = rounds[-1]
     default_steps = job.plan.round_steps
 
     def steps_between(start: int, end: int) -> int:
-        return default_steps * (end - start) + sum(
-            local_steps_of(each.record, default_steps) - default_steps
-            for each in rounds
-            if start < each.record.round <= end
+        extra_steps = sum(
+            local_steps_of(closed_round.record, default_steps) - default_steps
+            for closed_round in rounds
+            if start < closed_round.record.round <= end
         )
+        return default_steps * (end - start) + extra_steps
 
     steps = steps_between(first.record.round, last.record.round)
     if steps <= 0:
@@ -275,18 +273,15 @@ def measure_step_costs(job: Job, history: RoundHistory, sums: Mapping[int, Round
     sent: float | None = None
     joules: float | None = None
     seconds = (last.record.closed_at - first.record.closed_at) / steps
-    complete_rounds = [round_number for round_number, each in sums.items() if each.counted != "pending"]
+    complete_rounds = [round_number for round_number, usage in sums.items() if usage.counted != "pending"]
     if len(complete_rounds) > 1:
-        start, end, counted_steps = (
-            sums[complete_rounds[0]],
-            sums[complete_rounds[-1]],
-            steps_between(complete_rounds[0], complete_rounds[-1]),
-        )
+        start, end = sums[complete_rounds[0]], sums[complete_rounds[-1]]
+        counted_steps = steps_between(complete_rounds[0], complete_rounds[-1])
         sent = (end.bytes - start.bytes) / counted_steps
         if start.joules is not None and end.joules is not None and last.record.closed_at:
-            joules = (end.joules - start.joules) / counted_steps + (
-                job.energy().idle or 0.0
-            ) / last.record.closed_at * seconds
+            work_joules = (end.joules - start.joules) / counted_steps
+            idle_watts = (job.energy().idle or 0.0) / last.record.closed_at
+            joules = work_joules + idle_watts * seconds
     return MeasuredStepCosts(step_s=seconds, steps=float(steps), step_bytes=sent, step_joules=joules)
 
 
@@ -300,11 +295,9 @@ def step_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> StepB
     """
     if (traffic := _predicted_traffic(job, file, records)) is None:
         return None
-    paper_bytes, compared = (
-        traffic.paper_bytes and traffic.paper_bytes / traffic.steps,
-        {title: sent / traffic.steps for title, sent in traffic.comparison_bytes.items()},
-    )
-    body = StepBytes(
+    paper_bytes = traffic.paper_bytes / traffic.steps if traffic.paper_bytes else traffic.paper_bytes
+    compared = {title: sent / traffic.steps for title, sent in traffic.comparison_bytes.items()}
+    calculated = StepBytes(
         steps=traffic.steps,
         formula=traffic.formula_bytes / traffic.steps,
         paper=paper_bytes,
@@ -312,19 +305,19 @@ def step_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> StepB
         compared=compared,
     )
     if job.state != FINISHED:
-        return body
+        return calculated
     measured = job.sent_bytes().payload
     error = (measured - traffic.formula_bytes) / traffic.formula_bytes if traffic.formula_bytes else None
-    return replace(body, measured=measured / traffic.steps, tensors=job.ideal_bytes() / traffic.steps, error=error)
+    return replace(
+        calculated, measured=measured / traffic.steps, tensors=job.ideal_bytes() / traffic.steps, error=error
+    )
 
 
 def dense_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> float | None:
     """Return what a finished job with compression would have sent without it, or None. See `BytesByUse.dense`."""
-    traffic = (
-        _predicted_traffic(job, replace(file, compression=None), records)
-        if file.compression is not None and job.state == FINISHED
-        else None
-    )
+    if file.compression is None or job.state != FINISHED:
+        return None
+    traffic = _predicted_traffic(job, replace(file, compression=None), records)
     return None if traffic is None else traffic.formula_bytes
 
 
@@ -332,12 +325,16 @@ def _predicted_traffic(job: Job, file: JobFile, records: Sequence[RoundRecord]) 
     if not records or planner.needs_measurement(file):
         return None
     planned_file = replace(file, method={**file.method, **job.planned_settings})
-    method, plan = resolve_method(planned_file)
+    method, method_settings = resolve_method(planned_file)
     if method.traffic is None:
         return None
     try:
         return method.traffic(
-            planned_file, plan, planner.model_spec_of(planned_file), records, known_value_bytes(file.data.name)
+            planned_file,
+            method_settings,
+            planner.model_spec_of(planned_file),
+            records,
+            known_value_bytes(file.data.name),
         )
     except ConfigError:
         return None

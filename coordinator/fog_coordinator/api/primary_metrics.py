@@ -32,40 +32,36 @@ def primary_metrics_of(entry: JobEntry) -> tuple[PrimaryMetric, ...]:
     does not name, so such a metric is included only once a round has it.
     """
     try:
-        file, method_metrics = entry.file, entry.method.headline_of(entry.file)
+        file = entry.file
+        method_metrics = entry.method.headline_of(file)
     except ConfigError:
         return ()
     if file.learner is UNSET:
         return method_metrics
     named_count = len(file.learner.metrics)
-    return (
-        *method_metrics[:named_count],
-        *(
-            primary_metric
-            for primary_metric in method_metrics[named_count:]
-            if primary_metric.name in entry.history.metric_names
-        ),
-    ) or method_metrics[-1:]
+    named_metrics = method_metrics[:named_count]
+    reported_metrics = [metric for metric in method_metrics[named_count:] if metric.name in entry.history.metric_names]
+    return (*named_metrics, *reported_metrics) or method_metrics[-1:]
 
 
 def missing_metric_problems(entry: JobEntry) -> list[str]:
     """Return a warning for each metric that the job names and that a round should have by now, but none has."""
     if not primary_metrics_of(entry) or (learner := entry.file.learner) is UNSET:
         return []
-    lines, first_evaluated_round = [], min(entry.file.evaluation.every, entry.job.rounds)
+    lines = []
+    first_evaluated_round = min(entry.file.evaluation.every, entry.job.rounds)
     for (name, metric), primary_metric in zip(
         learner.resolved_metrics.items(), primary_metrics_of(entry), strict=False
     ):
         is_training_metric = name.startswith(TRAIN_PREFIX)
-        if primary_metric.name not in entry.history.metric_names and entry.history.newest_round > (
-            0 if is_training_metric else min(first_evaluated_round, entry.job.rounds - 1)
-        ):
-            reason = (
-                "its formula divides by zero, or reads a name that no node returns"
-                if metric.formula
-                else "no node has returned it"
-            )
-            reason += f", or too few have ({METRIC_RULE})" if entry.file.privacy.secure else ""
+        due_after_round = 0 if is_training_metric else min(first_evaluated_round, entry.job.rounds - 1)
+        if primary_metric.name not in entry.history.metric_names and entry.history.newest_round > due_after_round:
+            if metric.formula:
+                reason = "its formula divides by zero, or reads a name that no node returns"
+            else:
+                reason = "no node has returned it"
+            if entry.file.privacy.secure:
+                reason += f", or too few have ({METRIC_RULE})"
             lines.append(
                 f"learner.metrics: {name} has no value in any round: {reason}; "
                 f"check the Learner's {'train' if is_training_metric else 'evaluate'}"
@@ -102,7 +98,10 @@ def best_round(entry: JobEntry, candidate_rounds: Collection[int] | None) -> int
         for closed_round in entry.history.rounds_after(0)
         if candidate_rounds is None or closed_round.record.round in candidate_rounds
     )
-    values = {
-        record.round: value for record in records if isfinite(value := record.numbers.get(primary_metrics[0].name, nan))
-    }
-    return (max if primary_metrics[0].better == "more" else min)(values, key=values.__getitem__, default=None)
+    values = {}
+    for record in records:
+        value = record.numbers.get(primary_metrics[0].name, nan)
+        if isfinite(value):
+            values[record.round] = value
+    best_of = max if primary_metrics[0].better == "more" else min
+    return best_of(values, key=values.__getitem__, default=None)

@@ -71,7 +71,8 @@ def add_serving(samples: Samples, entry: JobEntry, node_table: NodeTable, report
     The job's `roster` lists the nodes that take requests. During a rollout of another model version, *shadowed*
     requests are also copied to that version, to see whether its answers agree.
     """
-    job, serving = entry.job, entry.job.serving
+    job = entry.job
+    serving = job.serving
     if serving is None:
         return
 
@@ -88,7 +89,8 @@ def add_serving(samples: Samples, entry: JobEntry, node_table: NodeTable, report
     add("fog_serving_answering_nodes", len(served_versions))
     for node, version in served_versions.items():
         add("fog_serving_version", version, node, serving.model)
-        monitor = ((state := states[node]) and state.monitor) or MonitorState()
+        state = states[node]
+        monitor = state.monitor if state and state.monitor else MonitorState()
         if monitor.drift and monitor.drift.state != "learning":
             add("fog_serving_drift_ratio", monitor.drift.distance, node)
             add("fog_serving_drifting", monitor.drift.state == "drifting", node)
@@ -157,7 +159,8 @@ class MetricsExporter:
 
         `rejected` counts the messages that the service dropped, by reason. `traffic` counts its bytes, by direction.
         """
-        core, samples = self._core, Samples()
+        core = self._core
+        samples = Samples()
         samples["fog_build_info"] = [((core.version or "unknown",), 1.0)]
         samples["fog_broker_up"] = [((), float(connected))]
         samples["fog_coordinator_clock_timestamp_seconds"] = [((), core.wall_clock.unix_time(now))]
@@ -189,9 +192,8 @@ class MetricsExporter:
 
     def _has_recent_report(self, now: float, node: Node) -> bool:
         rules = self._core.rules
-        return node.last_heartbeat_at > 0.0 and now - node.last_message_at <= MAX_MISSED_REPORTS * (
-            rules.slow_heartbeat_s if node.slow_heartbeats else rules.heartbeat_s
-        )
+        interval_s = rules.slow_heartbeat_s if node.slow_heartbeats else rules.heartbeat_s
+        return node.last_heartbeat_at > 0.0 and now - node.last_message_at <= MAX_MISSED_REPORTS * interval_s
 
     # -- nodes -----------------------------------------------------------------------------
 
@@ -206,21 +208,20 @@ class MetricsExporter:
             and node.certificate_holder.expires_at < overdue_at
             and not node.revoked
         ]
-        for certificate_holder in certificate_holders + (
-            [core.credentials.keys.local_holder] if core.credentials.keys is not None else []
-        ):
+        if core.credentials.keys is not None:
+            certificate_holders.append(core.credentials.keys.local_holder)
+        for certificate_holder in certificate_holders:
             samples.setdefault("fog_certificate_end_timestamp_seconds", []).append(
                 ((certificate_holder.name,), certificate_holder.expires_at)
             )
         for node in nodes:
-            if abs(skew_s := clock_skew_s(core, node) or 0.0) > MAX_CLOCK_SKEW_S:
+            skew_s = clock_skew_s(core, node) or 0.0
+            if abs(skew_s) > MAX_CLOCK_SKEW_S:
                 samples.setdefault("fog_clock_lead_seconds", []).append(((node.node,), skew_s))
 
     def _add_nodes(self, samples: Samples, nodes: list[Node], reporting_nodes: set[str]) -> None:
-        up_samples, last_seen_samples = (
-            samples.setdefault("fog_node_up", []),
-            samples.setdefault("fog_node_last_seen_timestamp_seconds", []),
-        )
+        up_samples = samples.setdefault("fog_node_up", [])
+        last_seen_samples = samples.setdefault("fog_node_last_seen_timestamp_seconds", [])
         for name in sorted(self._carbon_by_node.keys() - {node.node for node in nodes}):
             _add_counts(self._removed_node_carbon, self._carbon_by_node.pop(name))
         carbon = dict(self._removed_node_carbon)
@@ -237,9 +238,11 @@ class MetricsExporter:
             if node.node in reporting_nodes:
                 add_node_samples(samples, *labels, node.measurements, node.persisted_totals)
                 add_link_samples(samples, *labels, node.link)
-                for key, ledger in list(
-                    {(each.data[:64], each.unit): each for each in node.privacy_ledgers if not each.problem}.items()
-                )[:MAX_LEDGERS_PER_NODE]:
+                # A ledger is labelled with its data set and the unit that differential privacy protects.
+                ledgers = {
+                    (ledger.data[:64], ledger.unit): ledger for ledger in node.privacy_ledgers if not ledger.problem
+                }
+                for key, ledger in list(ledgers.items())[:MAX_LEDGERS_PER_NODE]:
                     for metric, value in (
                         ("fog_data_epsilon_spent", ledger.epsilon_spent),
                         ("fog_data_epsilon_budget", ledger.budget),
@@ -282,17 +285,14 @@ class MetricsExporter:
             )
         if job.plan is not None:
             add("fog_job_predicted_step_seconds", job.plan.seconds)
-            add(
-                "fog_job_step_seconds",
-                measured.step_s if (measured := plans.measure_step_costs(job, history)) is not None else None,
-            )
+            measured = plans.measure_step_costs(job, history)
+            add("fog_job_step_seconds", measured.step_s if measured is not None else None)
         for primary_metric in primary_metrics_of(core.job_table[job.id]):
             value = last_metric_value(history, primary_metric.name)
             add("fog_job_headline", value, primary_metric.name)
             # `metric` names a gauge of its own, if it has one. A user's training code may report accuracy in percent.
-            if primary_metric.metric and not (
-                primary_metric.metric == ACCURACY.metric and value is not None and value > 1
-            ):
+            is_in_percent = primary_metric.metric == ACCURACY.metric and value is not None and value > 1
+            if primary_metric.metric and not is_in_percent:
                 add(primary_metric.metric, value)
         # For a model that combines data sources: how much each improves the metric, and its share of the weights.
         for contribution in source_infos(core.job_table[job.id]):
@@ -303,11 +303,10 @@ class MetricsExporter:
         # A plane is a route: up or down the aggregation tree, device to device, or broadcast.
         for plane in PLANES:
             for direction in DIRECTIONS:
-                count = (
-                    float(getattr(persisted.sent, plane))
-                    if direction == "sent"
-                    else sums.get(f"received_bytes/{plane}", 0.0)
-                )
+                if direction == "sent":
+                    count = float(getattr(persisted.sent, plane))
+                else:
+                    count = sums.get(f"received_bytes/{plane}", 0.0)
                 if count:
                     add("fog_job_bytes_total", count, plane, direction)
                 add("fog_job_messages_total", sums.get(f"{direction}_messages_{plane}"), plane, direction)
@@ -362,16 +361,19 @@ class MetricsExporter:
                 state.round, rounds.get((assignment.node, assignment.role), 0)
             )
             if assignment.task == job.root:
-                root, root_node = state, assignment.node
+                root = state
+                root_node = assignment.node
         samples.setdefault("fog_task_round", []).extend(
             ((job.id, node, role), float(round_number)) for (node, role), round_number in rounds.items()
         )
         for metric in WORKER_GAUGE_METRICS:
             name = metric.name.removeprefix("fog_job_")
-            # The gauge is either the maximum over all workers ("most"), or the value of the root's worker.
-            source_workers = (
-                workers.values() if metric.measured == "most" else [workers[root_node]] if root_node else []
-            )
+            if metric.measured == "most":  # the maximum over all workers, as opposed to the value of the root's worker
+                source_workers = list(workers.values())
+            elif root_node:
+                source_workers = [workers[root_node]]
+            else:
+                source_workers = []
             if values := [worker.gauges[name] for worker in source_workers if name in worker.gauges]:
                 samples.setdefault(metric.name, []).append(((job.id,), max(values)))
         if root is not None:

@@ -61,20 +61,17 @@ def _require_serving_state(job: Job) -> ServingJobState:
 def _require_serving_job(core: Core, name: str) -> Job:
     names = sorted(job.id for job in core.job_table.jobs if job.serves)
     if name not in names:
-        raise ConfigError(
-            f"job {name!r}: "
-            f"{config.unknown_name_message(name, names, 'serving job') if names else 'no job serves a model'}"
-        )
+        problem = config.unknown_name_message(name, names, "serving job") if names else "no job serves a model"
+        raise ConfigError(f"job {name!r}: {problem}")
     return core.job_table[name].job
 
 
 def _resolve_serving_job(core: Core, request: ReadRollout) -> Job:
     """Return the job that the request names, or else the one that serves its model, or else the only serving job."""
-    jobs = (
-        [_require_serving_job(core, request.job)]
-        if request.job
-        else [entry.job for entry in core.job_table.live if entry.job.serves]
-    )
+    if request.job:
+        jobs = [_require_serving_job(core, request.job)]
+    else:
+        jobs = [entry.job for entry in core.job_table.live if entry.job.serves]
     jobs_by_model = {job.pinned_model[0]: job for job in jobs if job.pinned_model is not None}
     if request.model in jobs_by_model or (not request.model and len(jobs_by_model) == 1):
         return jobs_by_model[request.model or next(iter(jobs_by_model))]
@@ -88,13 +85,15 @@ def _resolve_serving_job(core: Core, request: ReadRollout) -> Job:
 
 
 def _was_started_by(job: Job, request_id: str) -> bool:
-    return (rollout := _require_serving_state(job).rollout) is not None and rollout.request_id == request_id
+    rollout = _require_serving_state(job).rollout
+    return rollout is not None and rollout.request_id == request_id
 
 
 def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Job, request: StartRollout) -> None:
     """Start a rollout, change the policy of the one in progress, or retry the active version on lagging nodes."""
     serving = _require_serving_state(job)
-    version, last_rollout = core.models.resolve(request.model), serving.rollout
+    version = core.models.resolve(request.model)
+    last_rollout = serving.rollout
     if version.name != serving.model:
         raise ConfigError(f"{job.id} serves {serving.model}, not {version.name}")
     if last_rollout is not None and not last_rollout.settled:
@@ -103,14 +102,14 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
                 f"{rollout_line(serving.model, last_rollout)}; "
                 f"wait for its end, or `fogctl rollout {serving.model} --abort`"
             )
-        if (
-            policy := _parse_policy({**msgspec.to_builtins(last_rollout.policy), **request.policy})
-        ) != last_rollout.policy:
+        policy = _parse_policy({**msgspec.to_builtins(last_rollout.policy), **request.policy})
+        if policy != last_rollout.policy:
             if policy.labels:
                 check_label_gate(serving)
             with core.rollout_controller.edit_rollout(now, job, f"{user} changes the gates of {version.ref}"):
                 # A new attempt number tells the canaries that they must compare the versions in another way.
-                last_rollout.attempt += bool(policy.labels) != bool(last_rollout.policy.labels)
+                if bool(policy.labels) != bool(last_rollout.policy.labels):
+                    last_rollout.attempt += 1
                 last_rollout.policy = policy
                 if not policy.canary:
                     last_rollout.promote()
@@ -148,7 +147,8 @@ def _parse_policy(keys: dict[str, Any]) -> RolloutPolicy:
 
 def _apply_action(core: Core, now: float, user: str, job: Job, action: str) -> None:
     serving = _require_serving_state(job)
-    rollout, model = serving.rollout, serving.model
+    rollout = serving.rollout
+    model = serving.model
     if rollout is None:
         raise Refused(f"{job.id} has had no rollout; `fogctl rollout {model}:N` starts one")
     is_rolled_back = rollout.phase not in (*FORWARD_PHASES, "done")
@@ -169,11 +169,9 @@ def _apply_action(core: Core, now: float, user: str, job: Job, action: str) -> N
             f"{model}:{rollout.new_version} was rolled back already; {earlier_version_advice(model, rollout)}"
         )
     if action == "promote" and rollout.phase in ("exporting", "canary"):
-        with core.rollout_controller.edit_rollout(
-            now,
-            job,
-            f"{user} promotes {model}:{rollout.new_version}{'' if rollout.label_gate_passed else ' without the gates'}",
-        ):
+        gates_suffix = "" if rollout.label_gate_passed else " without the gates"
+        log_line = f"{user} promotes {model}:{rollout.new_version}{gates_suffix}"
+        with core.rollout_controller.edit_rollout(now, job, log_line):
             rollout.promote()
     elif action != "promote" and not is_rolled_back:
         with core.rollout_controller.edit_rollout(now, job):
@@ -198,7 +196,9 @@ def _rollout_status(core: Core, now: float, job: Job, unchanged: bool = False) -
         for report in reports.values()
         if report.state is not None and report.state.active_version
     )
-    rollout, model, stable_version = serving.rollout, serving.model, serving.active.version
+    rollout = serving.rollout
+    model = serving.model
+    stable_version = serving.active.version
     lagging = rollout.lagging if rollout is not None else {}
     status = RolloutStatus(
         now=now,
@@ -216,6 +216,11 @@ def _rollout_status(core: Core, now: float, job: Job, unchanged: bool = False) -
     if rollout is None or (unchanged and rollout.settled):
         return status
     is_halted = job.state != RUNNING and not rollout.settled
+    label_gate = rollout.policy.labels
+    if label_gate:
+        gates = label_gate_results(label_gate, rollout.label_counts)
+    else:
+        gates = gate_results(rollout.policy, rollout.shadow_counts)
     return replace(
         status,
         old=rollout.old_version,
@@ -227,10 +232,8 @@ def _rollout_status(core: Core, now: float, job: Job, unchanged: bool = False) -
         policy=rollout.policy,
         canaries=tuple(sorted(rollout.transitions)) if rollout.phase == "canary" else (),
         counts=rollout.shadow_counts,
-        gates=label_gate_results(gate, rollout.label_counts)
-        if (gate := rollout.policy.labels)
-        else gate_results(rollout.policy, rollout.shadow_counts),
-        labels=rollout.label_counts if gate else UNSET,
+        gates=gates,
+        labels=rollout.label_counts if label_gate else UNSET,
         stalled=is_halted or rollout.stalled,
         not_rolled_back=tuple(rollout.not_rolled_back),
     )

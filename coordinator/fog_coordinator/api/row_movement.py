@@ -52,12 +52,13 @@ def row_node_profiles(job: Job, file: JobFile, node_table: NodeTable) -> tuple[R
         return ()
     if not spec.blocks:
         return ()
-    batch_size, terms, profiles = file.train.batch_size, row_terms(job, node_table), []
+    batch_size = file.train.batch_size
+    terms = row_terms(job, node_table)
+    profiles = []
     step = Phase("", TRAINING_STEP_COST * spec.flops * batch_size + UPDATE_FLOPS * spec.parameters)
     bytes_per_value = known_value_bytes(file.data.name) or value_bytes(file)
-    for assignment in sorted(
-        (assignment for assignment in job.assignments if assignment.slot >= 0), key=lambda assignment: assignment.slot
-    ):
+    data_assignments = (assignment for assignment in job.assignments if assignment.slot >= 0)
+    for assignment in sorted(data_assignments, key=lambda assignment: assignment.slot):
         node = node_table.get(assignment.node)
         node_profile = NodeProfile(assignment.node, node.facts if node is not None else None)
         profiles.append(
@@ -79,10 +80,8 @@ def row_movement_report(job: Job, records: Sequence[RoundRecord]) -> RowMovement
     reporting_records = [record for record in records if MEASURED_COST_PREFIX + COST_COMPONENTS[0] in record.numbers]
     if not reporting_records:
         return None
-    nodes, flows = (
-        {assignment.slot: assignment.node for assignment in job.assignments if assignment.slot >= 0},
-        Counter[tuple[str, str]](),
-    )
+    nodes = {assignment.slot: assignment.node for assignment in job.assignments if assignment.slot >= 0}
+    flows = Counter[tuple[str, str]]()
     for record in reporting_records:
         for (sender, receiver), rows in flows_by_pair(record.numbers).items():
             if sender in nodes and receiver in nodes and is_plausible(rows, 0.0):
@@ -111,4 +110,5 @@ def _sum_costs(records: Sequence[RoundRecord], prefix: str) -> RowCosts:
 
 
 def _sum_metric(records: Sequence[RoundRecord], name: str) -> float:
-    return sum(value for record in records if is_plausible(value := record.numbers.get(name, 0.0), 0.0))
+    values = (record.numbers.get(name, 0.0) for record in records)
+    return sum(value for value in values if is_plausible(value, 0.0))

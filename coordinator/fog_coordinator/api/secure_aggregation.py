@@ -43,11 +43,10 @@ def _clipping_problems(entry: JobEntry, bound: float) -> list[str]:
     """Warn if weight changes were clipped to the bound of the secure sum."""
     if CLIPPED_COUNT_METRIC not in entry.history.metric_names:
         return []
-    counts = [
-        count
-        for closed_round in entry.history.rounds.values()
-        if is_plausible(count := closed_round.record.numbers.get(CLIPPED_COUNT_METRIC, 0.0), 1.0)
-    ]
+    reported_counts = (
+        closed_round.record.numbers.get(CLIPPED_COUNT_METRIC, 0.0) for closed_round in entry.history.rounds.values()
+    )
+    counts = [count for count in reported_counts if is_plausible(count, 1.0)]
     if not counts:
         return []
     return [
@@ -69,10 +68,9 @@ def _exposure_problems(entry: JobEntry) -> list[str]:
         # If the cluster is one group, these are all of them.
         sample_indices = [(2 * index + 1) * (len(row_counts) - 1) // (2 * (size - 1)) for index in range(size - 1)]
         for rank, assignment in enumerate(sorted(cluster, key=lambda assignment: assignment.examples)):
-            share = assignment.examples / (
-                assignment.examples
-                + sum(row_counts[sample_index + (sample_index >= rank)] for sample_index in sample_indices)
-            )
+            # The indices count the other nodes only, so those from this node's rank on move up by one.
+            other_rows = sum(row_counts[index + 1 if index >= rank else index] for index in sample_indices)
+            share = assignment.examples / (assignment.examples + other_rows)
             if share > EXPOSED_SHARE:
                 exposed.append(f"{assignment.node} ({share:.0%})")
     if not exposed:
@@ -89,7 +87,8 @@ def _hidden_metric_problems(entry: JobEntry) -> list[str]:
 
     Jobs with a Learner, the user's own training code, are covered by `primary_metrics.missing_metric_problems`.
     """
-    file, history = entry.file, entry.history
+    file = entry.file
+    history = entry.history
     if (
         file.learner is not UNSET
         or file.evaluation.where != "federated"
@@ -97,18 +96,11 @@ def _hidden_metric_problems(entry: JobEntry) -> list[str]:
     ):
         return []
     metrics = evaluation_metrics_of(file)
-    names = [
-        metric.name
-        for metric in (metrics if file.evaluation.metrics else metrics[:1])
-        if metric.name not in history.metric_names
+    expected_metrics = metrics if file.evaluation.metrics else metrics[:1]
+    names = [metric.name for metric in expected_metrics if metric.name not in history.metric_names]
+    if not names:
+        return []
+    return [
+        f"evaluation: no round has a value of {format_list(names)}: {METRIC_RULE}; "
+        "use larger groups, or evaluate centrally"
     ]
-    return (
-        [
-            (
-                f"evaluation: no round has a value of {format_list(names)}: {METRIC_RULE}; "
-                "use larger groups, or evaluate centrally"
-            )
-        ]
-        if names
-        else []
-    )

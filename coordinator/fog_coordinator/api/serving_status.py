@@ -54,16 +54,17 @@ def serving_info(core: Core, job: Job) -> ServingInfo | None:
     """Return the serving status with all nodes, or None if the job is not a serving job."""
     if not job.serves or job.pinned_model is None:
         return None
-    sums, active = core.job_table[job.id].worker_counters.sums, job.serving.active if job.serving is not None else None
+    model, pinned_version = job.pinned_model
+    sums = core.job_table[job.id].worker_counters.sums
+    active = job.serving.active if job.serving is not None else None
+    nodes = sorted(_node_infos(core, job), key=lambda server: server.node) if job.state in PLACED_STATES else []
     return ServingInfo(
-        model=job.pinned_model[0],
-        version=active.version if active else job.pinned_model[1],
+        model=model,
+        version=active.version if active else pinned_version,
         precision=active.export.precision if active else job.spec["model"].get("precision", "float32"),
         requests=_sum_counters(sums, REQUESTS_COUNTER),
         errors=_sum_counters(sums, *ERROR_COUNTERS.values()),
-        nodes=tuple(sorted(_node_infos(core, job), key=lambda server: server.node))
-        if job.state in PLACED_STATES
-        else (),
+        nodes=tuple(nodes),
         exits=active.exits if active else (),
         signature=active.export.signature if active else None,
     )
@@ -81,14 +82,13 @@ def abridge_serving_info(info: ServingInfo) -> ServingInfo:
 
 def serving_line(job: Job, info: ServingInfo) -> str:
     """Return a status line such as 'digits:3 answers on pi-1, pi-2; 1 node offline; 120 requests'."""
-    requests = f"{info.requests} request{'s' * (info.requests != 1)}" + (
-        f" ({info.errors} failed)" if info.errors else ""
-    )
+    requests = f"{info.requests} request{'' if info.requests == 1 else 's'}"
+    if info.errors:
+        requests += f" ({info.errors} failed)"
     if job.state in ENDED_STATES:
-        return (
-            f"{job.reason if job.stop_reason or job.reason.startswith(job.state) else f'{job.state}: {job.reason}'}; "
-            f"{requests}"
-        )
+        if job.stop_reason or job.reason.startswith(job.state):
+            return f"{job.reason}; {requests}"
+        return f"{job.state}: {job.reason}; {requests}"
     if job.state == PAUSED:
         return f"{job.reason}, no node answers; `fogctl job resume {job.id}` resumes it"
     if job.state not in PLACED_STATES:
@@ -101,7 +101,7 @@ def serving_line(job: Job, info: ServingInfo) -> str:
         f"{info.model}:{version} answers on {format_list(names, 4)}" for version, names in sorted(nodes.items())
     ]
     remarks = [
-        f"{count} node{'s' * (count > 1)} {state}"
+        f"{count} node{'s' if count > 1 else ''} {state}"
         for state, count in Counter(server.state for server in info.nodes if not server.version).items()
     ]
     if drifting := [server.node for server in info.nodes if server.drift and server.drift.state == "drifting"]:
@@ -157,19 +157,16 @@ def _excluded_node_info(node: str, reason: Refusal | None) -> ServingNodeInfo:
 def _member_info(job: Job, node: Node) -> ServingNodeInfo:
     if (absence := absence_refusal(node)) is not None:
         return _excluded_node_info(node.node, absence)
-    worker, report = worker_of(job, node), serving_state(job, node)
+    worker = worker_of(job, node)
+    report = serving_state(job, node)
     if worker is None:
         return ServingNodeInfo(node=node.node, state="starting", note="its worker is not started yet")
-    load_failures = (
-        [f"version {version}: {provider_note}" for version, provider_note in report.failed_versions.items()]
-        if report is not None
-        else []
-    )
-    split_errors = (
-        [report.split.error]
-        if report is not None and report.split is not None and report.split.error and not load_failures
-        else []
-    )
+    load_failures: list[str] = []
+    split_errors: list[str] = []
+    if report is not None:
+        load_failures = [f"version {version}: {reason}" for version, reason in report.failed_versions.items()]
+        if report.split is not None and report.split.error and not load_failures:
+            split_errors = [report.split.error]
     provider, provider_note = provider_info(report)
     notes = [*worker.problems, *load_failures, *(file.text for file in worker.fetching), *split_errors]
     if (
@@ -184,10 +181,8 @@ def _member_info(job: Job, node: Node) -> ServingNodeInfo:
             notes.append(f"its batches are limited to {memory.max_batch} instead of {job.max_batch}, to fit its memory")
         # The node may watch its inputs for drift, and capture some of them for retraining.
         drift, capture = (report.monitor.drift, report.monitor.capture) if report.monitor else (None, None)
-        url, note = (
-            report.url if _URL.fullmatch(report.url) else "",
-            "; ".join(filter(None, [*notes, report.no_url_reason])),
-        )
+        url = report.url if _URL.fullmatch(report.url) else ""
+        note = "; ".join(filter(None, [*notes, report.no_url_reason]))
         return ServingNodeInfo(
             node=node.node,
             state="answering",
@@ -195,8 +190,8 @@ def _member_info(job: Job, node: Node) -> ServingNodeInfo:
             url=url,
             note=printable(note, MAX_NOTE_CHARS),
             cut=_split_info(job, node, report),
-            drift=drift and replace(drift, feature=printable(drift.feature, 100)),
-            capture=capture and replace(capture, problem=printable(capture.problem, MAX_NOTE_CHARS)),
+            drift=replace(drift, feature=printable(drift.feature, 100)) if drift else drift,
+            capture=replace(capture, problem=printable(capture.problem, MAX_NOTE_CHARS)) if capture else capture,
             provider=provider,
             provider_note=provider_note,
         )
@@ -211,10 +206,17 @@ def _member_info(job: Job, node: Node) -> ServingNodeInfo:
     has_failed = (
         load_failures or has_no_chain or worker.phase == "exited" or any(file.failures >= 2 for file in worker.fetching)
     )
+    state: ServingNodeState
+    if is_refused:
+        state = "refused"
+    elif has_failed:
+        state = "failed"
+    else:
+        state = "starting"
     note = "; ".join(notes) or ("loading the model" if worker.phase == READY else "its worker is starting")
     return ServingNodeInfo(
         node=node.node,
-        state="refused" if is_refused else "failed" if has_failed else "starting",
+        state=state,
         note=printable(note, MAX_NOTE_CHARS),
     )
 
@@ -223,11 +225,9 @@ def _lacks_chain(job: Job, node: Node) -> bool:
     """Whether the coordinator has found no chain for this entry node, and is not waiting for a helper either."""
     if job.serving is None or job.serving.split_state is None:
         return False
-    split_state, task, active = (
-        job.serving.split_state,
-        job.assignment_index.on_node(node.node)[0].task,
-        job.serving.active,
-    )
+    split_state = job.serving.split_state
+    task = job.assignment_index.on_node(node.node)[0].task
+    active = job.serving.active
     choice = split_state.entries[task].versions.get(active.version) if task in split_state.entries else None
     return (
         choice is not None
@@ -243,27 +243,24 @@ def _split_info(job: Job, node: Node, report: ServingState) -> ModelSplitInfo | 
     `taken` is the chain in use, and `chosen` the one that the coordinator wants. `row_s`, `row_j` and `row_bytes` are
     the predicted seconds, joules and bytes for one row.
     """
-    serving, task, split = job.serving, job.assignment_index.on_node(node.node)[0].task, report.split
-    served = (
-        next((each for each in serving.all_versions if each.version == report.active_version), None)
-        if serving is not None
-        else None
-    )
+    serving = job.serving
+    task = job.assignment_index.on_node(node.node)[0].task
+    split = report.split
+    versions = serving.all_versions if serving is not None else ()
+    served = next((candidate for candidate in versions if candidate.version == report.active_version), None)
     if serving is None or serving.split_state is None or served is None or split is None:
         return None
-    split_state, export = serving.split_state, served.export
+    split_state = serving.split_state
+    export = served.export
     choice = split_state.entries[task].versions.get(served.version) if task in split_state.entries else None
-    chosen_chain = (
-        choice.chain if choice is not None else None if split_state.plan.is_cut else SegmentChain(task, served.version)
-    )
-    active_chain = next(
-        (
-            chain
-            for chain in split_state.entry_split(task, served.version, export).chains
-            if chain.key in split.active_chains
-        ),
-        None,
-    )
+    if choice is not None:
+        chosen_chain = choice.chain
+    elif split_state.plan.is_cut:
+        chosen_chain = None
+    else:
+        chosen_chain = SegmentChain(task, served.version)  # the entry node computes all blocks itself
+    chains = split_state.entry_split(task, served.version, export).chains
+    active_chain = next((chain for chain in chains if chain.key in split.active_chains), None)
     row_s, row_j, row_bytes = (
         choice.predicted if choice is not None and choice.predicted is not None else (None, None, None)
     )

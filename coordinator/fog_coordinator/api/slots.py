@@ -46,35 +46,34 @@ def data_slots(entry: JobEntry) -> tuple[SlotInfo, ...]:
     A job with `adaptation` also evaluates the model after some steps of local fine-tuning, and keeps its first
     `held_out` slots from training. A job with a `learner` runs the user's own code, whose metrics may be negative.
     """
-    job, history, primary_metrics = entry.job, entry.history, primary_metrics_of(entry)
+    job = entry.job
+    history = entry.history
+    primary_metrics = primary_metrics_of(entry)
     assignments = {assignment.slot: assignment for assignment in job.assignments if assignment.slot >= 0}
-    rounds, class_names = (
-        _participation_by_slot(history, assignments),
-        dict(enumerate(job.inputs.classes if job.inputs is not None else ())),
-    )
+    rounds = _participation_by_slot(history, assignments)
+    class_names = dict(enumerate(job.inputs.classes if job.inputs is not None else ()))
     max_value = primary_metrics[0].most if primary_metrics and primary_metrics[0].most is not None else MAX_METRIC_VALUE
     min_value = -MAX_METRIC_VALUE if primary_metrics and entry.file.learner is not UNSET else 0.0
     # Without primary metrics, the job file may be one that this version cannot read.
     adaptation = entry.file.adaptation if primary_metrics else None
-    steps, held_out = ((), 0) if adaptation is None else (adaptation.steps, adaptation.held_out)
+    steps = () if adaptation is None else adaptation.steps
+    held_out = 0 if adaptation is None else adaptation.held_out
     last_metrics = history.rounds[history.newest_round].record.numbers if history.newest_round in history.rounds else {}
     slots = []
     for slot, assignment in sorted(assignments.items()):
         evaluated_round = history.last_evaluated_round.get(slot)
-        evaluation = (
-            None
-            if evaluated_round is None
-            else history.rounds[evaluated_round].record.numbers.get(f"{PER_SLOT_PREFIX}{slot}")
-        )
+        evaluation = None
+        if evaluated_round is not None:
+            evaluation = history.rounds[evaluated_round].record.numbers.get(f"{PER_SLOT_PREFIX}{slot}")
         if not is_plausible(evaluation, min_value, max_value):
             evaluated_round = evaluation = None
         counts = assignment.class_counts if sum(assignment.class_counts) == assignment.examples else ()
         classes = {class_names.get(label, str(label))[:64]: count for label, count in enumerate(counts) if count}
-        adapted = tuple(
-            AdaptedEvaluation(step_count, last_metrics[name])
-            for step_count in steps
-            if is_plausible(last_metrics.get(name := adapted_metric_name(step_count, slot)), 0.0, max_value)
-        )
+        adapted = []
+        for step_count in steps:
+            name = adapted_metric_name(step_count, slot)
+            if is_plausible(last_metrics.get(name), 0.0, max_value):
+                adapted.append(AdaptedEvaluation(step_count, last_metrics[name]))
         slots.append(
             SlotInfo(
                 slot=slot,
@@ -85,7 +84,7 @@ def data_slots(entry: JobEntry) -> tuple[SlotInfo, ...]:
                 rating=evaluation,
                 rated_round=evaluated_round,
                 held_out=slot < held_out,
-                adapted=adapted,
+                adapted=tuple(adapted),
                 model=assignment.model or "",
             )
         )
@@ -98,7 +97,7 @@ def node_evaluations(entry: JobEntry, slots: Sequence[SlotInfo]) -> NodeEvaluati
     if not evaluations or not (primary_metrics := primary_metrics_of(entry)):
         return None
     ranked = sorted(evaluations, key=evaluations.__getitem__, reverse=primary_metrics[0].better == "less")
-    worst, best, nodes = ranked[0], ranked[-1], {node: evaluations[node] for node in ranked}
+    worst, best = ranked[0], ranked[-1]
     return NodeEvaluations(
         name=primary_metrics[0].name,
         worst=evaluations[worst],
@@ -106,18 +105,19 @@ def node_evaluations(entry: JobEntry, slots: Sequence[SlotInfo]) -> NodeEvaluati
         median=median(evaluations.values()),
         best=evaluations[best],
         best_node=best,
-        nodes=nodes,
+        nodes={node: evaluations[node] for node in ranked},
     )
 
 
 def personalised_models(job: Job) -> tuple[PersonalisedModelInfo, ...]:
     names = owner_names({slot: job.roster[slot] for slot in job.personalised_models})
-    return tuple(
-        PersonalisedModelInfo(slot=slot, node=names[slot], lack=model)
-        if isinstance(model, str)
-        else PersonalisedModelInfo(slot=slot, node=names[slot], digest=model.digest)
-        for slot, model in job.personalised_models.items()
-    )
+    infos = []
+    for slot, model in job.personalised_models.items():
+        if isinstance(model, str):  # the reason why it is missing
+            infos.append(PersonalisedModelInfo(slot=slot, node=names[slot], lack=model))
+        else:
+            infos.append(PersonalisedModelInfo(slot=slot, node=names[slot], digest=model.digest))
+    return tuple(infos)
 
 
 def peer_models(job: Job, nodes: Mapping[int, str]) -> tuple[PeerModelInfo, ...] | UnsetType:
@@ -125,23 +125,20 @@ def peer_models(job: Job, nodes: Mapping[int, str]) -> tuple[PeerModelInfo, ...]
 
     Return UNSET unless the job is decentralised, and its result is the mean of the peers' models.
     """
-    return (
-        tuple(
-            PeerModelInfo(slot=slot, node=nodes[slot], part=part)
-            for slot, part in decode_peer_parts(job.metrics, nodes).items()
-        )
-        or UNSET
-    )
+    outcomes = decode_peer_parts(job.metrics, nodes)
+    infos = tuple(PeerModelInfo(slot=slot, node=nodes[slot], part=outcome) for slot, outcome in outcomes.items())
+    return infos or UNSET
 
 
 def evaluated_peer(record: RoundRecord, nodes: Mapping[int, str]) -> EvaluatedPeer | UnsetType:
     """Return the peer whose model the round evaluated, or UNSET unless it evaluated a single peer's model."""
     peer_and_round = decode_single_peer(record.numbers)
-    return (
-        UNSET
-        if peer_and_round is None or peer_and_round[0] not in nodes
-        else EvaluatedPeer(slot=peer_and_round[0], node=nodes[peer_and_round[0]], round=peer_and_round[1])
-    )
+    if peer_and_round is None:
+        return UNSET
+    slot, round_number = peer_and_round
+    if slot not in nodes:
+        return UNSET
+    return EvaluatedPeer(slot=slot, node=nodes[slot], round=round_number)
 
 
 def slot_pairs(entry: JobEntry) -> PairMatrixInfo | None:
@@ -149,10 +146,8 @@ def slot_pairs(entry: JobEntry) -> PairMatrixInfo | None:
     round_number = entry.history.last_pairwise_round
     if not round_number or not primary_metrics_of(entry) or not entry.method.pairs:
         return None
-    values, nodes = (
-        unpack_pair_matrix(entry.history.rounds[round_number].record.pairs),
-        {assignment.slot: assignment.node for assignment in entry.job.assignments},
-    )
+    values = unpack_pair_matrix(entry.history.rounds[round_number].record.pairs)
+    nodes = {assignment.slot: assignment.node for assignment in entry.job.assignments}
     if not values or len(values) > max(nodes, default=0) + 1:
         return None
     names = tuple(nodes.get(slot) or f"slot-{slot}" for slot in range(len(values)))
@@ -167,10 +162,8 @@ def _participation_by_slot(history: RoundHistory, slots: Collection[int]) -> dic
     records = [closed_round.record for closed_round in history.rounds.values() if closed_round.record.slots]
     if not records:
         return {}
-    counted_rounds, unsampled_rounds = (
-        count_slot_occurrences((record.slots for record in records), slots),
-        count_slot_occurrences((record.unchosen for record in records), slots),
-    )
+    counted_rounds = count_slot_occurrences((record.slots for record in records), slots)
+    unsampled_rounds = count_slot_occurrences((record.unchosen for record in records), slots)
     return {
         slot: SlotRounds(
             counted=count,

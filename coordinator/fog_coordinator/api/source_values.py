@@ -26,31 +26,30 @@ def source_infos(entry: JobEntry) -> tuple[SourceInfo, ...]:
     of the weights by which the model joins the sources. `serves` lists the other tasks whose traffic is included,
     because the same node runs them or holds replicas of their checkpoints.
     """
-    job, history = entry.job, entry.history
+    job = entry.job
+    history = entry.history
     assignments = {assignment.slot: assignment for assignment in job.assignments if assignment.slot >= 0}
     if not history.last_contribution_round.keys() & assignments.keys():
         return ()
-    names, primary_metrics = _view_names(entry), primary_metrics_of(entry)
+    names = _view_names(entry)
+    primary_metrics = primary_metrics_of(entry)
     max_value = primary_metrics[0].most if primary_metrics and primary_metrics[0].most is not None else MAX_METRIC_VALUE
-    total_bytes, sent_by_node, present_slots = (
-        job.traffic.payload_bytes,
-        job.traffic.by_node,
-        history.rounds[history.newest_round].record.slots,
-    )
+    total_bytes = job.traffic.payload_bytes
+    sent_by_node = job.traffic.by_node
+    present_slots = history.rounds[history.newest_round].record.slots  # a bitmap
     tasks_by_node: dict[str, set[str]] = {}
-    for task, node in (
-        *((assignment.task, assignment.node) for assignment in job.assignments),
-        *job.replica_holders.items(),
-    ):
+    for assignment in job.assignments:
+        tasks_by_node.setdefault(assignment.node, set()).add(assignment.task)
+    for task, node in job.replica_holders.items():
         tasks_by_node.setdefault(node, set()).add(task)
     infos = []
     for slot, assignment in sorted(assignments.items()):
         measured_round = history.last_contribution_round.get(slot)
         metrics = history.rounds[measured_round].record.numbers if measured_round is not None else {}
-        added_value, share = metrics.get(f"{ADDED_VALUE_PREFIX}{slot}"), metrics.get(f"{SHARE_PREFIX}{slot}")
-        transferred_bytes = sent_by_node.get(assignment.node, 0.0) + entry.worker_counters.received_bytes(
-            assignment.node
-        )
+        added_value = metrics.get(f"{ADDED_VALUE_PREFIX}{slot}")
+        share = metrics.get(f"{SHARE_PREFIX}{slot}")
+        received_bytes = entry.worker_counters.received_bytes(assignment.node)
+        transferred_bytes = sent_by_node.get(assignment.node, 0.0) + received_bytes
         infos.append(
             SourceInfo(
                 name=names.get(slot, f"source-{slot}"),
@@ -69,7 +68,8 @@ def source_infos(entry: JobEntry) -> tuple[SourceInfo, ...]:
 def best_and_worst_source(entry: JobEntry) -> tuple[SourceInfo, ...]:
     """Return the sources that add most and least, or none if fewer than two have been measured."""
     ranked = sorted((source.adds, source.name, source) for source in source_infos(entry) if source.adds is not None)
-    return (ranked[-1][2], ranked[0][2]) if len(ranked) > 1 else ()
+    sources = [source for _, _, source in ranked]
+    return (sources[-1], sources[0]) if len(sources) > 1 else ()
 
 
 def _view_names(entry: JobEntry) -> dict[int, str]:

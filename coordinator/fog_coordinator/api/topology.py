@@ -44,11 +44,8 @@ def read_tree(core: Core, now: float, request: ReadTree) -> TreeReply:
     if not request.job:
         return TreeReply(now=now, job="", nodes=tuple(fleet_tree(core)))
     job = require_job(core, request.job)
-    explanation = (
-        explain_tree(job, core.job_table[job.id].file, core.node_table)
-        if job.assignments and job.state not in ENDED_STATES
-        else ()
-    )
+    is_placed = job.assignments and job.state not in ENDED_STATES
+    explanation = explain_tree(job, core.job_table[job.id].file, core.node_table) if is_placed else ()
     return TreeReply(
         now=now, job=job.id, nodes=tuple(job_tree(core, job)), usage=usage_by_node(core, job), explanation=explanation
     )
@@ -60,11 +57,9 @@ def job_tree(core: Core, job: Job) -> list[TreeEntry]:
         notes = {assignment.task: task_info(core, job, assignment, 0).note for assignment in job.assignments}
         return [replace(entry, note=notes[entry.id]) for entry in assignment_tree(core, job.assignments)]
     entry = core.job_table[job.id]
-    return (
-        []
-        if job.state in ENDED_STATES
-        else assignment_tree(core, _dry_run(core, entry.file, entry.method, job.roster).assignments)
-    )
+    if job.state in ENDED_STATES:
+        return []
+    return assignment_tree(core, _dry_run(core, entry.file, entry.method, job.roster).assignments)
 
 
 def _dry_run(core: Core, file: JobFile, method: Method, slots: Sequence[str] = ()) -> Job:
@@ -94,13 +89,11 @@ def fleet_tree(core: Core) -> list[TreeEntry]:
     entries = [_tree_entry("root", None, "root", root.node, nodes_by_name)]
     names = [f"cluster-{number}" for number in range(1, len(plan.heads) + 1)]
     for name, head in zip(names, plan.heads, strict=True):
-        entries.append(
-            _tree_entry(
-                name, names[head.parent] if head.parent != tree.ROOT else "root", "aggregator", head.node, nodes_by_name
-            )
-        )
-    for name, index in zip(data_nodes, plan.parents, strict=True):
-        entries.append(_tree_entry(name, names[index] if index != tree.ROOT else "root", "data", name, nodes_by_name))
+        parent = names[head.parent] if head.parent != tree.ROOT else "root"
+        entries.append(_tree_entry(name, parent, "aggregator", head.node, nodes_by_name))
+    for name, head_index in zip(data_nodes, plan.parents, strict=True):
+        parent = names[head_index] if head_index != tree.ROOT else "root"
+        entries.append(_tree_entry(name, parent, "data", name, nodes_by_name))
     listed_nodes = {entry.node for entry in entries}
     entries += [
         _tree_entry(name, "root", "", name, nodes_by_name) for name in sorted(nodes_by_name.keys() - listed_nodes)

@@ -43,20 +43,21 @@ def usage_by_node(core: Core, job: Job) -> dict[str, NodeUsage]:
     `up_bytes` is what it has sent up the aggregation tree. `down_bytes` is what it has received from above, directly
     ("down") or by broadcast ("cast"). `job.meters` counts the bytes of each worker process, by `node/process number`.
     """
-    worker_counters, up_bytes = core.job_table[job.id].worker_counters, Counter[str]()
+    worker_counters = core.job_table[job.id].worker_counters
+    up_bytes = Counter[str]()
     for worker, meter in job.meters.items():
-        up_bytes[worker.rpartition("/")[0]] += meter.sent.up
+        node, _, _ = worker.rpartition("/")
+        up_bytes[node] += meter.sent.up
+
+    def down_bytes(node: str) -> float:
+        return sum(worker_counters.node_total(node, f"received_bytes/{route}") or 0 for route in ("down", "cast"))
+
     return {
         node: NodeUsage(
             sent_bytes=int(min(sent, MAX_SAFE_INTEGER)),
             received_bytes=int(min(worker_counters.received_bytes(node), MAX_SAFE_INTEGER)),
             up_bytes=min(up_bytes[node], MAX_SAFE_INTEGER),
-            down_bytes=int(
-                min(
-                    sum(worker_counters.node_total(node, f"received_bytes/{plane}") or 0 for plane in ("down", "cast")),
-                    MAX_SAFE_INTEGER,
-                )
-            ),
+            down_bytes=int(min(down_bytes(node), MAX_SAFE_INTEGER)),
             joules=job.node_joules.get(node),
         )
         for node, sent in sorted(job.traffic.by_node.items())
@@ -72,7 +73,9 @@ def usage_by_round(core: Core, job: Job) -> dict[int, RoundSums]:
     round_numbers = sorted(entry.history.rounds)
     if not round_numbers:
         return {}
-    spans, total_bytes, total_j = list(entry.usage), job.sent_bytes().payload, job.energy().value
+    spans = list(entry.usage)
+    total_bytes = job.sent_bytes().payload
+    total_j = job.energy().value
     # What no span covers is spread over all rounds. The spans' joules serve only as weights for the job's total, so
     # if they have none, a weight of 1.0 spreads that total evenly.
     unattributed = UsageSpan(
@@ -90,16 +93,21 @@ def usage_by_round(core: Core, job: Job) -> dict[int, RoundSums]:
     ):
         is_final_round = ended and round_number == round_numbers[-1]
         sent = total_bytes if is_final_round else min(total_bytes, max(bytes_before, round(attributed_bytes)))
-        joules = max(
-            joules_before,
-            (total_j or 0.0) * (1.0 if is_final_round else min(1.0, attributed_j / (entry.usage.joules or 1.0))),
-        )
+        energy_fraction = 1.0 if is_final_round else min(1.0, attributed_j / (entry.usage.joules or 1.0))
+        joules = max(joules_before, (total_j or 0.0) * energy_fraction)
+        completeness: UsageCompleteness
+        if round_number > last_complete_round:
+            completeness = "pending"
+        elif shared_spans:
+            completeness = "spread"
+        else:
+            completeness = "exact"
         sums[round_number] = RoundSums(
             bytes=sent,
             joules=None if total_j is None else joules,
             round_bytes=sent - bytes_before,
             round_joules=None if total_j is None else joules - joules_before,
-            counted="pending" if round_number > last_complete_round else "spread" if shared_spans else "exact",
+            counted=completeness,
         )
         bytes_before, joules_before = sent, joules
     return sums
@@ -113,15 +121,19 @@ def _cumulative_usage(spans: Iterable[UsageSpan], round_numbers: Sequence[int]) 
     """
     count = len(round_numbers)
     # Differences from round to round. One running sum gives each round's usage, and a second the cumulative usage.
-    byte_deltas, joule_deltas, shared_deltas = [0.0] * (count + 1), [0.0] * (count + 1), [0] * (count + 1)
+    byte_deltas = [0.0] * (count + 1)
+    joule_deltas = [0.0] * (count + 1)
+    shared_deltas = [0] * (count + 1)
     for span in spans:
-        start, end = bisect_left(round_numbers, span.first), min(count, bisect_left(round_numbers, span.last) + 1)
+        start = bisect_left(round_numbers, span.first)
+        end = min(count, bisect_left(round_numbers, span.last) + 1)
         if start < count:
             rounds = end - start + max(0, span.last - round_numbers[-1])
             for index, sign in ((start, 1), (end, -1)):
                 byte_deltas[index] += sign * span.sent_bytes / rounds
                 joule_deltas[index] += sign * span.joules / rounds
-                shared_deltas[index] += sign * (rounds > 1 and span.sent_bytes > 0)
+                if rounds > 1 and span.sent_bytes > 0:
+                    shared_deltas[index] += sign
     return zip(
         accumulate(accumulate(byte_deltas[:-1])),
         accumulate(accumulate(joule_deltas[:-1])),
@@ -137,23 +149,20 @@ def _last_fully_reported_round(core: Core, job: Job, round_numbers: Sequence[int
     """
     rounds = core.job_table[job.id].history.rounds
     received_at = list(accumulate((rounds[round_number].received_at for round_number in round_numbers), max))
-    # The job's last round is complete only when the job has ended. A job that stops early has an earlier last round.
-    last_complete_round = min(round_numbers[-1], job.rounds - 1) - (
-        job.id in core.ending_jobs and round_numbers[-1] < job.rounds
-    )
+    # The job's last round is complete only when the job has ended.
+    last_complete_round = min(round_numbers[-1], job.rounds - 1)
+    if job.id in core.ending_jobs and round_numbers[-1] < job.rounds:  # it stops early, so its newest round is its last
+        last_complete_round -= 1
     for name in (*job.participants(), *core.ending_jobs.awaited_nodes(job.id)):
         node = core.node_table.get(name)
-        if (
-            node is not None
-            and node.online
-            and (worker := node.workers.get(job.id)) is not None
-            and worker.usage.snapshots
-        ):
-            reported_count = bisect_left(
-                received_at, node.last_heartbeat_at - min(worker.age_s, core.rules.offline_after_s)
-            )
-            last_complete_round = min(
-                last_complete_round,
-                max(worker.usage.snapshots[-1].round - 1, round_numbers[reported_count - 1] if reported_count else 0),
-            )
+        if node is None or not node.online:
+            continue
+        worker = node.workers.get(job.id)
+        if worker is None or not worker.usage.snapshots:
+            continue
+        reported_at = node.last_heartbeat_at - min(worker.age_s, core.rules.offline_after_s)
+        reported_count = bisect_left(received_at, reported_at)
+        last_round_before_report = round_numbers[reported_count - 1] if reported_count else 0
+        last_passed_round = worker.usage.snapshots[-1].round - 1
+        last_complete_round = min(last_complete_round, max(last_passed_round, last_round_before_report))
     return last_complete_round

@@ -93,15 +93,18 @@ def job_waits(core: Core, now: float, job: Job) -> list[JobWait]:
     if job.state == PREPARING:
         return [*_oversized_table_waits(core, job), *_preflight_waits(core, now, job)]
     waits = list(_oversized_table_waits(core, job))
-    root = root_state(core, job)
-    if job.stop_reason and not (root is not None and root[0].finished):
+    root_report, root_node = root_state(core, job) or (None, None)
+    root_finished = root_report is not None and root_report.finished
+    if job.stop_reason and not root_finished:
         assignment = job.assignment_of(job.root)
         nodes = (assignment.node,) if assignment is not None else ()
         waits.append(JobWait(f"{job.stop_reason}; waiting for the model from {format_list(nodes)}", nodes, now))
-    if root is not None and root[0].finished:
-        waits.append(JobWait(f"the result is on its way from {root[1].node}", (root[1].node,), root[1].silent_since))
-    elif root is not None and root[0].waiting is not None:
-        waits.append(_machine_wait(job, *root))
+    if root_report is not None and root_node is not None:
+        if root_finished:
+            text = f"the result is on its way from {root_node.node}"
+            waits.append(JobWait(text, (root_node.node,), root_node.silent_since))
+        elif root_report.waiting is not None:
+            waits.append(_machine_wait(job, root_report, root_node))
     waits += _task_waits(core, now, job)
     waits += _disk_waits(core, job)
     return sorted(_drop_idle_waits(waits), key=lambda wait: wait.minor)
@@ -141,41 +144,34 @@ def _preflight_waits(core: Core, now: float, job: Job) -> list[JobWait]:
             JobWait(f"waiting for {format_list(nodes)}: {group.text}", nodes, min(since[name] for name in nodes))
         )
     if not pending:
-        waits.append(
-            JobWait(
-                f"preflight done, {'training' if job.rounds else 'the job'} is about to begin"
-                if not problems
-                else "; ".join(problems),
-                since=now,
-            )
-        )
+        if problems:
+            text = "; ".join(problems)
+        else:
+            text = f"preflight done, {'training' if job.rounds else 'the job'} is about to begin"
+        waits.append(JobWait(text, since=now))
     return waits
 
 
 def _task_waits(core: Core, now: float, job: Job) -> Iterator[JobWait]:
     """Yield for each task what the coordinator waits for, or else what the task itself reports that it waits for."""
     busy_nodes = occupied_nodes(core.job_table.jobs, core.rules, exclude_job=job.id)
-    assignment_waits = (
-        (
-            assignment,
-            _live_task_wait(core, job, assignment, busy_nodes)
-            if assignment.incarnation
-            else _absent_task_wait(core, now, job, assignment, busy_nodes),
-        )
-        for assignment in job.assignments
-    )
-    coordinator_waits = {assignment.task: wait for assignment, wait in assignment_waits if wait is not None}
+    coordinator_waits: dict[str, JobWait] = {}
+    for assignment in job.assignments:
+        if assignment.incarnation:
+            wait = _live_task_wait(core, job, assignment, busy_nodes)
+        else:
+            wait = _absent_task_wait(core, now, job, assignment, busy_nodes)
+        if wait is not None:
+            coordinator_waits[assignment.task] = wait
     grouped_waits = _group_by_reason(coordinator_waits)
     for assignment in job.assignments:
         node = core.node_table.get(assignment.node)
         if assignment.task in grouped_waits:
             yield grouped_waits[assignment.task]
-        elif (
-            assignment.task not in coordinator_waits
-            and node is not None
-            and (reported_wait := _self_reported_wait(job, assignment, node)) is not None
-        ):
-            yield reported_wait
+        elif assignment.task not in coordinator_waits and node is not None:
+            reported_wait = _self_reported_wait(job, assignment, node)
+            if reported_wait is not None:
+                yield reported_wait
 
 
 def _group_by_reason(wait_by_task: dict[str, JobWait]) -> dict[str, JobWait]:
@@ -183,9 +179,9 @@ def _group_by_reason(wait_by_task: dict[str, JobWait]) -> dict[str, JobWait]:
     groups: dict[str, list[str]] = {}
     for task, wait in wait_by_task.items():
         prefix, _, reason = wait.text.partition(": ")
-        groups.setdefault(
-            mask_paths_and_numbers(reason) if prefix == f"{task} waits for {wait.nodes[0]}" else task, []
-        ).append(task)
+        waits_for_its_node = prefix == f"{task} waits for {wait.nodes[0]}"
+        group_key = mask_paths_and_numbers(reason) if waits_for_its_node else task
+        groups.setdefault(group_key, []).append(task)
     grouped_waits = {}
     for tasks in groups.values():
         similar_waits = [wait_by_task[task] for task in tasks]
@@ -210,12 +206,15 @@ def _live_task_wait(core: Core, job: Job, assignment: Assignment, busy_nodes: Ma
 
     `busy_nodes` maps each node that another job occupies to that job.
     """
-    task, name, node = assignment.task, assignment.node, core.node_table.get(assignment.node)
+    task = assignment.task
+    name = assignment.node
+    node = core.node_table.get(name)
     if node is not None and node.leaving:
         if not assignment.movable:
             text = f"{task} finishes its round on {name}, which is draining, and leaves in"
             return JobWait(text, (name,), node.leaving_since, drain_deadline(node, core.rules))
-        prefix, since = f"{task} must leave {name}, which is draining", node.leaving_since or node.since
+        prefix = f"{task} must leave {name}, which is draining"
+        since = node.leaving_since or node.since
         if assignment.successor:
             return JobWait(f"{prefix}: {assignment.successor} is prepared to take it", (assignment.successor,), since)
         remedy = "; it continues there until another node is started" if assignment.dataless_slot else ""
@@ -235,7 +234,8 @@ def _live_task_wait(core: Core, job: Job, assignment: Assignment, busy_nodes: Ma
 
 def _gone_text(job: Job, task: str, node: Node) -> str:
     """Describe the wait for a task with data whose node or worker is gone but may return in time."""
-    prefix, reason = f"{task} waits for {node.node}", node.reason or "its connection ended"
+    prefix = f"{task} waits for {node.node}"
+    reason = node.reason or "its connection ended"
     missing_text = _wait_reason_text(job, node, "absent" if node.awaits_heartbeat else "worker")
     if job.lockstep:  # the root decides how long all wait, and says so
         return f"{prefix}: {reason}; offline" if node.awaits_heartbeat else f"{prefix}: {missing_text}"
@@ -262,29 +262,27 @@ def _absent_task_wait(
         return make_wait(text, node.since, until)
     if node.leaving and not assignment.movable:
         return make_wait(_wait_reason_text(job, node, "absent"), node.leaving_since or node.since)
-    worker, wait_reason = worker_of(job, node), wait_reason_of(job, node)
+    worker = worker_of(job, node)
+    wait_reason = wait_reason_of(job, node)
     if worker is None or wait_reason in ("unheard", "start", "anew"):
         return make_wait(_wait_reason_text(job, node, "start"), node.since)
     if wait_reason is None:
         return JobWait(
             f"{assignment.task} is about to join on {assignment.node}", (assignment.node,), node.silent_since
         )
-    text, since = _wait_reason_text(job, node, "worker"), node.last_heartbeat_at - (worker.waited_s or 0.0)
-    return (
-        make_wait(text, since)
-        if worker.retry_s is None
-        else make_wait(f"{text}, restarts in", since, node.last_heartbeat_at + worker.retry_s)
-    )
+    text = _wait_reason_text(job, node, "worker")
+    since = node.last_heartbeat_at - (worker.waited_s or 0.0)
+    if worker.retry_s is None:
+        return make_wait(text, since)
+    return make_wait(f"{text}, restarts in", since, node.last_heartbeat_at + worker.retry_s)
 
 
 def _offline_outlook(
     core: Core, now: float, job: Job, assignment: Assignment, node: Node, busy_nodes: Mapping[str, str]
 ) -> tuple[str, float | None]:
     """Return what will become of a task whose node is offline, and the time, if any, when it moves to another node."""
-    lost_at, offline = (
-        assignment.away_since if assignment.away_since is not None else node.since,
-        f"offline, {node.reason}",
-    )
+    lost_at = assignment.away_since if assignment.away_since is not None else node.since
+    offline = f"offline, {node.reason}"
     if not assignment.movable:
         if (until := takeover_time(assignment, lost_at, core.rules)) is None:
             return f"{node.reason}; offline", None
@@ -296,23 +294,18 @@ def _offline_outlook(
     if until > now:
         return f"{offline}; it moves to another node in", until
     remedy = f"; bring {node.node} back, or start another node" if assignment.dataless_slot else ""
-    return (
-        (
-            f"{offline}; "
-            f"no other node is available to take it{_refusals_suffix(core, job, assignment, busy_nodes)}{remedy}"
-        ),
-        None,
-    )
+    reasons_suffix = _refusals_suffix(core, job, assignment, busy_nodes)
+    return f"{offline}; no other node is available to take it{reasons_suffix}{remedy}", None
 
 
 def _refusals_suffix(core: Core, job: Job, assignment: Assignment, busy_nodes: Mapping[str, str]) -> str:
     """Return the reasons why no other node takes the task, as the end of a sentence. It is empty if there are none."""
-    task = needs_of_task(job, assignment)
+    task_needs = needs_of_task(job, assignment)
     reasons = merge_problems(
         (node.node, reason.text)
         for node in core.node_table
         if node.node != assignment.node
-        for reason in refusals(node, task, job, busy_nodes)
+        for reason in refusals(node, task_needs, job, busy_nodes)
     )
     return f": {'; '.join(reasons[:MAX_REASONS])}" if reasons else ""
 
@@ -324,7 +317,8 @@ def _wait_reason_text(job: Job, node: Node | None, wait_reason: WaitReason) -> s
     yet, "start" if the worker is not started, "anew" if it is restarting, and "worker" if the worker's own state
     explains it.
     """
-    absence, worker = absence_refusal(node), worker_of(job, node)
+    absence = absence_refusal(node)
+    worker = worker_of(job, node)
     if wait_reason == "absent" and absence is not None:
         return absence.text
     if wait_reason == "unheard":
@@ -335,9 +329,10 @@ def _wait_reason_text(job: Job, node: Node | None, wait_reason: WaitReason) -> s
         return "its worker is not started yet"
     if wait_reason == "anew" or (node is not None and job.is_stale(node.node, worker.incarnation)):
         return "its worker is restarting"
-    return late_worker_problem(job, worker) or f"worker {worker.phase}" + (
-        f": {'; '.join(worker.problems)}" if worker.problems else ""
-    )
+    if problem := late_worker_problem(job, worker):
+        return problem
+    problems_suffix = f": {'; '.join(worker.problems)}" if worker.problems else ""
+    return f"worker {worker.phase}{problems_suffix}"
 
 
 # -- what tasks and workers say themselves ---------------------------------------------------
@@ -346,9 +341,13 @@ def _wait_reason_text(job: Job, node: Node | None, wait_reason: WaitReason) -> s
 def root_state(core: Core, job: Job) -> tuple[TaskState, Node] | None:
     """Return the root task's reported state and its node, or None unless it is live there."""
     assignment = job.assignment_of(job.root)
-    node = core.node_table.get(assignment.node) if assignment is not None and assignment.incarnation else None
-    state = task_state(job, assignment, node) if assignment is not None and node is not None else None
-    return (state, node) if state is not None and node is not None else None
+    if assignment is None or not assignment.incarnation:
+        return None
+    node = core.node_table.get(assignment.node)
+    if node is None:
+        return None
+    state = task_state(job, assignment, node)
+    return None if state is None else (state, node)
 
 
 def _machine_wait(job: Job, state: TaskState, node: Node) -> JobWait:
@@ -359,11 +358,12 @@ def _machine_wait(job: Job, state: TaskState, node: Node) -> JobWait:
     """
     waiting = state.waiting
     assert waiting is not None
-    nodes = tuple(
-        dict.fromkeys(
-            assignment.node if (assignment := job.assignment_of(task)) is not None else task for task in waiting.who
-        )
-    )
+
+    def node_of(task: str) -> str:
+        assignment = job.assignment_of(task)
+        return assignment.node if assignment is not None else task
+
+    nodes = tuple(dict.fromkeys(map(node_of, waiting.who)))
     text = f"{waiting.have} of {waiting.need} {waiting.what}" if waiting.need else waiting.what
     if nodes:
         text += f", waiting for {format_list(nodes)}"
@@ -435,10 +435,8 @@ def _disk_waits(core: Core, job: Job) -> Iterator[JobWait]:
             and worker.phase == READY
             and worker.waited_s is not None
         ):
-            since, until = (
-                node.last_heartbeat_at - worker.waited_s,
-                None if worker.retry_s is None else node.last_heartbeat_at + worker.retry_s,
-            )
+            since = node.last_heartbeat_at - worker.waited_s
+            until = None if worker.retry_s is None else node.last_heartbeat_at + worker.retry_s
             text = "; ".join(worker.problems)
             waits_by_problem.setdefault(mask_paths_and_numbers(text), []).append(JobWait(text, (name,), since, until))
     for similar_waits in waits_by_problem.values():

@@ -36,7 +36,7 @@ class FileGrant(NamedTuple):
     certificate_holder: CertificateHolder | None = None
     """The holder of the peer's certificate, for whom the chunks are sealed."""
     unsealed: Collection[str] = ()
-    """The digests of jobs that began without encryption. A node without a certificate may read these too."""
+    """The files of jobs that began without encryption. A node without a certificate may read these too."""
 
 
 MAX_SCRUB_BYTES_PER_S: Final = 100_000_000
@@ -74,7 +74,8 @@ class Scrubber:
             self._step(now, next(iter(self._checks)))
 
     def _step(self, now: float, digest: str) -> None:
-        self._now, check = now, self._checks[digest]
+        self._now = now
+        check = self._checks[digest]
         if (matches := check.step()) is not None:
             self.forget(digest)
             self._next_check_at[digest] = now + max(MIN_SCRUB_PAUSE_S, check.read_bytes / MAX_SCRUB_BYTES_PER_S)
@@ -119,7 +120,10 @@ class StoredFiles:
         credentials: Credentials = Credentials(),
     ) -> None:
         """Manage the files in `store`. `grant_of` returns the files that a node's last desired state names."""
-        self.store, self._grant_of, self._effects, self._credentials = store, grant_of, effects, credentials
+        self.store = store
+        self._grant_of = grant_of
+        self._effects = effects
+        self._credentials = credentials
         self.claims: list[Callable[[], Iterable[str]]] = []
         """Functions that each return the digests of files that must be kept."""
         self.shared_store: SharedStoreStatus | None = None
@@ -145,16 +149,18 @@ class StoredFiles:
     def damage_reports(self) -> list[str]:
         """Return a line for an operator about each damaged file."""
         damaged_shared = self.shared_store.damaged if self.shared_store is not None else ()
-        return [
+        local_reports = [
             f"files/{digest} in the coordinator's state folder is damaged: restore it from a backup"
             for digest in sorted(self._scrubber.damaged)
-        ] + [
+        ]
+        shared_reports = [
             (
                 f"file {digest} is damaged in the store or in the state folder, and the other lacks it: "
                 "restore it from a backup"
             )
             for digest in sorted(damaged_shared)
         ]
+        return local_reports + shared_reports
 
     # -- operators ---------------------------------------------------------------------------
 
@@ -184,15 +190,11 @@ class StoredFiles:
             Refused: There are too many uploads.
         """
         keys = self._credentials.keys
-        opener = (
-            ChunkOpener(keys, (operator.name, operator.kind)) if keys is not None and operator is not None else None
-        )
-        self.uploads.begin(
-            now,
-            peer,
-            file,
-            ChunkPolicy(allow_plaintext=opener is None and not self._credentials.seals_jobs, opener=opener),
-        )
+        opener = None
+        if keys is not None and operator is not None:
+            opener = ChunkOpener(keys, (operator.name, operator.kind))  # decrypts the chunks
+        policy = ChunkPolicy(allow_plaintext=opener is None and not self._credentials.seals_jobs, opener=opener)
+        self.uploads.begin(now, peer, file, policy)
         self._expires_at[file.digest] = now + UNCLAIMED_TTL_S
         return UploadState(state="receiving")
 
@@ -217,12 +219,10 @@ class StoredFiles:
         """
         grant = self._readers.get(peer, FileGrant()) if peer.session else self._grant_of(peer.user)
         keys = self._credentials.keys
-        seal = (
-            ChunkSealer(keys, grant.certificate_holder)
-            if keys is not None and grant.certificate_holder is not None
-            else None
-        )
-        return self.sender.on_frame(now, peer, payload, partial(self._read, now, peer, grant), payload_bytes, seal)
+        sealer = None
+        if keys is not None and grant.certificate_holder is not None:
+            sealer = ChunkSealer(keys, grant.certificate_holder)
+        return self.sender.on_frame(now, peer, payload, partial(self._read, now, peer, grant), payload_bytes, sealer)
 
     def next_timer(self) -> float | None:
         times = (self._sweep_at, self._scrubber.next_timer(), self.uploads.next_timer())
@@ -279,13 +279,15 @@ class StoredFiles:
         size = self.store.size(digest)
         if size is None:
             return "missing"
+        # Reading a file postpones its expiry, unless it has expired already.
         if now < self._expires_at.get(digest, now) < now + UNCLAIMED_TTL_S:
             self._expires_at[digest] = now + UNCLAIMED_TTL_S
         if offset == 0 or digest in self._scrubber.damaged:
             self._scrubber.start_check(now, digest)
         if digest in self._scrubber.damaged or offset >= size:
             return "damaged"
-        if not self._rate_limit.try_acquire(now, *peer, digest, amount=min(length, size - offset) / size):
+        fraction_of_file = min(length, size - offset) / size
+        if not self._rate_limit.try_acquire(now, *peer, digest, amount=fraction_of_file):
             return "too_often"
         try:
             return self.store.read(digest, offset, length)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Set
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.files.fetch import FileFetch
@@ -48,7 +48,7 @@ class Uploads:
         self._unclaimed: dict[str, int] = {}
         """The size in bytes of each unclaimed upload, by digest."""
         self.payload_bytes = 0
-        """The size limit of a message, as in `ChunkQuery`. `messaging/` sets it."""
+        """The size limit of a message that carries a chunk. The code that talks to the broker sets it."""
 
     def begin(self, now: float, peer: FilePeer, file: StoredFile, terms: ChunkPolicy) -> None:
         """Begin to fetch a file from a session, which takes over from any earlier session with the same file.
@@ -81,19 +81,22 @@ class Uploads:
         if upload.peer == peer:
             upload.last_seen_at = now
         fetch = upload.fetch
-        return UploadState(
-            state="stored" if fetch.done else "failed" if fetch.error else "receiving",
-            have_bytes=fetch.stored_bytes,
-            why=fetch.error or "",
-        )
+        state: Literal["stored", "failed", "receiving"]
+        if fetch.done:
+            state = "stored"
+        elif fetch.error:
+            state = "failed"
+        else:
+            state = "receiving"
+        return UploadState(state=state, have_bytes=fetch.stored_bytes, why=fetch.error or "")
 
     def active_digests(self) -> set[str]:
         return {digest for digest, upload in self._uploads.items() if not upload.fetch.ended}
 
     def retain_unclaimed(self, digests: Set[str]) -> None:
         """Count only these files, and the uploads under way, against the limits on unclaimed files."""
-        counting = digests | self.active_digests()
-        self._unclaimed = {digest: size for digest, size in self._unclaimed.items() if digest in counting}
+        counted_digests = digests | self.active_digests()
+        self._unclaimed = {digest: size for digest, size in self._unclaimed.items() if digest in counted_digests}
 
     def on_frame(self, now: float, peer: FilePeer, payload: bytes) -> bool:
         """Handle a frame from a peer, and return whether that peer is uploading.

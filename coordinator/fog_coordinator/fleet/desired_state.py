@@ -59,7 +59,9 @@ class PausedTables:
         """
         self._inputs = inputs
         job = self._job = entry.job
-        self._excerpts, self._table_mac, self._inline_rows = excerpts, table_mac, inline_rows
+        self._excerpts = excerpts
+        self._table_mac = table_mac
+        self._inline_rows = inline_rows
         self._basic_pause = PauseRecord(
             entry.last_round, job.reason if job.state == PAUSED else "", job.sealed, job.age_s(job.since)
         )
@@ -174,7 +176,8 @@ class DesiredStateTracker:
         Returns:
             For a sealed job, the nodes that have lost the right to its key.
         """
-        nodes, lost_members = job.participants(), []
+        nodes = job.participants()
+        lost_members: list[str] = []
         # A draining node remains a member while it has a task, so that its restart does not force a new key.
         if job.sealed and job.state in PLACED_STATES:
             members = [
@@ -182,7 +185,8 @@ class DesiredStateTracker:
                 for node in map(self._node_table.get, nodes)
                 if node is not None and key_recipient(node) is not None
             ]
-            nodes, lost_members = {node.node for node in members}, self.job_keys.set_members(job, members)
+            nodes = {node.node for node in members}
+            lost_members = self.job_keys.set_members(job, members)
         nodes = {name for name in nodes if not self._is_released(job, name)}
         for name, jobs in self._jobs_by_node.items():
             if job.id in jobs and name not in nodes:
@@ -216,7 +220,7 @@ class DesiredStateTracker:
     def record_stored_tables(self, node: Node, stored_tables: Iterable[RetainedJob]) -> None:
         """Record which jobs the node has a table of on disk, without running a worker."""
         self._stored_tables.pop(node.node, None)
-        if tables := {each.job: each for each in stored_tables}:
+        if tables := {table.job: table for table in stored_tables}:
             self._stored_tables[node.node] = tables
 
     def reported_jobs(self, node: Node) -> Mapping[str, WorkerState | RetainedJob]:
@@ -415,16 +419,17 @@ class DesiredStateTracker:
         return tables
 
     def _build_excerpts(self, job: Job, common_fields: object, previous: TableExcerpts | None) -> TableExcerpts:
-        entry, full_table = self._job_table[job.id], self.placement(job)
+        entry = self._job_table[job.id]
+        full_table = self.placement(job)
         split_state = job.serving.split_state if job.serving is not None else None
-        contacts = TableVisibility(
+        visibility = TableVisibility(
             full_table,
             entry.file,
             entry.method,
             self._rules.witnesses,
             {} if split_state is None else split_state.index.partners,
         )
-        return TableExcerpts(full_table, contacts, common_fields, previous)
+        return TableExcerpts(full_table, visibility, common_fields, previous)
 
     def is_unconfirmed(self, node: Node) -> bool:
         """Whether the node has yet to apply its last Desired."""
@@ -446,7 +451,8 @@ class DesiredStateTracker:
                 if (node := self._node_table.get(name)) and node.online
             }
             self._dirty_nodes |= self._sent_devices.keys()
-        dirty_nodes, self._dirty_nodes = sorted(self._dirty_nodes), set()
+        dirty_nodes = sorted(self._dirty_nodes)
+        self._dirty_nodes = set()
         messages = []
         for name in dirty_nodes:
             node = self._node_table.get(name)
@@ -466,22 +472,23 @@ class DesiredStateTracker:
         jobs = [
             self._job_table[name].job for name in self._jobs_by_node.get(node.node, ()) if name not in jobs_to_adopt
         ]
-        # The node's drain is complete, and its agent may exit.
-        release = node.leaving and not jobs and not jobs_to_adopt
-        paused = self._retained_jobs(node)
-        stored = self._tables_to_store(node.node, (name for name in paused if name not in jobs_to_adopt))
+        drain_done = node.leaving and not jobs and not jobs_to_adopt
+        retained_jobs = self._retained_jobs(node)
+        tables_to_store = self._tables_to_store(
+            node.node, (name for name in retained_jobs if name not in jobs_to_adopt)
+        )
         excerpts = {job.id: self._excerpts(job).excerpt_for(node.node) for job in jobs}
         devices = self._devices if jobs_to_adopt or any(job.serves for job in jobs) else None
-        views = tuple(
+        job_versions = tuple(
             (job.id, excerpts[job.id].placement.view, deployment_of(job, node.node), self._key_state(job, node.node))
             for job in jobs
         )
         content = (
-            views,
-            release,
+            job_versions,
+            drain_done,
             jobs_to_adopt,
-            paused,
-            tuple(table.mac for table in stored),
+            retained_jobs,
+            tuple(table.mac for table in tables_to_store),
             devices.digest if devices else "",
         )
         if (
@@ -490,33 +497,42 @@ class DesiredStateTracker:
             and (not self.is_unconfirmed(node) or now - node.desired_sent_at < self._rules.resend_s)
         ):
             return None
-        sent = self._sent_tables.pop(node.node, {})
+        sent_excerpts = self._sent_tables.pop(node.node, {})
         is_confirmed = node.last_desired_content is not None and node.confirmed_desired_number == node.desired_number
-        confirmed = sent if is_confirmed else {}
+        confirmed_excerpts = sent_excerpts if is_confirmed else {}
         known_devices = self._sent_devices.pop(node.node, None)
         if devices is not None:
             self._sent_devices[node.node] = devices
-            devices = devices.delta_since(known_devices if confirmed else None)
+            devices = devices.delta_since(known_devices if confirmed_excerpts else None)
         if excerpts:
             self._sent_tables[node.node] = excerpts
         if content != node.last_desired_content or node.node in self._forced_nodes:
             self._last_number += 1
-            node.desired_number, node.unsent_reason = self._last_number, None
+            node.desired_number = self._last_number
+            node.unsent_reason = None
         self._forced_nodes.discard(node.node)
-        node.last_desired_content, node.desired_sent_at = content, now
-        tables = tuple(self._desired_job(now, job, node.node, confirmed.get(job.id)) for job in jobs)
+        node.last_desired_content = content
+        node.desired_sent_at = now
+        tables = tuple(self._desired_job(now, job, node.node, confirmed_excerpts.get(job.id)) for job in jobs)
         self._file_grants.pop(node.node, None)
         if digests := {file.digest for table in tables for file in table.all_files}:
             self._file_grants[node.node] = FileGrant(
                 digests, unsealed={file.digest for table in tables if table.grant is None for file in table.all_files}
             )
-        stored_macs = {each.mac for each in self._stored_tables.get(node.node, {}).values()}
+        stored_macs = {table.mac for table in self._stored_tables.get(node.node, {}).values()}
         desired = Desired(
-            node.desired_number, self._nonce, tables, release, jobs_to_adopt, paused, node.removed_jobs, devices
+            node.desired_number,
+            self._nonce,
+            tables,
+            drain_done,
+            jobs_to_adopt,
+            retained_jobs,
+            node.removed_jobs,
+            devices,
         )
         desired = replace(
             desired,
-            retained_jobs=tuple(table for table in stored if table.mac not in stored_macs),
+            retained_jobs=tuple(table for table in tables_to_store if table.mac not in stored_macs),
             ended_jobs=self._job_ends(node),
         )
         return SendToNode(node.node, node.profile.site, desired)
@@ -526,23 +542,22 @@ class DesiredStateTracker:
 
         The root is the task that closes the job's rounds, such as the FedAvg server.
         """
-        tables = self._excerpts(job)
-        excerpt = tables.excerpt_for(node)
+        excerpts = self._excerpts(job)
+        excerpt = excerpts.excerpt_for(node)
         history = self._job_table[job.id].history
         root = job.assignment_of(job.root)
+        runs_root = root is not None and root.node == node
         desired_job = DesiredJob(
             job=job.id,
             spec=job.worker_spec,
             placement=excerpt.placement,
             min_incarnation=min(job.max_incarnations.get(node, 0) + 1, MAX_SAFE_INTEGER),
             stale_incarnation=job.stale_incarnations.get(node, 0),
-            stored_rounds=history.last_reported_round
-            if root is not None and root.node == node
-            else history.newest_round,
+            stored_rounds=history.last_reported_round if runs_root else history.newest_round,
             age_s=job.age_s(now),
             inputs=self.job_keys.inputs_for_table(job),
             submitted_at=job.submitted_at,
-            torch_free=job.is_torch_free(node, [peer.role for peer in tables.tasks_on(node)]),
+            torch_free=job.is_torch_free(node, [peer.role for peer in excerpts.tasks_on(node)]),
             max_payload_bytes=self._payload_limits[job.id],
             user=job.user,
             files=job.files,
@@ -559,7 +574,7 @@ class DesiredStateTracker:
             return replace(desired_job, mac=self.table_mac.compute(desired_job))
         excerpt.mac = excerpt.mac or self.table_mac.compute(desired_job)
         if len(excerpt.placement.tasks) > self._rules.inline_rows:
-            table_header = delta_header(excerpt.placement, tables.tasks_on(node))
+            table_header = delta_header(excerpt.placement, excerpts.tasks_on(node))
             desired_job = replace(
                 desired_job,
                 placement=table_header,

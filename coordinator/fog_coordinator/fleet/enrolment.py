@@ -127,7 +127,9 @@ class Enrolments:
         new_names = [
             name for name in names if name not in self._tokens or self._tokens[name].request_token != request.token
         ]
-        for token in [self._new_token(now, operator.name, name, request) for name in new_names]:
+        # Any name may be refused, so make all tokens before storing one.
+        new_tokens = [self._new_token(now, operator.name, name, request) for name in new_names]
+        for token in new_tokens:
             self.withdraw_token(token.node)
             self._store_token(token)
             self._create_broker_user(token)
@@ -150,9 +152,9 @@ class Enrolments:
         if not users.managed:
             return token_list
         is_ready = all(users.is_confirmed(self._one_time_key(self._tokens[name]).login) for name in names)
-        pending = (
-            "" if is_ready else "; ".join(users.problems(now)) or "the broker has not confirmed the one-time users"
-        )
+        pending = ""
+        if not is_ready:
+            pending = "; ".join(users.problems(now)) or "the broker has not confirmed the one-time users"
         return replace(token_list, password_port=self._fleet_state.credentials.password_port, pending=pending)
 
     def withdraw_token(self, node: str) -> None:
@@ -168,16 +170,16 @@ class Enrolments:
         if reason := self._name_refusal(name):
             raise Refused(reason)
         node = node_table.get(name)
-        if not request.replace and (
-            name in node_table.public_keys or (node is not None and node.certificate_holder is not None)
-        ):
+        has_key = name in node_table.public_keys or (node is not None and node.certificate_holder is not None)
+        if has_key and not request.replace:
             raise Refused(
                 f"{name} has a key already; with --replace, that key becomes invalid once the new line is used"
             )
         defaults = node_table.records.get(name) or (node.profile if node is not None else NodeRecord("edge", "home"))
         # The salt includes the time, so that a reused request token never revives an old secret.
         salt = f"{name} {now!r} {request.token}"
-        tier, site = request.tier or defaults.tier, request.site or defaults.site
+        tier = request.tier or defaults.tier
+        site = request.site or defaults.site
         return EnrolmentToken(
             name,
             tier,
@@ -234,7 +236,7 @@ class Enrolments:
         self._fleet_state.effects.emit(SendToNode(sender, request.site, answer, topics.ENROL))
 
     def _refusal(self, now: float, token: EnrolmentToken, request: EnrolRequest) -> EnrolRefusal | None:
-        """Return why the request is refused, or None. "barred" means that the name is revoked or not free for a node."""
+        """Return why the request is refused, or None. "barred" means that the name is revoked or taken."""
         keys, _ = self._authority
         if not self._one_time_key(token).is_valid_mac(request.signed_bytes, request.mac):
             return "altered"
@@ -253,7 +255,8 @@ class Enrolments:
 
         The rows are written before the answer is emitted, so that a crash cannot give the token to a second key.
         """
-        fleet_state, name = self._fleet_state, token.node
+        fleet_state = self._fleet_state
+        name = token.node
         certificate = self._issue_certificate(now, name, public_key)
         if not token.used_by:
             self._store_token(replace(token, used_by=public_key))
@@ -266,11 +269,12 @@ class Enrolments:
                 now, name, token.request_token, "node.join", f"{name} key={public_key.hex()[:16]}"
             )
             fleet_state.send_changed_desired(now)
+        _, issuer = self._authority
         answer = EnrolAnswer(
             public_key,
             None,
             certificate,
-            self._authority[1].certificate,
+            issuer.certificate,
             token.tier,
             token.site,
             not fleet_state.credentials.seals_jobs,
@@ -282,11 +286,10 @@ class Enrolments:
         fleet_state = self._fleet_state
         certificate_holder = node.certificate_holder
         lifetime_s = self._fleet_state.rules.certificate_s
-        if (
-            certificate_holder is None
-            or not 0 < certificate_holder.expires_at - self._wall_clock.unix_time(now) < lifetime_s / 2
-            or now < node.renew_at
-        ):
+        if certificate_holder is None:
+            return
+        remaining_s = certificate_holder.expires_at - self._wall_clock.unix_time(now)
+        if not 0 < remaining_s < lifetime_s / 2 or now < node.renew_at:
             return
         if (
             fleet_state.credentials.issuer is not None
@@ -294,13 +297,10 @@ class Enrolments:
             and not fleet_state.node_table.records.exclusion_reason(node.node)
         ):
             node.renew_at = now + min(MAX_RENEWAL_INTERVAL_S, lifetime_s / 10)
-            fleet_state.effects.emit(
-                SendToNode(
-                    node.node,
-                    node.announced_location[1] or node.profile.site,
-                    Renewal(self._issue_certificate(now, node.node, certificate_holder.public_key)),
-                )
-            )
+            _, announced_site = node.announced_location
+            site = announced_site or node.profile.site
+            certificate = self._issue_certificate(now, node.node, certificate_holder.public_key)
+            fleet_state.effects.emit(SendToNode(node.node, site, Renewal(certificate)))
 
     def problems(self, now: float, node: Node) -> list[str]:
         """Describe what is wrong with the node's certificate, and any setting that lets the broker bypass it."""
@@ -308,8 +308,8 @@ class Enrolments:
             node.profile.insecure and node.certificate_holder is not None and self._fleet_state.credentials.seals_jobs
         )
         downgrade = (
-            "would accept jobs that are not sealed; remove `insecure: "
-            "true` from its agent.yaml once its older jobs have ended, and restart it"
+            "would accept jobs that are not sealed; remove `insecure: true` "
+            "from its agent.yaml once its older jobs have ended, and restart it"
         )
         problems = self._certificate_problems(now, node)
         if accepts_unsealed:
@@ -355,7 +355,8 @@ class Enrolments:
         return credentials.keys, credentials.issuer
 
     def _one_time_key(self, token: EnrolmentToken) -> OneTimeKey:
-        return OneTimeKey(self._authority[0].derive_secret(f"enrolment {token.salt}")[:SECRET_BYTES])
+        keys, _ = self._authority
+        return OneTimeKey(keys.derive_secret(f"enrolment {token.salt}")[:SECRET_BYTES])
 
     def _certificate_expiry(self, now: float) -> float:
         """Return the Unix time at which a certificate issued now expires."""
@@ -377,7 +378,8 @@ class Enrolments:
             self._delete_broker_user(token)
 
     def _create_broker_user(self, token: EnrolmentToken) -> None:
-        key, fleet = self._one_time_key(token), self._fleet_state.credentials.fleet
+        key = self._one_time_key(token)
+        fleet = self._fleet_state.credentials.fleet
         publish_topic = topics.to_coordinator(fleet, key.user, topics.ENROL)
         subscribe_topic = topics.from_coordinator(fleet, CLOUD_SITE, key.user, topics.ENROL)
         self._fleet_state.broker_users.add_member(token.node, "node")  # its certificate then works at once

@@ -112,10 +112,12 @@ class FleetState:
         )
         keys = {str(node): body for (node, *_), body in tables.get("keys", [])}
         for name in records.inference_clients():
+            record = records.get(name)
+            if record is None:
+                continue
             # A device that only the configuration allows is left as the broker has it. See `restore_device_blocks`.
-            if (record := records.get(name)) is not None and not (
-                records.is_only_configured(name) and "infer" in record.effective_rights
-            ):
+            is_allowed_by_config_only = records.is_only_configured(name) and "infer" in record.effective_rights
+            if not is_allowed_by_config_only:
                 self._update_device_access(name, record)
         self.node_table = NodeTable(
             rules.offline_after_s,
@@ -182,7 +184,10 @@ class FleetState:
         """Write the job's row to the journal. For an ended or paused job, write its counter totals too."""
         self._deferred_writes.pop(job.id, None)
         self.desired_state.on_job_written(job)
-        self.effects.write(*(self.job_table[job.id].rows() if job.state in (PAUSED, *ENDED_STATES) else [job.row()]))
+        if job.state in (PAUSED, *ENDED_STATES):
+            self.effects.write(*self.job_table[job.id].rows())
+        else:
+            self.effects.write(job.row())
 
     def write_job_soon(self, now: float, job: Job) -> None:
         """Write the job's row now or a little later. Use this only for a change that no node is told about.
@@ -241,15 +246,16 @@ class FleetState:
         """
         for entry in self.job_table.live:
             if entry.has_unsaved_reports and now >= entry.next_persist_at:
-                entry.next_persist_at = self._next_write_at[entry.job.id] = (
-                    now + len(entry.job.assignments) / PERSISTED_PER_S
-                )
+                next_write_at = now + len(entry.job.assignments) / PERSISTED_PER_S
+                entry.next_persist_at = next_write_at
+                self._next_write_at[entry.job.id] = next_write_at
                 self._deferred_writes.pop(entry.job.id, None)
                 self.effects.write(*entry.rows())
         if self.job_table.placed:
             self._idle_at = now + IDLE_PERSIST_INTERVAL_S  # a job's last counts come after its end
         if now < self._idle_at or now >= self._node_rows_due_at:
-            self._node_rows_due, self._node_rows_due_at = self.node_table.changed_count, now + IDLE_PERSIST_INTERVAL_S
+            self._node_rows_due = self.node_table.changed_count
+            self._node_rows_due_at = now + IDLE_PERSIST_INTERVAL_S
         count = min(self._node_rows_due, PERSISTED_PER_S)
         self._node_rows_due -= count
         self.effects.write(*self.node_table.take_changed_rows(count))
@@ -319,8 +325,11 @@ class FleetState:
     def end_job(self, now: float, job: Job, state: str, reason: str = "") -> None:
         """End a job, which stops its workers and frees its nodes. `state` is one of `ENDED_STATES`."""
         reason = truncate_text(reason)
-        job.state, job.since, job.ended_at, job.reason = state, now, now, reason
-        self.log(now, job, f"{state}{': ' + reason if reason else ''}")
+        job.state = state
+        job.since = now
+        job.ended_at = now
+        job.reason = reason
+        self.log(now, job, f"{state}: {reason}" if reason else state)
         self.write_job(job)
         self._reconcile_at.pop(job.id, None)
         self._changed_nodes.pop(job.id, None)

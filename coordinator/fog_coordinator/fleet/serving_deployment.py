@@ -56,9 +56,8 @@ def _entry_deployment(serving: ServingJobState, node: str, task: str) -> Deploym
         return Deployment(serving.model, serving.active.release(node), task=task)
     versions = serving.rollout.versions_for(node)
     standby = None if versions.standby is None else serving.release(versions.standby, node)
-    stable = (
-        serving.active.release(node) if versions.active != serving.active.version and not versions.falls_back else None
-    )
+    runs_other_version = versions.active != serving.active.version and not versions.falls_back
+    stable = serving.active.release(node) if runs_other_version else None
     active = serving.release(versions.active, node)
     deployment = Deployment(
         serving.model, active, standby, versions.falls_back, versions.shadow, serving.rollout.attempt, stable, task
@@ -74,7 +73,7 @@ def _segment_deployment(serving: ServingJobState, split_state: SplitState, task:
     def with_split(served: ServedVersion) -> Release:
         return replace(served.release(""), split=split_state.segment_split(task, served.version, served.export))
 
-    others = tuple(
+    other_releases = tuple(
         with_split(served)
         for version, served in serving.other_versions.items()
         if version in split_state.index.chains.get(task, ())
@@ -87,6 +86,6 @@ def _segment_deployment(serving: ServingJobState, split_state: SplitState, task:
         attempt=attempt,
         task=task,
         is_helper=True,
-        other_releases=others,
+        other_releases=other_releases,
         links=links,
     )

@@ -43,10 +43,10 @@ class TableExcerpt:
 
     def delta_from(self, base: TableExcerpt | None) -> bytes:
         """Return the delta that turns `base`, an excerpt that was sent before, into this one. None is an empty base."""
-        name = "" if base is None else base.mac
-        if name not in self._deltas:
-            self._deltas[name] = encode_delta(None if base is None else base.placement, self.placement)
-        return self._deltas[name]
+        base_mac = "" if base is None else base.mac
+        if base_mac not in self._deltas:
+            self._deltas[base_mac] = encode_delta(None if base is None else base.placement, self.placement)
+        return self._deltas[base_mac]
 
 
 class TableExcerpts:
@@ -65,9 +65,9 @@ class TableExcerpts:
         self._locations = full_table.places | {peer.node: (peer.site, peer.tier) for peer in full_table.tasks}
         self._slot_count = len({peer.slot for peer in full_table.tasks if peer.slot >= 0})
         self._shared: dict[tuple[frozenset[TaskGroup], bool], TableExcerpt] = {}
-        unchanged = (
-            {} if previous is None or previous.common_fields != common_fields else self._unchanged_excerpts(previous)
-        )
+        unchanged: dict[str, TableExcerpt] = {}
+        if previous is not None and previous.common_fields == common_fields:
+            unchanged = self._unchanged_excerpts(previous)
         self._base_view: int = previous._base_view if previous is not None and unchanged else full_table.view
         self._views = {
             node: unchanged[node].placement.view if node in unchanged else full_table.view
@@ -133,18 +133,22 @@ class TableExcerpts:
         ]
         replica_holders = {peer.task: full_table.buddies[peer.task] for peer in rows if peer.task in full_table.buddies}
         nodes = dict.fromkeys(peer.node for peer in rows)
-        others = sorted({*replica_holders.values(), *full_table.fetch.values(), *full_table.ingress} - nodes.keys())
+        other_nodes = sorted(
+            {*replica_holders.values(), *full_table.fetch.values(), *full_table.ingress} - nodes.keys()
+        )
+        if not with_links:
+            rows = [peer if _has_slow_link(peer) else replace(peer, link=NO_LINK) for peer in rows]
         return replace(
             full_table,
-            tasks=tuple(
-                rows if with_links else (peer if _has_slow_link(peer) else replace(peer, link=NO_LINK) for peer in rows)
-            ),
+            tasks=tuple(rows),
             buddies=replica_holders,
-            places={node: self._locations[node] for node in others if node in self._locations},
+            places={node: self._locations[node] for node in other_nodes if node in self._locations},
             partial=groups != FULL_TABLE,
             slots=self._slot_count,
             base_view=self._base_view,
-            views={node: view for node in (*nodes, *others) if (view := self._views.get(node, 0)) > self._base_view},
+            views={
+                node: view for node in (*nodes, *other_nodes) if (view := self._views.get(node, 0)) > self._base_view
+            },
         )
 
     def _task_entries(self) -> set[tuple[Peer, object, object]]:
@@ -165,4 +169,7 @@ def _has_slow_link(peer: Peer) -> bool:
 
     Every excerpt includes a slow link, because other tasks give its node more time.
     """
-    return (peer.link.bandwidth_bytes_s or SLOW_LINK_BYTES_S) < SLOW_LINK_BYTES_S
+    bandwidth = peer.link.bandwidth_bytes_s
+    if not bandwidth:  # not measured
+        return False
+    return bandwidth < SLOW_LINK_BYTES_S

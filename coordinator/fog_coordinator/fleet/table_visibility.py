@@ -57,7 +57,8 @@ class TableVisibility:
         `witnesses` is the number of nodes besides the root's that get the full table without needing it. For a serving
         job, `serving_partners` maps each task to those with which it computes a split model.
         """
-        self._table, self._serving_partners = table, serving_partners if method.serves else None
+        self._table = table
+        self._serving_partners = serving_partners if method.serves else None
         self._shares_samples = bool(file.privacy.share_samples)
         self._clustered_roles = {role.name for role in method.roles if role.clustered and not role.casts_to}
         self._partner_roles = {
@@ -80,8 +81,9 @@ class TableVisibility:
                 groups_by_node.setdefault(replica_holder, {PUBLIC}).add(
                     ALL if self._is_public(peer) else ("node", peer.node)
                 )
-        for node in self._witnesses()[: 0 if method.serves else witnesses]:
-            groups_by_node[node].add(ALL)
+        if not method.serves:
+            for node in self._witnesses()[:witnesses]:
+                groups_by_node[node].add(ALL)
         self.groups_by_node = {
             node: FULL_TABLE if ALL in groups else frozenset(groups) for node, groups in groups_by_node.items() if node
         }
@@ -103,7 +105,8 @@ class TableVisibility:
         partners = self._partner_roles[peer.role]
         groups: set[TaskGroup] = {PUBLIC}
         if peer.role in self._clustered_roles:
-            partners, head = partners - self._clustered_roles, peer.parent or self._table.root
+            partners = partners - self._clustered_roles
+            head = peer.parent or self._table.root
             groups |= {("task", head), ("cluster", head)}
             if peer.slot < 0:
                 groups.add(("cluster", peer.task))
@@ -123,8 +126,5 @@ class TableVisibility:
         """Return the nodes other than the root's in the table's order, those with a live task first."""
         tasks = self._table.tasks
         root_node = next((peer.node for peer in tasks if peer.task == self._table.root), "")
-        return list(
-            dict.fromkeys(
-                peer.node for peer in sorted(tasks, key=lambda peer: not peer.live) if peer.node not in ("", root_node)
-            )
-        )
+        live_first = sorted(tasks, key=lambda peer: not peer.live)
+        return list(dict.fromkeys(peer.node for peer in live_first if peer.node not in ("", root_node)))

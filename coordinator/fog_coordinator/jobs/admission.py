@@ -79,7 +79,9 @@ def admit_waiting_jobs(
     waiting = [entry for entry in job_table if entry.job.state in {WAITING, QUEUED} and not entry.job.serves]
     busy_nodes = dict(occupied_nodes(job_table.jobs, rules)) if waiting else {}
     for entry in sorted(waiting, key=lambda entry: entry.job.order):
-        job, file, method = entry.job, entry.file, entry.method
+        job = entry.job
+        file = entry.file
+        method = entry.method
         old_state, old_reason = job.state, job.reason
         if job.assignments:  # a resumed job returns to the nodes that have its checkpoints
             blocked = [
@@ -88,26 +90,28 @@ def admit_waiting_jobs(
                 for node in (assignment.node, assignment.checkpoint_source)
                 if node in busy_nodes
             ]
-            job.state, job.reason = (QUEUED, _describe_busy(blocked, busy_nodes)) if blocked else (PREPARING, "")
+            job.state = QUEUED if blocked else PREPARING
+            job.reason = _describe_busy(blocked, busy_nodes) if blocked else ""
             # An adopted job was recovered from its nodes after the coordinator lost its journal (its database).
-            if job.adopted and (
-                unadmitted_names := unadmitted_nodes(node_table, (assignment.node for assignment in job.assignments))
-            ):
-                job.state, job.reason = (
-                    WAITING,
-                    f"{format_list(unadmitted_names)} must be admitted again (`fogctl node set`), or revoked",
-                )
+            if job.adopted:
+                unadmitted_names = unadmitted_nodes(node_table, (assignment.node for assignment in job.assignments))
+                if unadmitted_names:
+                    job.state = WAITING
+                    job.reason = (
+                        f"{format_list(unadmitted_names)} must be admitted again (`fogctl node set`), or revoked"
+                    )
         elif job.roster or choose_slots(job, file, method, node_table, busy_nodes):
             job.state, reason = place_tasks(job, file, method, node_table, busy_nodes)
             job.reason = reason or ""
         for node in [*job.roster, *(assignment.node for assignment in job.assignments)]:
             busy_nodes.setdefault(node, job.id)
         if (job.state, job.reason) != (old_state, old_reason):
-            job.since = now if job.state != old_state else job.since
-            yield (
-                job,
-                describe_placement(job) if job.state == PREPARING else f"{job.state.replace('_', ' ')}: {job.reason}",
-            )
+            if job.state != old_state:
+                job.since = now
+            if job.state == PREPARING:
+                yield job, describe_placement(job)
+            else:
+                yield job, f"{job.state.replace('_', ' ')}: {job.reason}"
 
 
 def unadmitted_nodes(node_table: NodeTable, names: Iterable[str]) -> list[str]:
@@ -130,8 +134,8 @@ def choose_slots(job: Job, file: JobFile, method: Method, node_table: NodeTable,
         job.reason = ""
         return True
     matching = node_selection.matching_nodes(file.nodes, node_table)
-    task = slot_task_needs(file, method)
-    refusals_by_node = {node.node: refusals(node, task, job, {}) for node in matching}
+    task_needs = slot_task_needs(file, method)
+    refusals_by_node = {node.node: refusals(node, task_needs, job, {}) for node in matching}
     job.roster, problem = node_selection.choose_roster(
         file.nodes,
         [node for node in matching if file.nodes.select.names or not refusals_by_node[node.node]],
@@ -150,7 +154,7 @@ def choose_slots(job: Job, file: JobFile, method: Method, node_table: NodeTable,
             for reason in reasons
             if reason.kind in ("record", "torch")
         )
-        job.reason = memory_shortage(task, job, node_table, out_of_memory) or "; ".join([job.reason, *exclusions])
+        job.reason = memory_shortage(task_needs, job, node_table, out_of_memory) or "; ".join([job.reason, *exclusions])
     return bool(job.roster)
 
 
@@ -167,12 +171,15 @@ def dry_run(
     roster that is already chosen, and `serving` is the state of a serving job.
     """
     job = new_job(file, method, job_spec(file), id="plan", user="", token="", submitted_at=0.0)
-    job.roster, job.serving, job.sealed = list(slots), serving, node_table.seals_jobs
+    job.roster = list(slots)
+    job.serving = serving
+    job.sealed = node_table.seals_jobs
     if method.serves:
         job.apply_job_file(file, method)
         job.reason = assign_first_nodes(job, file, method, node_table, ()) or ""
     elif job.roster or choose_slots(job, file, method, node_table, {}):
-        job.reason = place_tasks(job, file, method, node_table, {})[1] or ""
+        _, reason = place_tasks(job, file, method, node_table, {})
+        job.reason = reason or ""
     return job
 
 
@@ -181,16 +188,16 @@ def describe_placement(job: Job) -> str:
     slotless_tasks = [
         f"{assignment.task} on {assignment.node}" for assignment in job.assignments if assignment.slot < 0
     ]
-    owner = next((assignment.role for assignment in job.assignments if assignment.dataless_slot), "data")
+    slot_label = next((assignment.role for assignment in job.assignments if assignment.dataless_slot), "data")
     # If the planner has chosen settings, such as where to split the model, its title begins with them.
-    cut = [job.plan.title.split(",")[0]] if job.plan is not None and job.planned_settings else []
-    data = [f"{owner} on {format_list(job.roster, MAX_NAMED_NODES)}"] if job.roster else []
+    planned_settings = [job.plan.title.split(",")[0]] if job.plan is not None and job.planned_settings else []
+    slot_nodes = [f"{slot_label} on {format_list(job.roster, MAX_NAMED_NODES)}"] if job.roster else []
     groups = {assignment.node: assignment.model for assignment in job.assignments if assignment.model}
     models = [
         f"model {name} on {format_list([node for node in groups if groups[node] == name], MAX_NAMED_NODES)}"
         for name in dict.fromkeys(groups.values())
     ]
-    return "preparing: " + "; ".join([*cut, *slotless_tasks, *data, *models])
+    return "preparing: " + "; ".join([*planned_settings, *slotless_tasks, *slot_nodes, *models])
 
 
 def place_tasks(
@@ -247,19 +254,22 @@ def place_tasks(
     # In a job with several models, each slot belongs to the group that trains one of them.
     groups = {name: group_for_slot(file, slot, name, nodes_by_name.get(name)) for slot, name in enumerate(job.roster)}
     for group in dict.fromkeys(groups.values()):
-        slot = slot_task_needs(file, method, group)
+        slot_needs = slot_task_needs(file, method, group)
         out_of_memory = [
             name
             for name in job.roster
             if groups[name] == group
             and name in nodes_by_name
-            and memory_refusal(nodes_by_name[name], slot, job) is not None
+            and memory_refusal(nodes_by_name[name], slot_needs, job) is not None
         ]
-        if shortage := memory_shortage(slot, job, node_table, out_of_memory):
+        if shortage := memory_shortage(slot_needs, job, node_table, out_of_memory):
             return QUEUED, shortage
     assignments = node_selection.build_assignments(method, tasks, job.roster, nodes_by_name, choice.nodes)
     for assignment in assignments:
-        assignment.model = UNSET if assignment.movable else groups[assignment.node] or UNSET
+        if assignment.movable:
+            assignment.model = UNSET
+        else:
+            assignment.model = groups[assignment.node] or UNSET
     if head_roles and file.topology != "auto":
         root = next((assignment for assignment in assignments if assignment.role == method.root), None)
         needed_bytes = worker_bytes(memory_needs.get(role.name, 0) for role in head_roles)
@@ -278,7 +288,8 @@ def place_tasks(
         assignments = tree.add_tree_assignments(
             assignments, head_roles, tree_plan, nodes_by_name, root.task if root is not None else method.root
         )
-    job.plan, job.runner_up = choice.plan, choice.runner_up
+    job.plan = choice.plan
+    job.runner_up = choice.runner_up
     job.planned_settings = dict(choice.plan.settings) if choice.plan is not None and planner.is_automatic(file) else {}
     job.memory_needs = {**memory_needs, **(choice.plan.memory if choice.plan is not None else {})}
     mark_inheritable_tasks(assignments, file, method)
@@ -294,11 +305,13 @@ def exclusion_reasons(job: Job, node_table: NodeTable) -> str | None:
     def exclusion_reason(name: str) -> str | None:
         if (node := node_table.get(name)) is None:
             return node_table.records.exclusion_reason(name)
-        return node.exclusion_reason or (refusal.text if (refusal := certificate_refusal(node, job)) else None)
+        if node.exclusion_reason:
+            return node.exclusion_reason
+        refusal = certificate_refusal(node, job)
+        return refusal.text if refusal else None
 
-    return (
-        "; ".join(merge_problems((name, reason) for name in job.roster if (reason := exclusion_reason(name)))) or None
-    )
+    problems = merge_problems((name, reason) for name in job.roster if (reason := exclusion_reason(name)))
+    return "; ".join(problems) or None
 
 
 def mark_inheritable_tasks(assignments: Sequence[Assignment], file: JobFile, method: Method) -> None:
@@ -330,8 +343,8 @@ def _root_refusal(
 
     The result is None if the node can, if it is only busy, or if none is named. Its memory is checked later.
     """
-    task = TaskNeeds(method.root, "free", constraints=constraints_of(file, method.root))
-    reasons = refusals(nodes_by_name[named_root], task, job, busy_nodes) if named_root else ()
+    task_needs = TaskNeeds(method.root, "free", constraints=constraints_of(file, method.root))
+    reasons = refusals(nodes_by_name[named_root], task_needs, job, busy_nodes) if named_root else ()
     problems = merge_problems((named_root, reason.text) for reason in reasons if reason.kind != "busy")
     return f"topology.parents: {'; '.join(problems)}" if problems else None
 
@@ -398,14 +411,13 @@ def _plan_tree(
     refusals_by_node = {
         name: refusals(node, needs_by_node[name], job, busy_nodes) for name, node in nodes_by_name.items()
     }
-    eligible_nodes = [name for name, reasons in refusals_by_node.items() if not reasons]
-    limits = {
-        name: max_heads
-        for name in eligible_nodes
-        if (max_heads := max_tasks_that_fit(nodes_by_name[name], other_task_bytes.get(name, ()), task.memory_bytes))
-        is not None
-    }
-    tree_plan = tree.plan_tree(file.given_topology, job.roster, nodes_by_name, eligible_nodes, root, limits)
+    eligible_names = [name for name, reasons in refusals_by_node.items() if not reasons]
+    max_heads_by_node = {}
+    for name in eligible_names:
+        max_heads = max_tasks_that_fit(nodes_by_name[name], other_task_bytes.get(name, ()), task.memory_bytes)
+        if max_heads is not None:
+            max_heads_by_node[name] = max_heads
+    tree_plan = tree.plan_tree(file.given_topology, job.roster, nodes_by_name, eligible_names, root, max_heads_by_node)
     if busy := [head.node for head in tree_plan.heads if head.node in busy_nodes]:
         return QUEUED, _describe_busy(busy, busy_nodes), tree_plan
     if file.given_topology.parents:
@@ -420,25 +432,22 @@ def _plan_tree(
     if not tree_plan.shortage:
         return PREPARING, None, tree_plan
     # A layer of the tree lacks heads. They come from one tier (edge, fog …) or, with MEMBER, from the nodes with data.
-    tier, owners = tree_plan.shortage.head_tier, set(job.roster)
+    tier = tree_plan.shortage.head_tier
+    data_nodes = set(job.roster)
     candidates = [
         name
         for name, node in nodes_by_name.items()
-        if name != root and (name in owners if tier == tree.MEMBER else node.profile.tier == tier)
+        if name != root and (name in data_nodes if tier == tree.MEMBER else node.profile.tier == tier)
     ]
     refused = {name: refusals_by_node[name] for name in candidates}
-    if busy := [
-        name for name, reasons in refused.items() if reasons and all(reason.kind == "busy" for reason in reasons)
-    ]:
+    busy = [name for name, reasons in refused.items() if reasons and all(reason.kind == "busy" for reason in reasons)]
+    if busy:
         return QUEUED, _describe_busy(busy, busy_nodes), tree_plan
     if not file.nodes.select.names:
         job.roster = []  # nodes that join may make the layer possible
     problems = merge_problems((name, reason.text) for name, reasons in refused.items() for reason in reasons)
-    return (
-        WAITING,
-        f"topology.{tree_plan.shortage.text}{' (' + '; '.join(problems) + ')' if problems else ''}",
-        tree_plan,
-    )
+    problems_suffix = f" ({'; '.join(problems)})" if problems else ""
+    return WAITING, f"topology.{tree_plan.shortage.text}{problems_suffix}", tree_plan
 
 
 def memory_by_node(assignments: Sequence[Assignment], memory_needs: Mapping[str, int]) -> dict[str, list[int]]:

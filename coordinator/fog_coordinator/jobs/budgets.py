@@ -49,7 +49,8 @@ class BudgetUsage(Struct, frozen=True):
         """The usage in words, such as '80 of 100 J of its joules budget (pi-3)'."""
         unit = _UNITS[self.budget]
         used = "an unknown part" if self.used is None else f"{self.used:,.0f}"
-        return f"{used} of {self.limit:,.0f} {unit} of its {self.budget} budget{f' ({self.node})' if self.node else ''}"
+        node_suffix = f" ({self.node})" if self.node else ""
+        return f"{used} of {self.limit:,.0f} {unit} of its {self.budget} budget{node_suffix}"
 
     @property
     def name(self) -> str:
@@ -98,9 +99,8 @@ def enforce_budgets(now: float, entry: JobEntry, fleet_state: FleetState, *repor
 def budget_usages(job: Job, budgets: Budgets, worker_counters: WorkerCounters, now: float) -> list[BudgetUsage]:
     """Return the usage of all of the job's budgets. For a per-node budget, the node with the highest usage is given."""
     usages = _job_usages(job, budgets, now)
-    for budget, limit, by_node in _node_usages(
-        job, budgets, worker_counters, {*worker_counters.nodes(), *job.traffic.by_node, *job.node_joules}
-    ):
+    nodes = {*worker_counters.nodes(), *job.traffic.by_node, *job.node_joules}
+    for budget, limit, by_node in _node_usages(job, budgets, worker_counters, nodes):
         node = max(by_node, key=lambda name: (by_node[name], name), default="")
         usages.append(BudgetUsage(budget, by_node.get(node), limit, node))
     return usages
@@ -111,13 +111,8 @@ def _job_usages(job: Job, budgets: Budgets, now: float) -> list[BudgetUsage]:
     if budgets.time_s is not None:
         usages.append(BudgetUsage("time", job.wall_s(now), budgets.time_s))
     if budgets.bytes is not None:
-        usages.append(
-            BudgetUsage(
-                "bytes",
-                job.traffic.payload_bytes - job.traffic.by_node.get(job.overspending_node, 0.0),
-                float(budgets.bytes),
-            )
-        )
+        sent_bytes = job.traffic.payload_bytes - job.traffic.by_node.get(job.overspending_node, 0.0)
+        usages.append(BudgetUsage("bytes", sent_bytes, float(budgets.bytes)))
     if budgets.joules is not None:
         joules = sum(job.energy_j.values()) - job.node_joules.get(job.overspending_node, 0.0) if job.energy_j else None
         usages.append(BudgetUsage("joules", joules, budgets.joules))
@@ -144,11 +139,10 @@ def find_overspending_node(job: Job, usage: BudgetUsage) -> str:
     that a budget is exhausted, one of them is taken to be right. A `lockstep` job, whose tasks must all advance
     together, cannot lose any node.
     """
-    # A task with a slot (a numbered part of the data) trains. Nodes that also run a movable task, such as an
-    # aggregator, are left out.
-    data_nodes = {assignment.node for assignment in job.assignments if assignment.slot >= 0} - {
-        assignment.node for assignment in job.assignments if assignment.movable
-    }
+    # A slot is a task's numbered part of the data. A movable task, such as an aggregator, has no data.
+    slot_nodes = {assignment.node for assignment in job.assignments if assignment.slot >= 0}
+    movable_task_nodes = {assignment.node for assignment in job.assignments if assignment.movable}
+    data_nodes = slot_nodes - movable_task_nodes
     if job.overspending_node or job.lockstep or len(data_nodes) < 3:
         return ""
     if usage.node:
@@ -178,12 +172,7 @@ def _node_usages(
     )
     for budget, limit, usage_of in kinds:
         if limit is not None:
-            yield (
-                budget,
-                float(limit),
-                {
-                    node: used
-                    for node in nodes
-                    if node != job.overspending_node and (used := usage_of(node)) is not None
-                },
-            )
+            used_by_node = {
+                node: used for node in nodes if node != job.overspending_node and (used := usage_of(node)) is not None
+            }
+            yield budget, float(limit), used_by_node
