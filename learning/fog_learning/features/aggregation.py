@@ -18,7 +18,8 @@ from fog_learning.job.sections import JobFile
 
 def check_parameters(job: JobFile) -> None:
     """Refuse parameters that the chosen rule does not read, and a `byzantine` that needs more nodes than train."""
-    aggregation, nodes = job.averaging, job.training_slots
+    aggregation = job.averaging
+    nodes = job.training_slots
     if aggregation.rule not in EXTRA_UPDATES_NEEDED:
         refuse_ineffective_keys(
             aggregation,

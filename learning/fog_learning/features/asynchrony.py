@@ -38,10 +38,12 @@ def _synchronous_codec_errors(job: JobFile) -> dict[str, str]:
 
 def _overshoot_warnings(job: JobFile) -> dict[str, str]:
     """Return a warning, by dotted key, if server momentum enlarges the steps of stale updates."""
-    plan = plan_of(job)[1]
+    _, plan = plan_of(job)
     if job.rounds is None or not isinstance(plan, OptimizerSettings) or plan.server_optimizer != "momentum":
         return {}
-    if (gain := round(job.rounds.server_lr * plan.server_lr / (1 - plan.beta1), 2)) <= 1:
+    # With the momentum beta1, an update is applied 1 / (1 - beta1) times in all.
+    gain = round(job.rounds.server_lr * plan.server_lr / (1 - plan.beta1), 2)
+    if gain <= 1:
         return {}
     return {
         "method.server_optimizer": (
@@ -98,7 +100,9 @@ def check_buffer(job: JobFile, plan: OptimizerSettings) -> None:
     run_validation_step(job, (FEATURE,))
     check_compression(job)
     check_server_step(job, plan)
-    buffer_size, aggregation, nodes = job.rounds.buffer, job.averaging, job.stated_slots
+    buffer_size = job.rounds.buffer
+    aggregation = job.averaging
+    nodes = job.stated_slots  # the nodes with data, or 0 if the job file leaves their number open
     if buffer_size == 1 and job.rounds.server_lr * plan.server_lr >= 1 and job.strategy is UNSET:
         raise ConfigError(
             "rounds.server_lr: with buffer: 1, full steps of stale updates make the model oscillate; set server_lr: "
@@ -109,11 +113,9 @@ def check_buffer(job: JobFile, plan: OptimizerSettings) -> None:
             f"rounds.buffer: {buffer_size} updates of different nodes in a round, "
             f"but the job has {nodes - job.held_out} nodes that train; lower it"
         )
-    if buffer_size < (
-        min_updates := aggregation.min_updates
-        if aggregation.rule in ("mean", "each") or aggregation.clip
-        else max(3, aggregation.min_updates)
-    ):
+    compares_updates = aggregation.rule not in ("mean", "each") and not aggregation.clip
+    min_updates = max(3, aggregation.min_updates) if compares_updates else aggregation.min_updates
+    if buffer_size < min_updates:
         raise ConfigError(
             f"rounds.buffer: {aggregation.rule} compares at least {min_updates} updates, got {buffer_size}; "
             "raise it, or set aggregation: mean"

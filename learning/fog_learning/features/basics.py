@@ -59,8 +59,8 @@ def check_sections(job: JobFile) -> None:
             "or bring your own training code with `learner`"
         )
     for section in ("method", "model") if job.model else ("method",):
-        table = getattr(job, section)
-        if "name" not in table and not (section == "model" and table.keys() & {"import", "module", "registry"}):
+        settings = getattr(job, section)
+        if "name" not in settings and not (section == "model" and settings.keys() & {"import", "module", "registry"}):
             raise ConfigError(f"{section}: key 'name' is missing; `fogctl {section}s` lists what there is")
     if job.model.get("classes") == 1 and not job.regression:
         raise ConfigError("model.classes: expected at least 2, got 1; a regression needs `loss: mse`")
@@ -102,7 +102,9 @@ def check_sections(job: JobFile) -> None:
 
 def unread_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
     """Yield the keys that other settings leave without effect. They are refused unless they have their default."""
-    partition, stragglers, evaluation = job.data.partition, job.stragglers, job.evaluation
+    partition = job.data.partition
+    stragglers = job.stragglers
+    evaluation = job.evaluation
     if not job.data.local:
         yield IneffectiveKeys("data", ("min_rows",), "all nodes have all rows of this data set (data.local: false)")
     if job.data.columns == "as_written":
@@ -152,7 +154,8 @@ def check_unread_keys(job: JobFile) -> None:
 
 def check_limits(job: JobFile) -> None:
     _check_keep_every(job.evaluation, job.train.rounds)
-    slots, limit = job.stated_slots, job.data.train_limit
+    slots = job.stated_slots
+    limit = job.data.train_limit
     if not (job.data.local or job.data.views) and limit is not None and slots > limit:
         raise ConfigError(
             f"data.train_limit: {limit} examples cannot be divided over {slots} nodes; raise it or lower nodes.count"
@@ -170,7 +173,7 @@ def _check_keep_every(evaluation: Evaluation, rounds: int) -> None:
         )
     if (rounds - 1) // keep_every > MAX_KEPT_MODELS:
         min_keep_every = (rounds - 1) // (MAX_KEPT_MODELS + 1) + 1
-        min_keep_every += -min_keep_every % evaluation.every
+        min_keep_every += -min_keep_every % evaluation.every  # round up to a multiple
         raise ConfigError(
             f"evaluation.keep_every: {keep_every} keeps {(rounds - 1) // keep_every} models of {rounds} rounds, "
             f"but the limit is {MAX_KEPT_MODELS}; set it to {min_keep_every} or more"
@@ -190,7 +193,8 @@ def check_plan(job: JobFile) -> None:
 def check_model_source(job: JobFile) -> None:
     """Check that `model.registry` is set exactly if the method works on a trained model from the model registry."""
     method = method_of(job)
-    if (method.serves or method.registered) == ("registry" in job.model):
+    needs_trained_model = method.serves or method.registered
+    if needs_trained_model == ("registry" in job.model):
         return
     if "registry" in job.model:
         raise ConfigError(
@@ -204,11 +208,12 @@ def check_model_source(job: JobFile) -> None:
 def check_unread_sections(job: JobFile) -> None:
     """Raise ConfigError if a section that the method does not read differs from its default."""
     method = method_of(job)
-    for section in (
-        *get_args(Section),
-        *(() if method.reads_data else DATASET_ONLY_KEYS),
-        *(("seed",) if method.serves else ()),
-    ):
+    optional_sections = list(get_args(Section))
+    if not method.reads_data:
+        optional_sections.extend(DATASET_ONLY_KEYS)
+    if method.serves:
+        optional_sections.append("seed")
+    for section in optional_sections:
         if section not in method.sections and getattr(job, section) != getattr(DEFAULT_JOB, section):
             raise ConfigError(f"{section}: method {method.name} does not read this section; remove it")
     if job.models is not None and not method.models_differ:
@@ -243,9 +248,9 @@ def with_model_shape(job: JobFile) -> JobFile:
     sizes = {} if shape is None else {"input_shape": list(shape[0]), "classes": shape[1]}
     for key, required_value in sizes.items():
         configured_value = job.model.get(key, required_value)
-        if (
-            configured_value := list(configured_value) if isinstance(configured_value, tuple) else configured_value
-        ) != required_value:
+        if isinstance(configured_value, tuple):
+            configured_value = list(configured_value)
+        if configured_value != required_value:
             raise ConfigError(
                 f"model.{key}: {configured_value}, but the section `method` needs {required_value}; remove the key"
             )
@@ -260,7 +265,8 @@ def with_model_shape(job: JobFile) -> JobFile:
 def with_node_count(job: JobFile) -> JobFile:
     """Return the job with `nodes.count` filled in, if its method needs an exact number of nodes."""
     method, plan = plan_of(job)
-    slots, nodes = method.slots(job, plan), job.nodes
+    slots = method.slots(job, plan)
+    nodes = job.nodes
     if slots is None or job.stated_slots == slots:
         return job
     if nodes.count is not None:

@@ -47,12 +47,8 @@ def _check_auto(job: JobFile) -> None:
 def _with_first_codec(job: JobFile) -> JobFile:
     """Return the job with the first codec that `auto` tries, so that the rules for named codecs apply."""
     assert job.compression is not None
-    return replace(
-        job,
-        compression=replace(
-            job.compression, up="none", down=None if job.compression.down == "auto" else job.compression.down
-        ),
-    )
+    down = None if job.compression.down == "auto" else job.compression.down
+    return replace(job, compression=replace(job.compression, up="none", down=down))
 
 
 AUTO_CODEC: Final = Feature(
@@ -74,7 +70,8 @@ AUTO_CODEC: Final = Feature(
 
 def _incomparable_update_errors(job: JobFile) -> dict[str, str]:
     """Return an error, by key, if the aggregation rule compares single values and the codec drops some of them."""
-    up, rule = _schemes(job)[0], job.averaging.rule
+    up, _ = _schemes(job)
+    rule = job.averaging.rule
     if up.is_dense or rule in ("mean", "each", "clipped"):
         return {}
     return {

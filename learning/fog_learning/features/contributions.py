@@ -25,13 +25,11 @@ from fog_learning.job.sections import JobFile
 def too_many_nodes_reason(job: JobFile, nodes: int) -> str | None:
     """Return why a job with this many nodes has too many updates in a round to value, or None if it has not."""
     count = nodes_per_round(job, nodes)
+    if count <= MAX_REPORTED_SLOTS:
+        return None
     return (
-        (
-            f"a round can value at most {MAX_REPORTED_SLOTS} nodes, and this job has {count}; "
-            "sample fewer with `participation`"
-        )
-        if count > MAX_REPORTED_SLOTS
-        else None
+        f"a round can value at most {MAX_REPORTED_SLOTS} nodes, and this job has {count}; "
+        "sample fewer with `participation`"
     )
 
 
@@ -49,13 +47,16 @@ def contribution_metric(job: JobFile) -> PrimaryMetric:
     if job.valuation.metric is None and job.learner and job.learner.metrics and metrics:
         return next(iter(metrics.values()))
     metrics["loss"] = HELD_OUT_LOSS
-    if (name := job.valuation.metric or "loss") not in metrics:
+    name = job.valuation.metric or "loss"
+    if name not in metrics:
         raise ConfigError(f"contributions.metric: {unknown_name_message(name, list(metrics), 'metric')}")
     return metrics[name]
 
 
 def _too_many_nodes_errors(job: JobFile) -> dict[str, str]:
-    return {"nodes": reason} if (reason := too_many_nodes_reason(job, job.stated_slots)) else {}
+    node_count = job.stated_slots  # 0 if the job file leaves it open
+    reason = too_many_nodes_reason(job, node_count)
+    return {"nodes": reason} if reason else {}
 
 
 def _check_metric(job: JobFile) -> None:

@@ -35,7 +35,10 @@ _ERROR_TEMPLATE: Final = "{key}: this does not go with privacy.dp, because {reas
 
 def few_nodes_warning(job: JobFile, nodes: int) -> dict[str, str]:
     """Return a warning, by key, if a round has too few nodes. `nodes` counts those with data, and is 0 if unknown."""
-    if not job.privacy.per_node_dp or not 0 < (count := nodes_per_round(job, nodes)) < MIN_RECOMMENDED_NODES:
+    if not job.privacy.per_node_dp:
+        return {}
+    count = nodes_per_round(job, nodes)
+    if not 0 < count < MIN_RECOMMENDED_NODES:
         return {}
     return {
         "privacy.dp.unit": (
@@ -58,13 +61,21 @@ def _has_invalid_class_list(job: JobFile) -> bool:
     assert job.privacy.dp
     classes = job.privacy.dp.classes
     names = {str(name).strip() for name in classes} - {""}
-    return bool(classes) and not len(names) == len(classes) == job.model.get("classes", len(names))
+    if not classes:
+        return False
+    has_empty_or_repeated_name = len(names) != len(classes)
+    return has_empty_or_repeated_name or len(classes) != job.model.get("classes", len(names))
 
 
 def _unsupported_metric_errors(job: JobFile) -> dict[str, str]:
-    goals = job.learner.resolved_metrics if job.learner and job.evaluates_privately else {}
-    unsupported_names = [name for name, metric in goals.items() if name != "accuracy" or metric.formula]
+    metrics = job.learner.resolved_metrics if job.learner and job.evaluates_privately else {}
+    unsupported_names = [name for name, metric in metrics.items() if name != "accuracy" or metric.formula]
     return {f"learner.metrics.{name}": f"{_ONLY_ACCURACY_REASON}; remove the metric" for name in unsupported_names}
+
+
+def _names_other_rule_than_mean(job: JobFile) -> bool:
+    rule = job.aggregation.rule if isinstance(job.aggregation, Aggregation) else job.aggregation
+    return rule != "mean"
 
 
 def _single_period_errors(job: JobFile) -> dict[str, str]:
@@ -168,9 +179,7 @@ PER_NODE: Final = Feature(
         Conflict(
             "aggregation",
             "the noise is sized for the mean of the clipped updates; remove the key",
-            lambda job: (
-                (job.aggregation.rule if isinstance(job.aggregation, Aggregation) else job.aggregation) != "mean"
-            ),
+            _names_other_rule_than_mean,
         ),
         Conflict("contributions", "the value of a single update would get no noise; remove the key, or set unit: row"),
         Conflict(

@@ -33,7 +33,10 @@ BLAME_FEATURE: Final = "{feature}: {reason}"
 def _value_at(job: JobFile, key: str) -> Any:
     value: Any = job
     for name in key.split("."):
-        value = value.get(name) if isinstance(value, dict) else value and getattr(value, name)
+        if isinstance(value, dict):
+            value = value.get(name)
+        elif value:  # a section that is left out stays None or UNSET
+            value = getattr(value, name)
     return value
 
 
@@ -42,7 +45,8 @@ def has_setting(job: JobFile, setting: str) -> bool:
     are dotted paths.
     """
     key, _, expected_value = setting.partition(": ")
-    return bool(_value_at(job, key) == expected_value if expected_value else _value_at(job, key))
+    value = _value_at(job, key)
+    return bool(value == expected_value) if expected_value else bool(value)
 
 
 class Conflict(Struct, frozen=True):
@@ -65,10 +69,12 @@ class Conflict(Struct, frozen=True):
         """Return the reason for each key at fault, or nothing if the job does not have this conflict."""
         if self.find_violations:
             return self.find_violations(job)
-        if not (self.when(job) if self.when else has_setting(job, self.setting)):
+        has_conflict = self.when(job) if self.when else has_setting(job, self.setting)
+        if not has_conflict:
             return {}
         reason = self.reason.replace("$method", str(job.method.get("name"))).replace("$rule", job.averaging.rule)
-        return {self.setting.partition(": ")[0]: reason}
+        key, _, _ = self.setting.partition(": ")
+        return {key: reason}
 
 
 def conflict_unless_default(key: str, reason: str) -> Conflict:
@@ -113,13 +119,12 @@ class Feature(Struct, frozen=True):
 
     def errors(self, job: JobFile, conflicts: Iterable[Conflict]) -> list[ConfigError]:
         """Return an error for each of these conflicts that the job has."""
-        return [
-            ConfigError(
-                (conflict.error_template or self.error_template).format(key=key, feature=self.key, reason=reason)
-            )
-            for conflict in conflicts
-            for key, reason in conflict.violations(job).items()
-        ]
+        errors = []
+        for conflict in conflicts:
+            template = conflict.error_template or self.error_template
+            for key, reason in conflict.violations(job).items():
+                errors.append(ConfigError(template.format(key=key, feature=self.key, reason=reason)))
+        return errors
 
 
 ValidationStep = tuple[Feature | Check, ...]
@@ -136,7 +141,9 @@ def run_validation_step(job: JobFile, step: ValidationStep) -> JobFile:
         if not isinstance(entry, Feature):
             job = entry(job) or job
             continue
-        for rule in entry.rules if entry.is_requested(job) else ():
+        if not entry.is_requested(job):
+            continue
+        for rule in entry.rules:
             if not isinstance(rule, Conflict):
                 job = rule(job) or job
             elif errors := entry.errors(job, [rule]):

@@ -25,7 +25,8 @@ def with_input_shape(job: JobFile) -> JobFile:
 
     That is so with `data.local`, where each node has its own images, unless `data.views` gives nodes different inputs.
     """
-    data, image = job.data, job.data.image
+    data = job.data
+    image = data.image
     if image is UNSET or image.height_and_width is None or not _trains_a_model(job) or is_pretrained(job.model):
         return job
     configured_shape = job.model.get("input_shape")
@@ -34,11 +35,9 @@ def with_input_shape(job: JobFile) -> JobFile:
             f"data.image.size: {list(image.height_and_width)}, but model.input_shape is {list(configured_shape)}; "
             "remove one of the two"
         )
-    return (
-        replace(job, model=job.model | {"input_shape": [3, *image.height_and_width]})
-        if configured_shape is None and data.local and not data.views
-        else job
-    )
+    if configured_shape is None and data.local and not data.views:
+        return replace(job, model=job.model | {"input_shape": [3, *image.height_and_width]})
+    return job
 
 
 AUGMENTATION: Final = Feature(

@@ -51,9 +51,8 @@ def _with_project(job: JobFile, folder: Path) -> JobFile:
     """Return the job with `learner.project`, the folder of code that is sent to the nodes, as an absolute path."""
     if (learner := job.learner) is UNSET:
         return job
-    return replace(
-        job, learner=replace(learner, project=project_folder("learner", learner.reference, learner.project, folder))
-    )
+    project = project_folder("learner", learner.reference, learner.project, folder)
+    return replace(job, learner=replace(learner, project=project))
 
 
 def project_folder(section: str, reference: str, configured_path: str, folder: Path) -> str:
@@ -69,16 +68,15 @@ def project_folder(section: str, reference: str, configured_path: str, folder: P
         ConfigError: `project` is not a folder, or the reference names a file instead of a module.
     """
     project = (folder / Path(configured_path).expanduser()).resolve()
-    module = reference.partition(":")[0].partition(".")[0]
+    module, _, _ = reference.partition(":")
+    top_level_name, _, _ = module.partition(".")
     if configured_path and not project.is_dir():
         raise ConfigError(f"{section}.project: {project} is not a folder")
-    if (module_reference := reference.partition(":")[0]).endswith(".py") and (project / module_reference).is_file():
+    if module.endswith(".py") and (project / module).is_file():
         raise ConfigError(f"{section}: name the module without .py, as in {reference.replace('.py:', ':')!r}")
-    return (
-        str(project)
-        if configured_path or (project / f"{module}.py").is_file() or any((project / module).glob("*.py"))
-        else ""
-    )
+    if configured_path or (project / f"{top_level_name}.py").is_file() or any((project / top_level_name).glob("*.py")):
+        return str(project)
+    return ""
 
 
 FEATURE: Final = Feature(

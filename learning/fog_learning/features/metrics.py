@@ -47,7 +47,8 @@ def check_learner_metrics(job: JobFile) -> None:
 
 
 def _check_learner_metric(job: JobFile, name: str, configured: dict[str, Metric]) -> None:
-    key, formula = f"learner.metrics.{name}", configured[name].formula
+    key = f"learner.metrics.{name}"
+    formula = configured[name].formula
     if name in RESERVED_METRIC_NAMES or name in RESERVED:
         raise ConfigError(f"{key}: this name means something else in a job's status; rename the metric")
     if name.startswith(TRAIN_PREFIX):
@@ -79,7 +80,9 @@ def _check_learner_metric(job: JobFile, name: str, configured: dict[str, Metric]
 
 def _check_evaluation_metrics(job: JobFile) -> None:
     assert job.evaluation.metrics is not UNSET
-    names, method, classes = job.evaluation.metrics, method_of(job), job.model.get("classes")
+    names = job.evaluation.metrics
+    method = method_of(job)
+    classes = job.model.get("classes")
     classes = classes if isinstance(classes, int) else MAX_CLASSES
     out_of_range_names = [
         name for name in names if (name_match := PER_CLASS_METRIC.fullmatch(name)) and int(name_match[2]) >= classes
@@ -139,17 +142,16 @@ def missing_metrics(job: JobFile, evaluation: Metrics) -> list[str]:
     job_metrics = JobMetrics.from_job(job)
     if job_metrics is UNSET or not evaluation.get(EXAMPLES):
         return []
-    values, has_class_counts = (
-        job_metrics.formula_inputs(evaluation_metrics(evaluation)),
-        any(map(is_class_count, extract_counts(evaluation))),
-    )
-    returned_names = [
-        name for key in evaluation if (name := key.removeprefix(COUNT_PREFIX)) != EXAMPLES and "/" not in name
-    ]
-    returned_text = (
-        ", ".join([*returned_names[:10], *["…"] * (len(returned_names) > 10), *["class_counts"] * has_class_counts])
-        or "no metric"
-    )
+    values = job_metrics.formula_inputs(evaluation_metrics(evaluation))
+    has_class_counts = any(map(is_class_count, extract_counts(evaluation)))
+    all_names = (key.removeprefix(COUNT_PREFIX) for key in evaluation)
+    returned_names = [name for name in all_names if name != EXAMPLES and "/" not in name]
+    shown_names = returned_names[:10]
+    if len(returned_names) > 10:
+        shown_names.append("…")
+    if has_class_counts:
+        shown_names.append("class_counts")
+    returned_text = ", ".join(shown_names) or "no metric"
     problems = []
     for name, metric in configured_metrics(job).items():
         variables = formula_variables(metric.formula) - {EXAMPLES} if metric.formula else {recorded_name(name)}

@@ -30,7 +30,8 @@ def nodes_per_round(job: JobFile, nodes: int) -> int:
 
 def _check_count(job: JobFile) -> None:
     assert job.participation is not None
-    if 0 < job.training_slots < (count := job.participation.count or 0):
+    count = job.participation.count or 0
+    if 0 < job.training_slots < count:
         raise ConfigError(
             f"participation.count: {count} nodes in a round, but the job has {job.training_slots}; lower it"
         )
@@ -38,10 +39,8 @@ def _check_count(job: JobFile) -> None:
 
 def _check_enough_for_rule(job: JobFile) -> None:
     assert job.participation is not None
-    aggregation, sample_size = (
-        job.averaging,
-        job.participation.count or job.participation.sample_size(job.training_slots),
-    )
+    aggregation = job.averaging
+    sample_size = job.participation.count or job.participation.sample_size(job.training_slots)
     if job.rounds is None and 0 < sample_size < aggregation.min_updates:
         raise ConfigError(
             f"participation: {aggregation.rule} with byzantine: "
@@ -50,8 +49,9 @@ def _check_enough_for_rule(job: JobFile) -> None:
 
 
 def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
+    participation = job.participation
     if (
-        (participation := job.participation) is not None
+        participation is not None
         and participation.fraction == 1.0
         and not participation.rule.reweights_updates
         and not participation.grants
@@ -80,7 +80,8 @@ FEATURE: Final = Feature(
 
 
 def _check_supports_link_grants(job: JobFile) -> None:
-    if not (method := method_of(job)).asks_link:
+    method = method_of(job)
+    if not method.asks_link:
         raise ConfigError(f"participation.grants: method {method.name} does not ask its link; remove the key")
 
 

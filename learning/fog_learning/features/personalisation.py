@@ -25,10 +25,9 @@ def has_personalised_blocks(job: JobFile) -> bool:
 
 
 def _check_held_out(job: JobFile) -> None:
-    if 0 < job.stated_slots <= job.held_out:
-        raise ConfigError(
-            f"adaptation.held_out: {job.held_out} of {job.stated_slots} nodes leave none that trains; lower it"
-        )
+    node_count = job.stated_slots  # 0 if the job file leaves it open
+    if 0 < node_count <= job.held_out:
+        raise ConfigError(f"adaptation.held_out: {job.held_out} of {node_count} nodes leave none that trains; lower it")
     if job.held_out and job.data.may_move_rows:
         raise ConfigError(
             "adaptation.held_out: examples move between the nodes of this job, "
@@ -60,7 +59,10 @@ def _check_has_personalised_models(job: JobFile) -> None:
 
 
 def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
-    if job.own_models is not None and (destination := job.own_models.to or method_of(job).own_to) != "result":
+    if job.own_models is None:
+        return
+    destination = job.own_models.to or method_of(job).own_to  # `own_to` is the method's default
+    if destination != "result":
         keys = ("most_mb", "wait_s") if destination == "nowhere" else ("most_mb",)
         yield IneffectiveKeys(
             "own_models", keys, f"with to: {destination} the models are not collected", "set to: result"

@@ -22,9 +22,8 @@ from fog_learning.job.sections import JobFile
 def check_other_models(job: JobFile) -> None:
     """Refuse a pretrained model as the model of a group of nodes (`models`) or of one source of data (`data.views`)."""
     group_models = {f"models.{name}": group.model for name, group in (job.models or {}).items()}
-    for key_path, model in (
-        group_models | {f"data.views.{name}": view.model for name, view in job.data.resolved_views.items()}
-    ).items():
+    view_models = {f"data.views.{name}": view.model for name, view in job.data.resolved_views.items()}
+    for key_path, model in (group_models | view_models).items():
         if is_pretrained(model) and has_known_method(job):
             raise ConfigError(f"{key_path}.model: only the job's own section `model` can name a pretrained model")
 
@@ -50,7 +49,8 @@ def _with_source_folder(job: JobFile, folder: Path) -> JobFile:
     if not is_pretrained(job.model):
         return job
     source = job.model["source"]
-    if (source_path := folder / (Path(source).expanduser() if source.startswith("~/") else source)).is_dir():
+    source_path = folder / (Path(source).expanduser() if source.startswith("~/") else source)
+    if source_path.is_dir():
         return replace(job, model=job.model | {"source": str(source_path.resolve())})
     if source.startswith((".", "/", "~")) or source_path.is_file():
         raise ConfigError(

@@ -70,9 +70,10 @@ WITHOUT_OLD_ROWS: Final = Feature(
 
 def captured_rows_conflict(job: JobFile) -> tuple[str, str] | None:
     """Return the key that keeps a job from training on captured rows, and the reason; None if it can."""
-    return next(
-        (violation for conflict in _CAPTURED_ROW_CONFLICTS for violation in conflict.violations(job).items()), None
-    )
+    for conflict in _CAPTURED_ROW_CONFLICTS:
+        for key, reason in conflict.violations(job).items():
+            return key, reason
+    return None
 
 
 def check_can_train_on_captured(job: JobFile) -> None:

@@ -26,8 +26,11 @@ def too_few_nodes_reason(job: JobFile, nodes: int) -> str | None:
 
 
 def _too_few_nodes_errors(job: JobFile) -> dict[str, str]:
-    reason = too_few_nodes_reason(job, job.stated_slots or 10**9)
-    return {"nodes" if 0 < job.stated_slots < MIN_GROUP_SIZE else "participation": reason} if reason else {}
+    reason = too_few_nodes_reason(job, job.stated_slots or 10**9)  # if the number is open, assume plenty
+    if not reason:
+        return {}
+    key = "nodes" if 0 < job.stated_slots < MIN_GROUP_SIZE else "participation"
+    return {key: reason}
 
 
 def _is_star(job: JobFile) -> bool:

@@ -44,9 +44,8 @@ def _with_project(job: JobFile, folder: Path) -> JobFile:
     """Return the job with `strategy.project`, the folder of code that is sent to the server, as an absolute path."""
     if (strategy := job.strategy) is UNSET or not strategy.factory:
         return job
-    return replace(
-        job, strategy=replace(strategy, project=project_folder("strategy", strategy.factory, strategy.project, folder))
-    )
+    project = project_folder("strategy", strategy.factory, strategy.project, folder)
+    return replace(job, strategy=replace(strategy, project=project))
 
 
 def _has_server_optimizer(job: JobFile) -> bool:

@@ -20,7 +20,8 @@ def check_explicit_topology(job: JobFile) -> None:
             "topology: `parents` names every inner node, while `layers` chooses them automatically; give one of the two"
         )
     for node in topology.parents:
-        ancestor, path = topology.parents[node], [node]
+        ancestor = topology.parents[node]
+        path = [node]
         while ancestor in topology.parents and ancestor not in path:
             path.append(ancestor)
             ancestor = topology.parents[ancestor]
@@ -31,7 +32,11 @@ def check_explicit_topology(job: JobFile) -> None:
 
 
 def check_auto_topology(job: JobFile) -> None:
-    if job.topology == "auto" and "topology" in (method := method_of(job)).sections and method.name != "fog":
+    """Refuse `topology: auto` for any method with a tree except `fog`, the only one whose costs can be estimated."""
+    if job.topology != "auto":
+        return
+    method = method_of(job)
+    if "topology" in method.sections and method.name != "fog":
         raise ConfigError(
             f"topology: the costs of a tree of method {method.name} are not known; give `layers` or `parents`"
         )

@@ -76,7 +76,10 @@ def check_train_options(job: JobFile, ops: tuple[Op, ...]) -> None:
         refuse_ineffective_keys(job.evaluation, "evaluation", ("batch_size",), "nothing is evaluated with where: none")
     if isinstance(train.class_weights, tuple):
         dataset_shape = known_shape(job.data.name)
-        if isinstance(classes := job.model.get("classes") or (dataset_shape and dataset_shape[1]), int) and classes:
+        classes = job.model.get("classes")
+        if not classes and dataset_shape:
+            _, classes = dataset_shape
+        if isinstance(classes, int) and classes:
             check_class_weights(train.class_weights, classes)
     _check_schedule(job)
 
@@ -108,19 +111,19 @@ def _unsupported_reason(job: JobFile, ops: tuple[Op, ...], key: str) -> str | No
     """Return why the job's training ops do not support the key, or None if they do."""
     # An op trains if it counts optimiser steps. Its function is named as "package.module:function".
     modules = {op.function.partition(":")[0].removeprefix("fog_learning.") for op in ops if op.steps is not no_step}
-    modules = (
-        {ROW_MOVEMENT_MODULE}
-        if job.data.arrive is not None and ROW_MOVEMENT_MODULE in modules
-        else modules - {ROW_MOVEMENT_MODULE}
-    )
-    restrictions = [UNSUPPORTED_BY_MODULE.get(module, UNSUPPORTED_BY_DEFAULT) for module in sorted(modules)] or [
-        UNSUPPORTED_BY_DEFAULT
-    ]
+    if job.data.arrive is not None and ROW_MOVEMENT_MODULE in modules:
+        modules = {ROW_MOVEMENT_MODULE}
+    else:
+        modules.discard(ROW_MOVEMENT_MODULE)
+    restrictions = [UNSUPPORTED_BY_MODULE.get(module, UNSUPPORTED_BY_DEFAULT) for module in sorted(modules)]
+    if not restrictions:
+        restrictions = [UNSUPPORTED_BY_DEFAULT]
     return next((reason for keys, reason in restrictions if key in keys), None)
 
 
 def _check_schedule(job: JobFile) -> None:
-    schedule, train = job.train.lr_schedule, job.train
+    train = job.train
+    schedule = train.lr_schedule
     if schedule is None:
         return
     if schedule.kind != "cosine":

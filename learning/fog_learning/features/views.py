@@ -24,11 +24,9 @@ from fog_learning.models.groups import check_model_section
 
 def with_slot_per_view(job: JobFile) -> JobFile:
     """Return the job with one node for each view, using the nodes that the views name. An explicit count is kept."""
-    nodes, view_count, source_nodes = (
-        job.nodes,
-        len(job.data.views),
-        [view.node for view in job.data.resolved_views.values() if view.node],
-    )
+    nodes = job.nodes
+    view_count = len(job.data.views)
+    source_nodes = [view.node for view in job.data.resolved_views.values() if view.node]
     if source_nodes and job.data.local:
         if len(set(source_nodes)) < view_count:
             raise ConfigError("data.views: name a different node for each source, or no nodes at all")
@@ -42,7 +40,9 @@ def with_slot_per_view(job: JobFile) -> JobFile:
 
 def _check_sources(job: JobFile) -> None:
     """Check the keys with which a source names its own node, data set or model."""
-    data, views, method = job.data, job.data.resolved_views, method_of(job)
+    data = job.data
+    views = data.resolved_views
+    method = method_of(job)
     if data.local and not method.branches:
         raise ConfigError(
             "data.views: nodes that own their data (data.local: "
@@ -50,7 +50,8 @@ def _check_sources(job: JobFile) -> None:
         )
     for name, view in views.items():
         key_path = f"data.views.{name}"
-        if not data.local and (key := next((key for key in ("node", "data") if getattr(view, key)), "")):
+        if not data.local and (view.node or view.data):
+            key = "node" if view.node else "data"
             raise ConfigError(f"{key_path}.{key}: this key needs nodes that have their own data; set data.local: true")
         if view.data == data.name:
             raise ConfigError(
@@ -63,11 +64,10 @@ def _check_sources(job: JobFile) -> None:
             )
         if view.model and not method.branches:
             raise ConfigError(f"{key_path}.model: method {method.name} trains one model for all nodes; remove the key")
-        if forbidden_key := next(
-            (key for key in ("weights", "import", "module", "classes", "exits") if key in view.model), ""
-        ):
+        forbidden_keys = [key for key in ("weights", "import", "module", "classes", "exits") if key in view.model]
+        if forbidden_keys:
             raise ConfigError(
-                f"{key_path}.model.{forbidden_key}: a source runs the first blocks of a built-in model, "
+                f"{key_path}.model.{forbidden_keys[0]}: a source runs the first blocks of a built-in model, "
                 "starting from random weights; remove the key"
             )
         if view.model:
@@ -89,7 +89,9 @@ def _check_sources(job: JobFile) -> None:
 
 
 def _check_views(job: JobFile) -> None:
-    data, slots, method = job.data, job.stated_slots, method_of(job)
+    data = job.data
+    slots = job.stated_slots
+    method = method_of(job)
     if slots != len(data.views):
         raise ConfigError(
             f"nodes.count: {slots} nodes wanted, but data.views has {len(data.views)} views, "
@@ -109,9 +111,10 @@ def _check_views(job: JobFile) -> None:
         dataset_name = data.for_slot(slot).name
         if (shape := known_shape(dataset_name)) is not None and (mismatch := view.mismatch_reason(shape[0])):
             raise ConfigError(f"data.views.{name}: {dataset_name} has no view with {mismatch}")
-    if not method.branches and (
-        shape_mismatch := describe_shape_mismatch(data.resolved_views, dataset_shape and dataset_shape[0])
-    ):
+    if method.branches:
+        return
+    example_shape = dataset_shape[0] if dataset_shape else None
+    if shape_mismatch := describe_shape_mismatch(data.resolved_views, example_shape):
         raise ConfigError(
             f"data.views: method {method.name} trains one model for all nodes, "
             f"so their examples need one shape ({shape_mismatch})"

@@ -21,10 +21,14 @@ def _with_forecast(job: JobFile) -> JobFile:
 
     The key `model.classes` is the number of outputs, even in a regression.
     """
-    data, windows = job.data, job.data.windows
+    data = job.data
+    windows = data.windows
     assert windows is not UNSET
     for key, name in (("time", windows.time), ("group", windows.group)):
-        if name is not None and (name in data.features or (name == data.label and (key == "time" or job.regression))):
+        if name is None:
+            continue
+        may_be_label = key == "group" and not job.regression  # a classifier may predict which series a window is from
+        if name in data.features or (name == data.label and not may_be_label):
             raise ConfigError(
                 f"data.windows.{key}: {name} orders the rows, "
                 f"so it cannot be {'the label' if name == data.label else 'a feature'} too"
@@ -36,7 +40,8 @@ def _with_forecast(job: JobFile) -> JobFile:
             "data.windows.forecast: a forecast needs `loss: "
             "mse`, and data.label with the column whose next values it predicts"
         )
-    if (outputs := job.model.get("classes", windows.forecast)) != windows.forecast:
+    outputs = job.model.get("classes", windows.forecast)
+    if outputs != windows.forecast:
         raise ConfigError(f"model.classes: {outputs}, but the forecast has {windows.forecast} values; remove the key")
     return replace(job, model=job.model | {"classes": windows.forecast}) if job.model else job
 

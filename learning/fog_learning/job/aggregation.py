@@ -54,11 +54,9 @@ class Aggregation(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def min_updates(self) -> int:
         """The number of updates that the rule needs for the job's `byzantine`, or 1 if that is not set."""
-        return (
-            2 * self.byzantine + EXTRA_UPDATES_NEEDED[self.rule]
-            if self.byzantine is not None and self.rule in EXTRA_UPDATES_NEEDED
-            else 1
-        )
+        if self.byzantine is None or self.rule not in EXTRA_UPDATES_NEEDED:
+            return 1
+        return 2 * self.byzantine + EXTRA_UPDATES_NEEDED[self.rule]
 
 
 def byzantine_tolerance(rule: str, byzantine: int, updates: int) -> int | None:

@@ -35,16 +35,17 @@ def pinned_base_files(model: Mapping[str, Any]) -> dict[str, StoredFile]:
     Raises:
         ConfigError: The section is malformed.
     """
-    section = pretrained_of(model)
-    base = {section.source: section.base.file} if section and section.base and section.in_registry else {}
-    if "seed" in (card := model.get("card") or {}):
+    pretrained = pretrained_of(model)
+    files = {}
+    if pretrained and pretrained.base and pretrained.in_registry:
+        files[pretrained.source] = pretrained.base.file
+    card = model.get("card") or {}
+    if "seed" in card:
         model = card["model"]
+    if "weights_file" not in model:
+        return files
     try:
-        return (
-            base | {str(model.get("weights")): msgspec.convert(model["weights_file"], StoredFile)}
-            if "weights_file" in model
-            else base
-        )
+        return files | {str(model.get("weights")): msgspec.convert(model["weights_file"], StoredFile)}
     except msgspec.ValidationError:
         raise ConfigError(
             "model.weights_file is set by the coordinator; remove the key, and set `weights: NAME:N`"

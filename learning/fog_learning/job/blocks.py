@@ -17,10 +17,10 @@ EXCLUDE_PREFIX: Final = "!"
 def shared_blocks(layers: Collection[str], tensors: Iterable[str]) -> set[str]:
     """Return the blocks that `layers` selects, or all if it is empty. `tensors` are the tensor names in model order."""
     blocks = list(dict.fromkeys(tensor.split(".")[0] for tensor in tensors))
-    excluded_blocks = {
-        name.removeprefix(EXCLUDE_PREFIX) or last_block
-        for name in layers
-        if name.startswith(EXCLUDE_PREFIX)
-        for last_block in blocks[-1:]
-    }
-    return set(layers) if layers and not excluded_blocks else set(blocks) - excluded_blocks
+    excluded_blocks = set()
+    for name in layers:
+        if name.startswith(EXCLUDE_PREFIX) and blocks:
+            excluded_blocks.add(name.removeprefix(EXCLUDE_PREFIX) or blocks[-1])
+    if layers and not excluded_blocks:
+        return set(layers)
+    return set(blocks) - excluded_blocks

@@ -80,4 +80,6 @@ class Compression(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def _to_scheme(setting: Any) -> Scheme | None:
-    return setting.scheme if isinstance(setting, CodecChoice) else None if setting == "auto" else Scheme(setting)
+    if isinstance(setting, CodecChoice):
+        return setting.scheme
+    return None if setting == "auto" else Scheme(setting)

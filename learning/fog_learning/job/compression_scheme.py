@@ -36,13 +36,12 @@ class Scheme(Struct, frozen=True, array_like=True, omit_defaults=True):
 
     def __str__(self) -> str:
         """Return the text form, such as 'ternary 0.01', in which tensor code is given it. `parse` is the inverse."""
-        return " ".join(
-            [
-                self.codec,
-                *([f"{self.amount:.12g}"] if self.amount else []),
-                *(["stochastic"] if self.stochastic else []),
-            ]
-        )
+        words: list[str] = [self.codec]
+        if self.amount:
+            words.append(f"{self.amount:.12g}")
+        if self.stochastic:
+            words.append("stochastic")
+        return " ".join(words)
 
     @classmethod
     def parse(cls, text: str) -> Scheme:

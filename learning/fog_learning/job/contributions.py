@@ -33,4 +33,7 @@ class Contributions(Struct, frozen=True, forbid_unknown_fields=True):
 
     def max_evaluations(self, updates: int) -> int:
         """Return the most evaluations that it takes to value this number of updates."""
-        return updates + 2 if self.by == "leave_one_out" else min(1 << updates, (self.permutations + 1) * updates)
+        if self.by == "leave_one_out":
+            return updates + 2
+        subset_count = 1 << updates
+        return min(subset_count, (self.permutations + 1) * updates)

@@ -28,10 +28,11 @@ def export_job_spec(version: ModelVersion, precision: Precision, caller_names_da
     Raises:
         ConfigError: The export needs data, but the version's data set is unknown or protected by differential privacy.
     """
-    card, suffix = version.card, f"-v{version.number}-{precision}"
+    card = version.card
+    suffix = f"-v{version.number}-{precision}"
     assert card is not None
     spec: dict[str, Any] = {
-        "name": version.name[: 32 - len(suffix)] + suffix,
+        "name": version.name[: 32 - len(suffix)] + suffix,  # a job's name has at most 32 characters
         "method": {"name": EXPORT},
         "model": {"registry": version.ref, "precision": precision},
         "nodes": {"count": 1},
@@ -43,7 +44,7 @@ def export_job_spec(version: ModelVersion, precision: Precision, caller_names_da
                 f"{version.ref} protects the rows of {version.data}, so {precision} needs public ones: "
                 "--set data.name=NAME"
             )
-    elif version.data_keys:
+    elif version.data_keys:  # the `data` section of the job that trained the version
         spec |= {"data": dict(version.data_keys), "seed": version.seed}
         spec["method"]["views"] = spec["data"].pop("views", {})
     elif version.data or caller_names_data:

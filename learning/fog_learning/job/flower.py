@@ -101,10 +101,13 @@ def without_added_strategy(spec: Mapping[str, Any]) -> dict[str, Any]:
     if "learner" not in spec or not spec["learner"].get("flower"):
         return dict(spec)
     has_added_strategy = is_built_in(spec.get("strategy", {}).get("import", ""))
-    original_spec = {key: value for key, value in spec.items() if key != "strategy" or not has_added_strategy}
-    if has_added_strategy and isinstance(rule := original_spec.get("aggregation"), dict):
-        return original_spec | {"aggregation": rule | {"rule": "mean"}}
-    return original_spec | {"aggregation": "mean"} if has_added_strategy else original_spec
+    if not has_added_strategy:
+        return dict(spec)
+    original_spec = {key: value for key, value in spec.items() if key != "strategy"}
+    aggregation = original_spec.get("aggregation")
+    if isinstance(aggregation, dict):
+        return original_spec | {"aggregation": aggregation | {"rule": "mean"}}
+    return original_spec | {"aggregation": "mean"}
 
 
 def format_call(name: str, arguments: Mapping[str, Any]) -> str:

@@ -36,10 +36,6 @@ class ImageSection(Struct, frozen=True, forbid_unknown_fields=True, omit_default
     @property
     def height_and_width(self) -> tuple[int, int] | None:
         """The key `size` as height and width."""
-        return (
-            (self.size, self.size)
-            if isinstance(self.size, int)
-            else (self.size[0], self.size[1])
-            if self.size
-            else None
-        )
+        if isinstance(self.size, int):
+            return self.size, self.size
+        return (self.size[0], self.size[1]) if self.size else None

@@ -77,7 +77,8 @@ class NodeProfile(Struct, frozen=True, dict=True):
     @cached_property
     def checkpoint_s(self) -> float:
         """The fixed time of a checkpoint: that of the disk, plus handling as for a message. It is 0 until measured."""
-        return self.effective_facts.save_s + 2 * self.message_end_s if self.effective_facts.save_s else 0.0
+        disk_write_s = self.effective_facts.save_s
+        return disk_write_s + 2 * self.message_end_s if disk_write_s else 0.0
 
     @cached_property
     def rtt_s(self) -> float:
@@ -120,9 +121,10 @@ class NodeProfile(Struct, frozen=True, dict=True):
             "rtt_s": self.facts.rtt_s,
             "bytes_s": self.facts.bandwidth_bytes_s,
         }
-        return tuple(name for name, value in measurements.items() if not value) + (
-            ("message_s",) if self.facts.message_s is None else ()
-        )
+        names = [name for name, value in measurements.items() if not value]
+        if self.facts.message_s is None:
+            names.append("message_s")
+        return tuple(names)
 
     @property
     def assumed_energy_fields(self) -> tuple[str, ...]:

@@ -75,7 +75,9 @@ def pretrained_of(model: Mapping[str, Any]) -> Pretrained | None:
     If the section has a `card` (the stored description of a trained model), the model in that is read instead. A
     malformed section raises ConfigError.
     """
-    if not is_pretrained(model := (model.get("card") or {}).get("model", model)):
+    card = model.get("card") or {}
+    model = card.get("model", model)
+    if not is_pretrained(model):
         return None
     return config.convert(
         {key: model[key] for key in Pretrained.__struct_fields__ if key in model}, Pretrained, key="model"

@@ -79,7 +79,9 @@ class Privacy(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def secure(self) -> SecureAggregation | None:
         """The key `secure_aggregation`, whichever way it is written."""
-        return SecureAggregation() if self.secure_aggregation is True else self.secure_aggregation or None
+        if self.secure_aggregation is True:
+            return SecureAggregation()
+        return self.secure_aggregation or None
 
     @property
     def per_row_dp(self) -> DifferentialPrivacy | None:

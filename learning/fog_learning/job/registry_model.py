@@ -64,6 +64,6 @@ def card_learner(card: ModelCard | None) -> LearnerSection | None:
     """Read the `learner` section of a card; None if it has none. Raises ConfigError if it is malformed, since a card
     may come from anybody.
     """
-    return (
-        None if card is None or card.learner is UNSET else config.convert(card.learner, LearnerSection, key="learner")
-    )
+    if card is None or card.learner is UNSET:
+        return None
+    return config.convert(card.learner, LearnerSection, key="learner")

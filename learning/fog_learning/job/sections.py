@@ -354,13 +354,9 @@ class Train(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def lr_schedule(self) -> Schedule | None:
         """The key `schedule`, whichever way it is written."""
-        return (
-            None
-            if self.schedule is UNSET
-            else self.schedule
-            if isinstance(self.schedule, Schedule)
-            else Schedule(self.schedule)
-        )
+        if self.schedule is UNSET:
+            return None
+        return self.schedule if isinstance(self.schedule, Schedule) else Schedule(self.schedule)
 
     @property
     def has_default_loss(self) -> bool:
@@ -371,7 +367,9 @@ class Train(Struct, frozen=True, forbid_unknown_fields=True):
         """Return the steps of a round on a node with `rows` examples: by `local_epochs`, or else `local_steps`."""
         if self.local_epochs is UNSET:
             return local_steps
-        return max(1, ceil(round(self.local_epochs * max(1.0, rows / self.batch_size), 9)))
+        steps_per_epoch = max(1.0, rows / self.batch_size)
+        # Round first, so that a floating-point error does not add a step.
+        return max(1, ceil(round(self.local_epochs * steps_per_epoch, 9)))
 
 
 class NodeSelector(Struct, frozen=True, forbid_unknown_fields=True):
@@ -620,7 +618,11 @@ class PlacementSection(NodeConstraints, frozen=True, forbid_unknown_fields=True)
     def hysteresis(self, serves: bool = False) -> tuple[float, float]:
         """Return `margin` and `hold_s`, or their defaults. Serving moves sooner, because it has no state to move."""
         margin, hold_s = (0.15, 30.0) if serves else (0.2, 60.0)
-        return margin if self.margin is None else self.margin, hold_s if self.hold_s is None else self.hold_s
+        if self.margin is not None:
+            margin = self.margin
+        if self.hold_s is not None:
+            hold_s = self.hold_s
+        return margin, hold_s
 
     def constraints_for(self, role: str, evaluates: bool = False) -> NodeConstraints:
         """Return the conditions for the tasks of a role.
@@ -760,16 +762,16 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def valuation(self) -> Contributions | None:
         """The section `contributions`, whichever way it is written."""
-        return Contributions(self.contributions) if isinstance(self.contributions, str) else self.contributions or None
+        if isinstance(self.contributions, str):
+            return Contributions(self.contributions)
+        return self.contributions or None
 
     @property
     def root_averaging(self) -> Aggregation:
         """The root's aggregation rule. It is `averaging`, but a root that computes contributions keeps each update."""
-        return (
-            replace(self.averaging, rule="each")
-            if self.contributions and self.averaging.is_streaming
-            else self.averaging
-        )
+        if self.contributions and self.averaging.is_streaming:
+            return replace(self.averaging, rule="each")
+        return self.averaging
 
     @property
     def checkpoint_every_s(self) -> float:
@@ -781,7 +783,9 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
         each update.
         """
         section = self.aggregation if isinstance(self.aggregation, Aggregation) else Aggregation(self.aggregation)
-        return replace(section, rule="clipped", clip=dp.clip) if (dp := self.privacy.per_node_dp) else section
+        if dp := self.privacy.per_node_dp:
+            return replace(section, rule="clipped", clip=dp.clip)
+        return section
 
     @property
     def held_out(self) -> int:

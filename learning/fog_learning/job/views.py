@@ -53,17 +53,15 @@ class View(Struct, frozen=True, forbid_unknown_fields=True):
 
     def select_channels(self, values: Sequence[T]) -> tuple[T, ...]:
         """Pick the view's channels from `values`, which has one entry per channel, or a single one for all."""
-        return (
-            tuple(values[channel] for channel in self.channels) if self.channels and len(values) > 1 else tuple(values)
-        )
+        if self.channels and len(values) > 1:
+            return tuple(values[channel] for channel in self.channels)
+        return tuple(values)
 
     def inputs(self, full_inputs: Inputs) -> Inputs:
         """Return the description of the model's input (shape, scaling and feature names) as the source sees it."""
-        shift, divide, features = (
-            self.select_channels(full_inputs.shift),
-            self.select_channels(full_inputs.divide),
-            self.select_channels(full_inputs.features),
-        )
+        shift = self.select_channels(full_inputs.shift)
+        divide = self.select_channels(full_inputs.divide)
+        features = self.select_channels(full_inputs.features)
         return replace(full_inputs, shape=self.shape(full_inputs.shape), shift=shift, divide=divide, features=features)
 
     def mismatch_reason(self, full_shape: tuple[int, ...]) -> str | None:

@@ -15,7 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_common.compat.deprecation import keep_old_names
-from fog_common.runtime.machine import Machine, Peer
+from fog_common.runtime.machine import Machine, OpParams, Peer
 from fog_learning.core.costs.demands import Requirements
 from fog_learning.core.op import Arguments
 from fog_learning.core.op_table import OPS
@@ -27,7 +27,7 @@ from fog_learning.models import ModelSpec
 from fog_learning.protocols.buffered.descriptor import with_asynchronous_variant
 from fog_learning.protocols.star import descriptor as star
 from fog_learning.protocols.star import personalised
-from fog_learning.protocols.star.requirements import requirements as star_demands
+from fog_learning.protocols.star.requirements import requirements as star_requirements
 from fog_learning.protocols.star.trainer import TrainerOps
 
 
@@ -67,14 +67,8 @@ EVALUATE_OP: Final = replace(
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     """Return the state machine of the server or of a trainer, whichever `peer` is. Trainers keep `own` as state."""
-    return star.build(
-        job,
-        plan,
-        peer,
-        TrainerOps(
-            TRAIN_OP.name, EVALUATE_OP.name, {"pull": plan.pull, "own_steps": plan.personalised_steps}, keeps=True
-        ),
-    )
+    params: OpParams = {"pull": plan.pull, "own_steps": plan.personalised_steps}
+    return star.build(job, plan, peer, TrainerOps(TRAIN_OP.name, EVALUATE_OP.name, params, keeps=True))
 
 
 def check(job: JobFile, plan: Plan) -> None:
@@ -90,7 +84,7 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
 
 def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
     """Estimate the resources that the job needs with `slots` nodes that hold data, counting both models."""
-    return star_demands(
+    return star_requirements(
         job, plan, spec, slots, test_examples, passes=1 + plan.personalised_steps / plan.nominal_steps, keeps=True
     )
 

@@ -35,13 +35,14 @@ def train_both(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     time, it starts from `weights`.
     """
     outputs, metrics = train(backend, task, {"weights": inputs["weights"]}, params)
-    steps, round_number, module = int(params["own_steps"]), int(params["round"]), backend.models.training_module()
+    steps = int(params["own_steps"])
+    round_number = int(params["round"])
+    module = backend.models.training_module()
     backend.models.load(module, inputs["weights"], inputs.get("own"))
-    slot, step_range = backend.slot_of(task, params), range((round_number - 1) * steps, round_number * steps)
-    batches, gradient_fn = (
-        seeded_batches(backend, slot, step_range, stream_name=PERSONALISED_STREAM),
-        make_gradient_fn(backend, module, backend.rows.train(slot).y),
-    )
+    slot = backend.slot_of(task, params)
+    step_range = range((round_number - 1) * steps, round_number * steps)
+    batches = seeded_batches(backend, slot, step_range, stream_name=PERSONALISED_STREAM)
+    gradient_fn = make_gradient_fn(backend, module, backend.rows.train(slot).y)
     run_optimizer_steps(
         backend,
         module,
@@ -58,6 +59,5 @@ def train_both(backend: TensorBackend, task: str, inputs: dict[str, Any], params
 
 def evaluate_own(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Evaluate the personalised model on the held-out rows, or the shared one if the node has not trained yet."""
-    return {}, evaluate_rows(
-        backend, backend.rows.held_out(backend.slot_of(task, params)), inputs["weights"], inputs.get("own")
-    )
+    held_out_rows = backend.rows.held_out(backend.slot_of(task, params))
+    return {}, evaluate_rows(backend, held_out_rows, inputs["weights"], inputs.get("own"))

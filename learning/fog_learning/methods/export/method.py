@@ -71,23 +71,14 @@ class Converter(Machine, kw_only=True):
             case OpCompleted(tag=("convert",)):
                 self.metric_degradation = dict(event.numbers)
                 self.examples = self.metric_degradation.pop(EXAMPLES, 0.0)
-                reason = (
-                    self._missing_exit_table_reason(self.metric_degradation.pop(EXIT_ROWS, None))
-                    or self._refusal_reason()
-                )
-                return (
-                    self._finish_once(Finish(why=reason))
-                    if reason
-                    else [RunOp("hand_in_files", event.refs, ("hand_in",), dict(event.numbers))]
-                )
+                exit_rows = self.metric_degradation.pop(EXIT_ROWS, None)
+                if reason := self._missing_exit_table_reason(exit_rows) or self._refusal_reason():
+                    return self._finish_once(Finish(why=reason))
+                return [RunOp("hand_in_files", event.refs, ("hand_in",), dict(event.numbers))]
             case OpCompleted():
                 row_metrics = {"held_out_rows": self.examples} if self.examples else {}
-                return self._finish_once(
-                    Finish(
-                        event.refs,
-                        {f"lost_{name}": value for name, value in self.metric_degradation.items()} | row_metrics,
-                    )
-                )
+                degradation_metrics = {f"lost_{name}": value for name, value in self.metric_degradation.items()}
+                return self._finish_once(Finish(event.refs, degradation_metrics | row_metrics))
             case OpFailed():
                 return self._finish_once(Finish(why=f"{self.node}: {event.why.removeprefix('convert_model: ')}"))
         return []
@@ -96,8 +87,10 @@ class Converter(Machine, kw_only=True):
         return None if self.done else Waiting(f"exporting in {self.precision}")
 
     def _finish_once(self, finish: Finish) -> list[Command]:
-        was_done, self.done = self.done, True
-        return [] if was_done else [finish]
+        if self.done:
+            return []
+        self.done = True
+        return [finish]
 
     def _missing_exit_table_reason(self, exit_rows: float | None) -> str | None:
         if exit_rows or not self.needs_exit_table:
@@ -140,23 +133,16 @@ def check(job: JobFile, plan: Struct) -> None:
     refuse_ineffective_keys(
         job.data, "data", ("scale", "partition"), "the model has its scale, and one node has all rows"
     )
-    if (
-        (registry_model := registered_model(job)) is not None
-        and registry_model.precision == "int8"
-        and card_learner(registry_model.card) is not None
-    ):
-        raise ConfigError(f"model.precision: {NO_INT8_MESSAGE}")
-    if (
-        registry_model is not None
-        and registry_model.precision == "int8"
-        and registry_model.card
-        and registry_model.card.privacy
-        and registry_model.card.privacy.data == job.data.name
-    ):
-        raise ConfigError(
-            f"data.name: the model protects the rows of {job.data.name}, "
-            "but the ranges of int8 would get no noise; name public rows"
-        )
+    registry_model = registered_model(job)
+    if registry_model is not None and registry_model.precision == "int8":
+        card = registry_model.card
+        if card_learner(card) is not None:  # the model was trained by a user's own code
+            raise ConfigError(f"model.precision: {NO_INT8_MESSAGE}")
+        if card and card.privacy and card.privacy.data == job.data.name:
+            raise ConfigError(
+                f"data.name: the model protects the rows of {job.data.name}, "
+                "but the ranges of int8 would get no noise; name public rows"
+            )
     if job.stated_slots != 1:
         raise ConfigError("nodes: one node exports a model; set `nodes: {count: 1}`")
 

@@ -118,11 +118,9 @@ class Aggregator(MultiTimerMachine, kw_only=True):
     @property
     def channel(self) -> AggregatorChannel:
         """The part that decides whether models and updates travel plain or compressed."""
-        return (
-            CompressedAggregatorChannel(self.compressed, self.residual, self.head)
-            if self.compressed and self.residual
-            else PLAIN_AGGREGATOR_CHANNEL
-        )
+        if self.compressed and self.residual:
+            return CompressedAggregatorChannel(self.compressed, self.residual, self.head)
+        return PLAIN_AGGREGATOR_CHANNEL
 
     def handle_event(self, event: Event, now: float) -> list[Command]:
         self.head.set_checkpoint_label(self.checkpoint_label + 1)
@@ -169,7 +167,7 @@ class Aggregator(MultiTimerMachine, kw_only=True):
             case Joined() if self.head.secure_sum and self.head.secure_sum.is_set_final:
                 return self.head.handle_channel_event(event, now)
             # An orderly departure is ignored, because a Joined event follows for the new instance.
-            case Left(peer, False) if peer.parent == self.task_id:
+            case Left(peer, in_order=False) if peer.parent == self.task_id:
                 return self._after_head_step(self.head.on_left(peer, now), now)
             case Delivered(sender, message) if isinstance(message, HeadBoundMessage):
                 return self._after_head_step(self.head.receive_message(sender, message, now), now)
@@ -203,11 +201,10 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         That is possible after a compressed update, unless secure aggregation still needs the round's weights. None
         means that the copy holds the full state.
         """
-        if (
-            not self.member.update_ids
-            or self.head.channel.is_collecting
-            or (replica_state := self.channel.state_for_replica()) is None
-        ):
+        if not self.member.update_ids or self.head.channel.is_collecting:
+            return None
+        replica_state = self.channel.state_for_replica()
+        if replica_state is None:
             return None
         parent_link, residual = replica_state
         return replace(
@@ -285,14 +282,14 @@ class Aggregator(MultiTimerMachine, kw_only=True):
 
     def _open_subround(self, weights: Ref, now: float) -> list[Command]:
         assert self.current_call is not None
-        call, root_round = self.current_call, self.current_call.root_round
+        call = self.current_call
+        root_round = call.root_round
         round_number = (call.round_number - 1) * self.period + self.subrounds_done + 1
         is_full_model = self.block_schedule.is_full_round(root_round) if self.subrounds_done else call.is_full_model
-        fraction = 1.0 if call.evaluate == "only" else self.plan.clusters
+        cluster_fraction = 1.0 if call.evaluate == "only" else self.plan.clusters
         # The cohort is the members that take part. Gains are the factors by which importance sampling scales updates.
-        cohort = Cohort.from_slots(fraction, call.chosen_slots, self.head.intake.subtrees).with_gains(
-            call.gains, self.head.children
-        )
+        cohort = Cohort.from_slots(cluster_fraction, call.chosen_slots, self.head.intake.subtrees)
+        cohort = cohort.with_gains(call.gains, self.head.children)
         evaluate = UNSET if self.subrounds_done else call.evaluate
         self.head.call_state.steps = call.steps
         return self.head.open_round(
@@ -310,7 +307,8 @@ class Aggregator(MultiTimerMachine, kw_only=True):
 
     def _after_head_step(self, commands: list[Command], now: float) -> list[Command]:
         """Start the next sub-round or answer the parent, if the head's round has ended, failed or has no members."""
-        call, result = self.current_call, self.head.result
+        call = self.current_call
+        result = self.head.result
         if call is None:
             return commands
         if self.head.failure_reason:
@@ -346,9 +344,8 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         result = replace(result, metrics=metrics)
         self.summed_metrics = UNSET
         if self.subrounds_done < self.period:
-            self.summed_metrics = {
-                name: metrics[name] for name in (CONSENSUS_BOUND, TRAINING_S) if name in metrics
-            } or UNSET
+            running_totals: Metrics = {name: metrics[name] for name in (CONSENSUS_BOUND, TRAINING_S) if name in metrics}
+            self.summed_metrics = running_totals or UNSET
             return [*commands, *self._after_head_step(self._open_subround(result.weights, now), now)]
         # The aggregate is weighted by the slots of all sub-rounds, not only those of the last.
         if self.plan.has_subrounds:

@@ -62,11 +62,17 @@ class HeadResidual(Struct):
     def open_round(self, receipt: Receipt | None) -> None:
         """Choose the residual to start from by the root's receipt, and drop those that can no longer be needed."""
         counted_keys = receipt.counted[-MAX_KEPT_RESIDUALS:] if receipt is not None else ()
-        residual_by_key = {(each.round, each.update_id.fingerprint): each for each in self.history}
-        self.start = residual_by_key.get(counted_keys[-1]) if counted_keys else None
-        uncounted = [each for key, each in residual_by_key.items() if key not in counted_keys]
+        # A receipt names an update by its round and fingerprint.
+        residual_by_key = {(kept.round, kept.update_id.fingerprint): kept for kept in self.history}
+        uncounted = [kept for key, kept in residual_by_key.items() if key not in counted_keys]
         counted = [residual_by_key[key] for key in counted_keys if key in residual_by_key]
-        newer = [each for each in uncounted if not counted_keys or each.round > counted_keys[-1][0]]
+        if counted_keys:
+            self.start = residual_by_key.get(counted_keys[-1])
+            last_counted_round, _ = counted_keys[-1]
+            newer = [kept for kept in uncounted if kept.round > last_counted_round]
+        else:
+            self.start = None
+            newer = uncounted
         self.history = [*counted, *newer[-MAX_KEPT_RESIDUALS:]]
 
 
@@ -116,14 +122,15 @@ class CompressedAggregatorChannel(AggregatorChannel):
         return self.parent_link.receive(event, member, now)
 
     def begin_call(self, call: Call) -> None:
-        if (base := _reference_model_of(call)) is not None:
+        if (reference_model := _reference_model_of(call)) is not None:
             self.residual.open_round(self.parent_link.receipts.get(self.head.task_id))
             if member_links := self.head.intake.compressed:
-                member_links.open_round(base, self.parent_link.receipts)
+                member_links.open_round(reference_model, self.parent_link.receipts)
 
     def downlink(self, member: str) -> Downlink:
         """Return what a call to a member is made of: the reference model, its recent changes, and the codec to use."""
-        member_links, call = self.head.intake.compressed, self.parent_link.call
+        member_links = self.head.intake.compressed
+        call = self.parent_link.call
         assert member_links and member_links.base is not None
         return Downlink(member_links.base, self.parent_link.client.follower.log, call.up_scheme if call else None)
 
@@ -131,24 +138,24 @@ class CompressedAggregatorChannel(AggregatorChannel):
         """Do nothing, because only the root measures links."""
 
     def encode(self, call: Call, aggregate: ClusterResult, tag: Tag) -> RunOp | None:
-        if (base := _reference_model_of(call)) is None:
+        if (reference_model := _reference_model_of(call)) is None:
             return None
         self.residual.aggregate = aggregate
         start = self.residual.start
         client = self.parent_link.client
-        refs = {"weights": aggregate.weights, **base.op_inputs}
+        refs = {"weights": aggregate.weights, **reference_model.op_inputs}
         seed = codec_seed(client.seed, client.slot, call.round_number)
         params: OpParams = {
             "scheme": str(client.up_scheme),
             "seed": seed,
             "feedback": int(client.residual.feedback),
-            "base": base.digest,
+            "base": reference_model.digest,
         }
         if start is None:
             return RunOp("code_update", refs, tag, params)
-        return RunOp(
-            "code_update", {**refs, "rest": start.values}, tag, {**params, "scale": start.examples / aggregate.examples}
-        )
+        # The op adds the residual (`rest`), rescaled because the two aggregates may stand for different example counts.
+        residual_scale = start.examples / aggregate.examples
+        return RunOp("code_update", {**refs, "rest": start.values}, tag, {**params, "scale": residual_scale})
 
     def on_encoded(self, call: Call, event: OpCompleted, now: float) -> tuple[ClusterResult, dict[str, UpdateId]]:
         """Record the new residual, and return the encoded result with the ids of the updates in it.
@@ -156,7 +163,8 @@ class CompressedAggregatorChannel(AggregatorChannel):
         The op's outputs are the update (`coded`) and the residual (`rest`). Its metrics, `event.numbers`, are the
         update's fingerprint (`mark`) and the residual's norm (`left`).
         """
-        residual, start = self.residual, self.residual.start
+        residual = self.residual
+        start = residual.start
         assert residual.aggregate is not None
         aggregate = replace(residual.aggregate, weights=event.refs["coded"])
         residual.aggregate = None
@@ -175,7 +183,8 @@ class CompressedAggregatorChannel(AggregatorChannel):
 
     def state_for_replica(self) -> tuple[CompressedMemberChannel, HeadResidual]:
         """Leave out models and residuals. The parent resends the model, and the root reports the lost residual."""
-        client, has_learner = self.parent_link.client, self.residual.has_learner
+        client = self.parent_link.client
+        has_learner = self.residual.has_learner
         client = replace(
             client,
             follower=ModelFollower(client.follower.keeps_last_change, client.follower.relays_changes),

@@ -84,10 +84,10 @@ def open_table(
         size = sum(file.stat().st_size for file in files)
     except OSError as error:
         raise DataError(f"{error.filename} cannot be read: {error.strerror}", UNREADABLE_MESSAGE) from None
-    source.check_limit(
-        files[0] if len(files) == 1 else f"the table in {files[0].parent}", size, source.MAX_TABLE_BYTES, "bytes"
-    )
-    sources, notes = list[TableSource](), list[str]()
+    location = files[0] if len(files) == 1 else f"the table in {files[0].parent}"
+    source.check_limit(location, size, source.MAX_TABLE_BYTES, "bytes")
+    sources: list[TableSource] = []
+    notes: list[str] = []
     for file in files:
         try:
             sources.append(_open_source(file, format, expected_names))
@@ -102,7 +102,7 @@ def open_table(
                 f"reading it needs the package {error.name}; install foglearn with the extra `tables`",
             ) from None
     first = sources[0]
-    sources_with_positions = tuple((each, _match_column_positions(first, each)) for each in sources)
+    sources_with_positions = tuple((reader, _match_column_positions(first, reader)) for reader in sources)
     return TableFiles(
         tuple(files), first.names, first.has_header, first.names_certain, sources_with_positions, format, tuple(notes)
     )
@@ -117,11 +117,9 @@ def _open_source(file: Path, format: TableFormat, expected_names: Collection[str
         return ParquetSource(file)
     if name.endswith(".xlsx"):
         return WorkbookSource(file, format, expected_names)
-    return (
-        JsonLinesSource(file, format)
-        if name.endswith(_JSON_LINES_SUFFIXES)
-        else DelimitedSource(file, format, expected_names)
-    )
+    if name.endswith(_JSON_LINES_SUFFIXES):
+        return JsonLinesSource(file, format)
+    return DelimitedSource(file, format, expected_names)
 
 
 def _match_column_positions(first: TableSource, other: TableSource) -> Sequence[int]:

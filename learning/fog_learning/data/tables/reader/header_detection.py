@@ -66,7 +66,8 @@ class Layout:
         Raises:
             DataError: The row does not fit the table.
         """
-        fields, count = row.fields, len(self.names)
+        fields = row.fields
+        count = len(self.names)
         first_field = fields[0].strip().lstrip("\ufeff") if fields else ""
         if not first_field and not "".join(fields).strip():
             if len(fields) > 1:
@@ -86,6 +87,7 @@ class Layout:
                     "split the file there",
                     "the header is repeated with its columns in another order; split the file there",
                 )
+        # Extra fields are tolerated if they are empty, or lie under an unnamed end of the header.
         if len(fields) < count or (len(fields) > count and "".join(fields[max(count, len(self.header)) :]).strip()):
             first_row = "the header" if self.header else "the table"
             raise DataError(
@@ -97,7 +99,8 @@ class Layout:
 
     def _is_comment_row(self, fields: list[str]) -> bool:
         """Whether a row that begins with # is a comment, as opposed to a data row with an id such as `#12`."""
-        if not len(self.names) <= len(fields) <= max(self.width, len(self.header)) or _ANNOTATION.match(fields[0]):
+        has_row_width = len(self.names) <= len(fields) <= max(self.width, len(self.header))
+        if not has_row_width or _ANNOTATION.match(fields[0]):
             return True
         if len(fields) > 1 and not "".join(fields[1:]).strip():
             return True
@@ -118,7 +121,8 @@ def is_comment(first_field: str) -> bool:
 
 def most_common_width(rows: Sequence[Row]) -> int:
     """Return the most frequent number of fields, preferring the largest in a tie."""
-    counts = Counter(len(row.fields) for row in [row for row in rows if not is_comment(row.fields[0])] or rows)
+    uncommented_rows = [row for row in rows if not is_comment(row.fields[0])]
+    counts = Counter(len(row.fields) for row in uncommented_rows or rows)
     return max(counts, key=lambda width: (counts[width], width), default=0)
 
 
@@ -158,7 +162,8 @@ def find_layout(
         if fields[0] == "#" and len(fields) == width + 1 and known_names.intersection(fields):
             rows[position] = Row(line, fields[1:])
     full_rows = [row for row in rows if len(row.fields) == width]
-    column_samples = [[row.fields[index] for row in full_rows[len(full_rows) // 2 :][-9:]] for index in range(width)]
+    last_rows = full_rows[len(full_rows) // 2 :][-9:]  # far enough down to be data
+    column_samples = [[row.fields[index] for row in last_rows] for index in range(width)]
     typed_columns = {
         index: is_number if _holds_for_most(is_number, texts) else is_typed_value
         for index, texts in enumerate(column_samples)
@@ -169,43 +174,49 @@ def find_layout(
     )
     notes: list[str] = []
     if format.header is False:
-        index = None
+        header_index = None
     elif format.skip_rows is not None:
-        index = (
-            0
-            if format.header
+        starts_with_header = (
+            format.header
             or first_data_row > 0
             or _find_header_row(rows, first_data_row, width, expected_names, notes) == 0
-            else None
         )
+        header_index = 0 if starts_with_header else None
     else:
-        index = _find_header_row(rows, first_data_row, width, expected_names, notes)
-        index = first_data_row if index is None and format.header else index
+        header_index = _find_header_row(rows, first_data_row, width, expected_names, notes)
+        if header_index is None and format.header:
+            header_index = first_data_row
 
-    if index is None:
-        header, names = [], [""] * width
+    if header_index is None:
+        header: list[str] = []
+        names = [""] * width
         # Only what is too short for a row is a title: a first row with a typing error must be refused, not skipped.
-        body_start = (
-            0
-            if format.skip_rows is not None
-            else next(
-                (index for index, row in enumerate(rows[:first_data_row]) if _may_be_row(row.fields, width)),
-                first_data_row,
-            )
-        )
-        body = rows[body_start if body_start < len(rows) else 0 :]
-        top_line = start = body[0].line
+        if format.skip_rows is not None:
+            body_start = 0
+        else:
+            possible_rows = (index for index, row in enumerate(rows[:first_data_row]) if _may_be_row(row.fields, width))
+            body_start = next(possible_rows, first_data_row)
+        if body_start >= len(rows):
+            body_start = 0
+        body = rows[body_start:]
+        top_line = first_data_line = body[0].line
     else:
-        header, body = rows[index].fields, rows[index + 1 :]
-        names, top_line, start = _normalise_names(header, expected_names), rows[index].line, rows[index].line + 1
-        start += next("".join(row.fields).count("\n") for row in first_rows if row.line == top_line)
+        header = rows[header_index].fields
+        body = rows[header_index + 1 :]
+        names = _normalise_names(header, expected_names)
+        top_line = rows[header_index].line
+        header_line_breaks = next("".join(row.fields).count("\n") for row in first_rows if row.line == top_line)
+        first_data_line = top_line + 1 + header_line_breaks
         for min_units in (2, 1):  # Campbell data loggers write a second row, with words such as Avg
             if len(body) < 2 or not _is_units_row(body[0].fields, body[1:], width, typed_columns, min_units):
                 break
             notes.append(f"line {body[0].line} is taken as the units of the columns, and is left out")
-            start, body = body[1].line, body[1:]
+            body = body[1:]
+            first_data_line = body[0].line
+    # Drop the last columns if they have neither a name nor values.
+    min_columns = 1 if header else max(1, len(expected_names))
     while (
-        len(names) > max(1, 0 if header else len(expected_names))
+        len(names) > min_columns
         and not names[-1]
         and not any(any(row.fields[len(names) - 1 : len(names)]) for row in body)
     ):
@@ -232,7 +243,7 @@ def find_layout(
         tuple(names),
         tuple(header),
         max(width, len(names)),
-        start,
+        first_data_line,
         numeric_positions,
         punctuated_positions,
         comma_positions,
@@ -255,6 +266,7 @@ def _names_certain(names: list[str], columns: list[list[str]], expected_names: C
             return True
         if (name in expected_names or name.lower() == "y") and not (is_number(name) or is_missing(name)):
             distinct_values = set(columns[index])
+            # The name stands above a few repeated words, and is not one of them.
             above_classes = (
                 at_top
                 and not is_typed_value(name)
@@ -277,11 +289,10 @@ def _may_be_row(fields: list[str], width: int) -> bool:
     """Whether a row of a table without a header could be data, as opposed to a title or a comment."""
     if len(fields) > 1 and all(map(is_number, fields)):
         return True
-    return (
-        len(fields) == width
-        and not is_comment(fields[0])
-        and (2 * sum(map(bool, fields)) > width or any(map(is_number, fields)))
-    )
+    if len(fields) != width or is_comment(fields[0]):
+        return False
+    is_mostly_filled = 2 * sum(map(bool, fields)) > width
+    return is_mostly_filled or any(map(is_number, fields))
 
 
 def _is_data_row(fields: list[str], width: int, typed_columns: Mapping[int, Callable[[str], bool]]) -> bool:
@@ -289,7 +300,8 @@ def _is_data_row(fields: list[str], width: int, typed_columns: Mapping[int, Call
     if not typed_columns or len(fields) != width:
         return False
     # A mostly empty row is a title that a spreadsheet has padded to the table's width.
-    if 2 * sum(map(bool, fields)) <= width and not any(map(is_number, fields[:1])):
+    is_mostly_empty = 2 * sum(map(bool, fields)) <= width
+    if is_mostly_empty and not any(map(is_number, fields[:1])):
         return False
     return all(
         matches_type(fields[index]) or is_missing(fields[index]) for index, matches_type in typed_columns.items()
@@ -315,7 +327,8 @@ def _is_units_row(
     unit_fields = [fields[index] for index in typed_columns if not is_missing(fields[index])]
     bracketed = all(field[0] + field[-1] in ("[]", "()") for field in unit_fields)
     dashes = all(re.fullmatch(r"(:?-+:?)?", field) for field in fields) and any(fields)
-    return dashes or (not repeats_below and len(unit_fields) >= (1 if bracketed else min_units))
+    required_units = 1 if bracketed else min_units
+    return dashes or (not repeats_below and len(unit_fields) >= required_units)
 
 
 def _find_header_row(
@@ -332,21 +345,22 @@ def _find_header_row(
         names = _normalise_names(fields, expected_set)
         if expected_set and expected_set <= set(names) and row_index == 0:
             return len(expected_set)
-        others = [
+        rows_below = [
             row.fields for row in rows[row_index + 1 :] if row.fields != fields and len(row.fields) == len(fields)
         ]
-        found = [
+        known_positions = [
             position
             for position, name in enumerate(names)
             if (name in expected_set and not is_number(name)) or name.lower() in _COMMON_LABEL_NAMES
         ]
         # A column of "y" for yes is no label name, so a single letter counts only if it does not recur below.
         return sum(
-            len(names[position]) > 1 or all(other[position] != fields[position] for other in others)
-            for position in found
+            len(names[position]) > 1 or all(other[position] != fields[position] for other in rows_below)
+            for position in known_positions
         )
 
     def header_score(row_index: int) -> tuple[bool, int, bool, int, bool, int]:
+        """Return how much a row looks like the header, with the weightiest criterion first. Earlier rows win ties."""
         fields = rows[row_index].fields
         has_row_width = (
             len(fields) == width
@@ -368,35 +382,35 @@ def _find_header_row(
         )
 
     last_column_empty = not any(row.fields[-1] for row in rows[first_data_row:] if len(row.fields) == width)
-    scores_above = [header_score(row_index) for row_index in range(first_data_row) if header_score(row_index)[0]]
-    if (
-        first_data_row < len(rows)
-        and count_known_names(first_data_row)
-        and not any(
-            known_name_count >= count_known_names(first_data_row) or 2 * word_count > width
-            for _, known_name_count, _, word_count, _, _ in scores_above
+    scores_above = [header_score(row_index) for row_index in range(first_data_row)]
+    if first_data_row < len(rows) and (known_names_in_data_row := count_known_names(first_data_row)):
+        has_better_header_above = any(
+            has_row_width and (known_name_count >= known_names_in_data_row or 2 * word_count > width)
+            for has_row_width, known_name_count, _, word_count, _, _ in scores_above
         )
-    ):
-        return first_data_row
+        if not has_better_header_above:
+            return first_data_row
     if first_data_row:
         best = max(range(first_data_row), key=header_score)
         fields = rows[best].fields
         has_row_width, known_name_count, not_comment, word_count, _, _ = header_score(best)
-        if has_row_width and (
-            known_name_count
-            or (2 * word_count > width or (not any(map(is_typed_value, fields)) and word_count > 1))
-            or (not_comment and any(map(is_typed_value, fields)) and word_count)
-        ):
+        has_typed_value = any(map(is_typed_value, fields))
+        is_mostly_words = 2 * word_count > width
+        has_only_words = not has_typed_value and word_count > 1
+        mixes_words_and_values = not_comment and has_typed_value and word_count > 0
+        if has_row_width and (known_name_count or is_mostly_words or has_only_words or mixes_words_and_values):
             return best
         # pandas leaves the header's first field empty, above its index column.
         if has_row_width and not_comment and best == first_data_row - 1 and not fields[0]:
             return best
         # Accept a clear header of the wrong width, so that the rows that do not fit it are reported by line number.
-        if not has_row_width and not_comment and (known_name_count or word_count == len(fields) > 1):
+        has_word_in_each_field = word_count == len(fields) and word_count > 1
+        if not has_row_width and not_comment and (known_name_count or has_word_in_each_field):
             return best
     if first_data_row == len(rows):
         return next((row_index for row_index, row in enumerate(rows) if len(row.fields) == width), 0)
     non_empty_fields = [field for field in rows[first_data_row].fields if field]
+    # A row of 0, 1, 2 and so on may be a header that only numbers the columns.
     if len(non_empty_fields) > 1 and non_empty_fields == [str(position) for position in range(len(non_empty_fields))]:
         below = [field for row in rows[first_data_row + 1 :] for field in row.fields]
         if not all(field.isdigit() for field in below) or len(non_empty_fields) > 2:

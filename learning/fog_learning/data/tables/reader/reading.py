@@ -10,7 +10,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Collection, Mapping, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
@@ -24,6 +24,8 @@ from fog_learning.job.table_format import TableFormat
 
 if TYPE_CHECKING:
     from fog_learning.data.tables.reader.table import Array
+
+_MAX_NOTES: Final = 12
 
 
 class _FileColumns:
@@ -42,16 +44,18 @@ class _FileColumns:
         selected_positions: Collection[int],
         numeric_candidates: Collection[int],
     ) -> None:
-        self.source, self.positions, self.report = source, positions, ReadReport()
+        self.source = source
+        self.positions = positions
+        self.report = ReadReport()
         self.lines: list[Sequence[int]] = []
         self.texts: dict[int, list[ArrowArray]] = {}
         self.numbers = {
             position: bytearray() for position in numeric_candidates if positions[position] in source.numeric_positions
         }
-        numeric_positions, positions_to_reread = {positions[position] for position in self.numbers}, []
-        for batch in source.batches(
-            [positions[position] for position in selected_positions], numeric_positions, self.report
-        ):
+        numeric_positions = {positions[position] for position in self.numbers}
+        positions_to_reread = []
+        file_positions = [positions[position] for position in selected_positions]
+        for batch in source.batches(file_positions, numeric_positions, self.report):
             for position, array in zip(selected_positions, batch.columns, strict=True):
                 if position in self.numbers:
                     if (values := parse_plain_numbers(array, source.default_decimal)) is not None:
@@ -67,9 +71,8 @@ class _FileColumns:
             self._read_texts(positions_to_reread)
 
     def _read_texts(self, selected_positions: list[int]) -> None:
-        batches = list(
-            self.source.batches([self.positions[position] for position in selected_positions], (), ReadReport())
-        )
+        file_positions = [self.positions[position] for position in selected_positions]
+        batches = list(self.source.batches(file_positions, (), ReadReport()))
         if sum(len(batch.lines) for batch in batches) != self.rows:
             raise DataError(
                 f"{self.source.location} changed while it was read; try again",
@@ -89,9 +92,9 @@ class _FileColumns:
 class _RowLocator:
     """Maps a row index to its file and line, without keeping any values alive."""
 
-    def __init__(self, parts: Sequence[_FileColumns]) -> None:
+    def __init__(self, loaded_files: Sequence[_FileColumns]) -> None:
         self._batches = [
-            (f"{part.source.location}, {part.source.row_unit}", lines) for part in parts for lines in part.lines
+            (f"{file.source.location}, {file.source.row_unit}", lines) for file in loaded_files for lines in file.lines
         ]
         self._starts = [0, *accumulate(len(lines) for _, lines in self._batches)]
 
@@ -114,7 +117,7 @@ def read_table(
         if kind == "number" or (kind is None and format.time_format is None)
     ]
     non_word_positions = [position for position, kind in kinds.items() if kind != "word"]
-    parts = [
+    loaded_files = [
         _FileColumns(
             source.for_value_columns([positions[position] for position in non_word_positions]),
             positions,
@@ -123,102 +126,105 @@ def read_table(
         )
         for source, positions in files
     ]
-    locate_row, columns = _RowLocator(parts), {}
-    files_by_note: dict[str, dict[str, None]] = {}
-    for part in parts:
+    locate_row = _RowLocator(loaded_files)
+    columns = {}
+    files_by_note: dict[str, dict[str, None]] = {}  # the inner dicts are ordered sets
+    for file in loaded_files:
         skipped_notes = [
             f"{count} {what}{'s are' if count > 1 else ' is'} left out"
-            for what, count in part.report.skipped_counts.items()
+            for what, count in file.report.skipped_counts.items()
         ]
-        comma_notes = (
-            [typed.DECIMAL_COMMA_NOTE] if part.numbers and part.source.decimal == "," and not format.decimal else []
-        )
-        for note in (*part.source.notes, *part.report.notes, *comma_notes, *skipped_notes):
-            files_by_note.setdefault(note, {})[part.source.location] = None
+        has_inferred_comma = file.numbers and file.source.decimal == "," and not format.decimal
+        comma_notes = [typed.DECIMAL_COMMA_NOTE] if has_inferred_comma else []
+        for note in (*file.source.notes, *file.report.notes, *comma_notes, *skipped_notes):
+            files_by_note.setdefault(note, {})[file.source.location] = None
     for position, kind in kinds.items():
-        name = files[0][0].names[position] or position + 1
+        first_source, _ = files[0]
+        name = first_source.names[position] or position + 1
         try:
-            columns[position], column_notes = _build_column(parts, position, kind, format)
-            _check_not_truncated(parts, position, columns[position])
+            columns[position], column_notes = _build_column(loaded_files, position, kind, format)
+            _check_not_truncated(loaded_files, position, columns[position])
         except typed.Wrong as error:
             raise (Unclear if error.ambiguous else DataError)(
                 f"{locate_row(error.row)}, column {name}: {error.reason}", f"in column {name}, {error.public_message}"
             ) from None
-        for part, note in column_notes:
-            files_by_note.setdefault(note if note == typed.DECIMAL_COMMA_NOTE else f"in column {name}, {note}", {})[
-                part.source.location
-            ] = None
-        for part in parts:
-            part.texts.pop(position, None)
-            part.numbers.pop(position, None)
-    _check_no_totals_row(parts, columns, locate_row)
-    sentences = [
-        f"{next(iter(each))}{f' and {len(each) - 1} more' if len(each) > 1 else ''}: {note}"
-        for note, each in files_by_note.items()
-    ]
-    if len(sentences) > 12:
-        sentences[11:] = [f"{len(sentences) - 11} more notes on these files are not shown"]
-    return Table(sum(part.rows for part in parts), columns, locate_row, (*notes, *sentences))
+        for file, note in column_notes:
+            full_note = note if note == typed.DECIMAL_COMMA_NOTE else f"in column {name}, {note}"
+            files_by_note.setdefault(full_note, {})[file.source.location] = None
+        for file in loaded_files:
+            file.texts.pop(position, None)
+            file.numbers.pop(position, None)
+    _check_no_totals_row(loaded_files, columns, locate_row)
+    sentences = []
+    for note, locations in files_by_note.items():
+        other_files = f" and {len(locations) - 1} more" if len(locations) > 1 else ""
+        sentences.append(f"{next(iter(locations))}{other_files}: {note}")
+    if len(sentences) > _MAX_NOTES:
+        shown = _MAX_NOTES - 1
+        sentences[shown:] = [f"{len(sentences) - shown} more notes on these files are not shown"]
+    return Table(sum(file.rows for file in loaded_files), columns, locate_row, (*notes, *sentences))
 
 
 def _build_column(
-    parts: Sequence[_FileColumns], position: int, kind: ColumnKind | None, format: TableFormat
+    loaded_files: Sequence[_FileColumns], position: int, kind: ColumnKind | None, format: TableFormat
 ) -> tuple[Column, list[tuple[_FileColumns, str]]]:
     """Convert one column across all files, inferring its kind if necessary. Return it with notes."""
     if kind is None:
-        numeric_chunks = [np.frombuffer(part.numbers[position]) for part in parts if position in part.numbers]
-        rows = sum(part.rows for part in parts)
+        numeric_chunks = [np.frombuffer(file.numbers[position]) for file in loaded_files if position in file.numbers]
+        rows = sum(file.rows for file in loaded_files)
         if (
-            len(numeric_chunks) == len(parts)
-            or 2 * sum(np.count_nonzero(~np.isnan(each)) for each in numeric_chunks) > rows
+            len(numeric_chunks) == len(loaded_files)
+            or 2 * sum(np.count_nonzero(~np.isnan(chunk)) for chunk in numeric_chunks) > rows
         ):
             kind = "number"
         else:
-            kind = typed.infer_kind([chunk for part in parts for chunk in part.text(position)], format)
+            kind = typed.infer_kind([chunk for file in loaded_files for chunk in file.text(position)], format)
     if kind == "number":
-        return _build_numeric_column(parts, position, format)
-    chunks = [chunk for part in parts for chunk in part.text(position)]
+        return _build_numeric_column(loaded_files, position, format)
+    chunks = [chunk for file in loaded_files for chunk in file.text(position)]
     if kind == "word":
         column = typed.parse_words(chunks, format)
         return column, [
-            (parts[0], f"{marker!r} is taken as a missing value (data.format.not_missing overrides this)")
+            (loaded_files[0], f"{marker!r} is taken as a missing value (data.format.not_missing overrides this)")
             for marker in column.missing_markers[:1]
         ]
-    values, note = typed.parse_times(chunks, format) if kind == "time" else (typed.parse_booleans(chunks), "")
-    return Column(kind, values), [(parts[0], note)] if note else []
+    if kind != "time":
+        return Column(kind, typed.parse_booleans(chunks)), []
+    values, note = typed.parse_times(chunks, format)
+    return Column(kind, values), [(loaded_files[0], note)] if note else []
 
 
 def _build_numeric_column(
-    parts: Sequence[_FileColumns], position: int, format: TableFormat
+    loaded_files: Sequence[_FileColumns], position: int, format: TableFormat
 ) -> tuple[Column, list[tuple[_FileColumns, str]]]:
     """Parse a column of numbers file by file, since each file may use a different decimal mark."""
     chunks: list[Array] = []
     notes = []
-    for part in parts:
-        if position in part.numbers:
-            chunks.append(np.frombuffer(part.numbers[position]))
+    for file in loaded_files:
+        if position in file.numbers:
+            chunks.append(np.frombuffer(file.numbers[position]))
             continue
-        source = part.source
+        source = file.source
         try:
             values, note = typed.parse_numbers(
-                part.text(position), format.decimal, source.decimal, source.default_decimal
+                file.text(position), format.decimal, source.decimal, source.default_decimal
             )
         except typed.Wrong as error:
             error.row += sum(map(len, chunks))
             raise
         chunks.append(values)
-        notes += [(part, note)] if note else []
+        if note:
+            notes.append((file, note))
     return Column("number", chunks[0] if len(chunks) == 1 else np.concatenate(chunks)), notes
 
 
-def _check_not_truncated(parts: Sequence[_FileColumns], position: int, column: Column) -> None:
+def _check_not_truncated(loaded_files: Sequence[_FileColumns], position: int, column: Column) -> None:
     """Raise the parse error `Wrong` if a file lacks its final newline and its last value looks cut off."""
-    for part, end in zip(parts, accumulate(part.rows for part in parts), strict=True):
-        if (
-            part.report.lacks_final_newline
-            and part.positions[position] == len(part.source.names) - 1
-            and (reason := _truncation_evidence(column, end - 1))
-        ):
+    for file, end in zip(loaded_files, accumulate(file.rows for file in loaded_files), strict=True):
+        may_be_cut_off = file.report.lacks_final_newline and file.positions[position] == len(file.source.names) - 1
+        if not may_be_cut_off:
+            continue
+        if reason := _truncation_evidence(column, end - 1):
             remedy = "complete or remove the line, or add a line end if it is right"
             public_message = "the last line has no line end and seems to be cut off"
             raise typed.Wrong(end - 1, f"{public_message}, since {reason}; {remedy}", f"{public_message}; {remedy}")
@@ -228,7 +234,8 @@ def _truncation_evidence(column: Column, row: int) -> str | None:
     """Return why the value in this row looks like the beginning of a longer one, or None if it does not."""
     value = column.values[row]
     if column.kind == "word" and value >= 0:
-        counts, word = np.bincount(column.values[column.values >= 0]), column.words[value]
+        counts = np.bincount(column.values[column.values >= 0])
+        word = column.words[value]
         longer = (
             other for other, count in zip(column.words, counts, strict=True) if count > 1 and other.startswith(word)
         )
@@ -243,15 +250,18 @@ def _truncation_evidence(column: Column, row: int) -> str | None:
     return None
 
 
-def _check_no_totals_row(parts: Sequence[_FileColumns], columns: Mapping[int, Column], locate_row: _RowLocator) -> None:
+def _check_no_totals_row(
+    loaded_files: Sequence[_FileColumns], columns: Mapping[int, Column], locate_row: _RowLocator
+) -> None:
     """Raise `DataError` if a file's last row holds the sums of the rows above, as is common in spreadsheets."""
-    numbers = [column.values for column in columns.values() if column.kind == "number"]
-    for part, end in zip(parts, accumulate(part.rows for part in parts), strict=True):
-        if part.rows < 8:
+    numeric_columns = [column.values for column in columns.values() if column.kind == "number"]
+    for file, end in zip(loaded_files, accumulate(file.rows for file in loaded_files), strict=True):
+        if file.rows < 8:
             continue
-        total_columns = 0
-        for values in numbers[:20]:
-            last, above = values[end - 1], values[end - part.rows : end - 1]
+        columns_with_total = 0
+        for values in numeric_columns[:20]:
+            last = values[end - 1]
+            above = values[end - file.rows : end - 1]
             if (
                 np.isfinite(last)
                 and abs(last) > 2 * abs(above[-1])
@@ -259,10 +269,10 @@ def _check_no_totals_row(parts: Sequence[_FileColumns], columns: Mapping[int, Co
                 and np.count_nonzero(above) >= 7
             ):
                 # The sum need not be exact, because a spreadsheet saves rounded numbers.
-                total_columns += bool(
-                    abs(last) > 2 * np.abs(above).max() and abs(above.sum() - last) <= 1e-3 * abs(last)
-                )
-        if total_columns and 2 * total_columns >= len(numbers[:20]):
+                is_total = abs(last) > 2 * np.abs(above).max() and abs(above.sum() - last) <= 1e-3 * abs(last)
+                if is_total:
+                    columns_with_total += 1
+        if columns_with_total and 2 * columns_with_total >= len(numeric_columns[:20]):
             raise DataError(
                 f"{locate_row(end - 1)}: the row holds the totals of the rows above; remove it",
                 "the last row holds the totals of the rows above; remove it",

@@ -30,6 +30,9 @@ from fog_learning.data.tables.reader.text import read_text_blocks
 from fog_learning.job.table_format import TableFormat
 
 _BLOCK_CHARS: Final = 1 << 20
+_SAMPLE_ROWS: Final = 300
+"""The number of a sheet's first rows from which its layout and decimal mark are detected."""
+_SHEET_BATCH_ROWS: Final = 10_000
 _XLSX_CELL_PATTERN: Final = re.compile(rb'<(?:\w+:)?c [^>]*?\br="([A-Z]{1,3})(\d{1,9})"[^>]*(?<!/)>')
 """Matches a non-empty cell in a sheet's XML, and captures its column letters and row number."""
 
@@ -40,9 +43,11 @@ class ParquetSource(TableSource):
     row_unit = "row"
 
     def __init__(self, file: Path) -> None:
-        self.file, self.location = file, str(file)
+        self.file = file
+        self.location = str(file)
         with self._open_file() as parquet:
-            schema, self._row_count = parquet.schema_arrow, parquet.metadata.num_rows
+            schema = parquet.schema_arrow
+            self._row_count = parquet.metadata.num_rows
         source.check_limit(file, len(schema), source.MAX_COLUMNS, "columns", "put the rows into an npz file")
         source.check_limit(file, len(schema) * self._row_count, source.MAX_PARQUET_VALUES, "values")
         self._stored_names = schema.names
@@ -57,8 +62,8 @@ class ParquetSource(TableSource):
         )
         self.numeric_positions = {
             position
-            for position, each in enumerate(schema.types)
-            if pa.types.is_integer(each) or pa.types.is_floating(each)
+            for position, column_type in enumerate(schema.types)
+            if pa.types.is_integer(column_type) or pa.types.is_floating(column_type)
         }
 
     @contextmanager
@@ -85,13 +90,13 @@ class ParquetSource(TableSource):
                 columns=[self._stored_names[position] for position in positions], use_threads=False
             ):
                 columns = [batch.column(self._stored_names[position]) for position in positions]
-                typed = [
-                    each.cast(pa.float64(), safe=False)
+                converted_columns = [
+                    column.cast(pa.float64(), safe=False)
                     if position in numeric_positions
-                    else self._cast_to_text(position, each)
-                    for position, each in zip(positions, columns, strict=True)
+                    else self._cast_to_text(position, column)
+                    for position, column in zip(positions, columns, strict=True)
                 ]
-                yield Batch(range(row, row + batch.num_rows), typed)
+                yield Batch(range(row, row + batch.num_rows), converted_columns)
                 row += batch.num_rows
 
     def _cast_to_text(self, position: int, column: ArrowArray) -> ArrowArray:
@@ -117,7 +122,9 @@ class JsonLinesSource(TableSource):
     """A file with a JSON object on each line. The keys of inner objects are joined by dots."""
 
     def __init__(self, file: Path, format: TableFormat) -> None:
-        self.file, self.location, self._encoding = file, str(file), format.encoding
+        self.file = file
+        self.location = str(file)
+        self._encoding = format.encoding
         self.default_decimal = format.decimal or "."
         names: dict[str, None] = {}
         with closing(read_text_blocks(file, self._encoding, _BLOCK_CHARS, [])) as texts:
@@ -128,9 +135,11 @@ class JsonLinesSource(TableSource):
         if not names:
             raise Empty(f"{file} is empty; each of its lines must be a JSON object", "a file is empty")
         source.check_limit(file, len(names), source.MAX_COLUMNS, "columns", "put the rows into an npz file")
-        self.names, self.numeric_positions = tuple(names), range(len(names))
+        self.names = tuple(names)
+        self.numeric_positions = range(len(names))
 
     def _parse_records(self, first: int, text: str) -> Iterator[tuple[int, dict[str, str]]]:
+        # Numbers stay text, written with the file's decimal mark, because the caller parses them.
         decode = json.JSONDecoder(
             parse_float=lambda raw_text: raw_text.replace(".", self.default_decimal), parse_int=str, parse_constant=str
         ).decode
@@ -147,7 +156,8 @@ class JsonLinesSource(TableSource):
                     ) from None
                 if fields is None:
                     raise DataError(
-                        f'{self.file}, line {line}: each line must be a JSON object, such as {{"speed": 12, "label": "idle"}}',
+                        f"{self.file}, line {line}: each line must be a JSON object, "
+                        'such as {"speed": 12, "label": "idle"}',
                         "a line is not a JSON object; correct or remove it",
                     )
                 yield line, fields
@@ -182,9 +192,13 @@ def _flatten_record(record: dict[str, Any], prefix: str) -> Iterator[tuple[str, 
         if isinstance(value, dict):
             yield from _flatten_record(value, name + ".")
         elif isinstance(value, list):
-            yield from _flatten_record({str(position): each for position, each in enumerate(value)}, name + ".")
+            yield from _flatten_record({str(position): item for position, item in enumerate(value)}, name + ".")
+        elif isinstance(value, str):
+            yield name, value
+        elif value is None:
+            yield name, ""
         else:
-            yield name, value if isinstance(value, str) else "" if value is None else str(value).lower()
+            yield name, str(value).lower()
 
 
 class WorkbookSource(TableSource):
@@ -196,20 +210,18 @@ class WorkbookSource(TableSource):
         sheet, cells, skipped_sheets = _read_sheet(file, format.sheet)
         # Numbers may also be stored as text. Numeric cells are turned into text with the same decimal mark.
         decimal_marks = detect_decimal_marks(
-            cell.strip() for row in cells[:300] for cell in row if isinstance(cell, str)
+            cell.strip() for row in cells[:_SAMPLE_ROWS] for cell in row if isinstance(cell, str)
         )
         self.decimal = format.decimal or (decimal_marks.pop() if len(decimal_marks) == 1 else None)
         self.default_decimal = self.decimal or "."
         self.location = f"{file}, sheet {sheet}"
         self._cells = cells
-        rows = [row for row in self._read_rows((format.skip_rows or 0) + 1, 300) if any(row.fields)]
+        rows = [row for row in self._read_rows((format.skip_rows or 0) + 1, _SAMPLE_ROWS) if any(row.fields)]
         self._layout = layout = find_layout(self.location, rows, format, expected_names)
-        self.names, self.has_header, self.notes, self.numeric_positions = (
-            layout.names,
-            bool(layout.header),
-            layout.notes,
-            layout.numeric_positions,
-        )
+        self.names = layout.names
+        self.has_header = bool(layout.header)
+        self.notes = layout.notes
+        self.numeric_positions = layout.numeric_positions
         self.names_certain = layout.names_certain
         if skipped_sheets:
             self.notes = (
@@ -233,10 +245,10 @@ class WorkbookSource(TableSource):
     def batches(
         self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
     ) -> Iterator[Batch]:
-        for first in range(self._layout.first_data_line, len(self._cells) + 1, 10_000):
+        for first in range(self._layout.first_data_line, len(self._cells) + 1, _SHEET_BATCH_ROWS):
             rows = [
                 row
-                for row in self._read_rows(first, 10_000)
+                for row in self._read_rows(first, _SHEET_BATCH_ROWS)
                 if not self._layout.should_skip_row(self.location, row, report.skipped_counts)
             ]
             yield Batch(
@@ -262,11 +274,10 @@ def _read_sheet(file: Path, sheet_name: str | None) -> tuple[str, list[list[Any]
                 f"{', '.join(workbook.sheet_names)})",
                 f"the workbook has no sheet {sheet_name}, which data.format.sheet names",
             )
-        names = (
-            [sheet_name]
-            if sheet_name
-            else [each.name for each in workbook.sheets_metadata if each.visible == SheetVisibleEnum.Visible]
-        )
+        if sheet_name:
+            names = [sheet_name]
+        else:
+            names = [sheet.name for sheet in workbook.sheets_metadata if sheet.visible == SheetVisibleEnum.Visible]
         non_empty_sheets = [sheet for sheet in map(workbook.get_sheet_by_name, names) if sheet.height]
         sheets = [sheet for sheet in non_empty_sheets if sheet.height > 1 and sheet.width > 1] or non_empty_sheets
         if len(sheets) > 1:
@@ -276,10 +287,10 @@ def _read_sheet(file: Path, sheet_name: str | None) -> tuple[str, list[list[Any]
             )
         if not sheets:
             raise Empty(f"{file} is empty; its first row must be the names of the columns", "a file is empty")
-        top = (sheets[0].start or (0, 0))[0]
+        empty_rows_above, _ = sheets[0].start or (0, 0)
         return (
             sheets[0].name,
-            [[]] * top + sheets[0].to_python(),
+            [[]] * empty_rows_above + sheets[0].to_python(),
             [sheet.name for sheet in non_empty_sheets if sheet is not sheets[0]],
         )
     except (
@@ -297,6 +308,11 @@ def _read_sheet(file: Path, sheet_name: str | None) -> tuple[str, list[list[Any]
         ) from None
 
 
+def _column_number(letters: bytes) -> int:
+    """Convert a spreadsheet's column letters to a number, so that A is 1 and AA is 27."""
+    return sum((letter - ord("A") + 1) * 26**power for power, letter in enumerate(letters[::-1]))
+
+
 def _check_workbook_size(file: Path) -> None:
     """Raise `DataError` if the workbook would exhaust memory. A sheet is loaded as a rectangle, however sparse."""
     with zipfile.ZipFile(file) as archive:
@@ -306,17 +322,12 @@ def _check_workbook_size(file: Path) -> None:
         )
         for name in archive.namelist():
             if "worksheets/" in name and name.endswith(".xml"):
-                rows, column_letters = 0, set()
+                rows = 0
+                column_letters = set()
                 for cell in _XLSX_CELL_PATTERN.finditer(archive.read(name)):
                     rows = max(rows, int(cell[2]))
                     column_letters.add(cell[1])
-                width = max(
-                    (
-                        sum((letter - 64) * 26**power for power, letter in enumerate(each[::-1]))
-                        for each in column_letters
-                    ),
-                    default=0,
-                )
+                width = max(map(_column_number, column_letters), default=0)
                 source.check_limit(
                     file,
                     rows * width,

@@ -33,7 +33,9 @@ class Column:
     @property
     def missing(self) -> Array:
         """The boolean mask of the rows whose field is empty or holds a marker such as `#N/A`."""
-        return self.values < 0 if self.kind == "word" else self.values != self.values
+        if self.kind == "word":
+            return self.values < 0
+        return self.values != self.values  # true only for NaN, and needs no import of numpy
 
 
 @dataclass(frozen=True, slots=True)

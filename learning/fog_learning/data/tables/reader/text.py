@@ -46,7 +46,9 @@ def read_text_blocks(
 
     Every line ends in a newline, except perhaps the last. A run of NUL characters is collapsed into one.
     """
-    line, rest, total = 1, "", 0
+    line = 1
+    incomplete_line = ""
+    chars_read = 0
     try:
         with open_maybe_gzip(file) as stream:
             codec = _detect_encoding(file, stream.read(1024), encoding, notes)
@@ -54,9 +56,10 @@ def read_text_blocks(
             may_be_cp1252 = codec == "utf-8-sig" or (encoding is None and codec == "utf-8")
             lines = io.TextIOWrapper(stream, codec, "surrogateescape" if may_be_cp1252 else "strict")
             while chunk := lines.read(size):
-                total += len(chunk)
-                source.check_limit(file, total, source.MAX_TABLE_BYTES, "bytes when it is unpacked")
-                text = rest + (_repair_as_cp1252(chunk, notes) if may_be_cp1252 and not chunk.isascii() else chunk)
+                chars_read += len(chunk)
+                source.check_limit(file, chars_read, source.MAX_TABLE_BYTES, "bytes when it is unpacked")
+                needs_repair = may_be_cp1252 and not chunk.isascii()
+                text = incomplete_line + (_repair_as_cp1252(chunk, notes) if needs_repair else chunk)
                 if "\0" in text:
                     text = _NULS.sub("\0", text)
                 end = text.rfind("\n") + 1
@@ -67,12 +70,12 @@ def read_text_blocks(
                     "characters",
                     "correct the line",
                 )
-                text, rest = text[:end], text[end:]
+                text, incomplete_line = text[:end], text[end:]
                 if text:
                     yield line, text
                     line += text.count("\n")
-            if rest:
-                yield line, rest
+            if incomplete_line:
+                yield line, incomplete_line
     except UnicodeError as error:
         reason = getattr(error, "reason", error)
         raise DataError(
@@ -103,7 +106,7 @@ def _detect_encoding(file: Path, head: bytes, encoding: str | None, notes: list[
     codec = next((name for bom, name in _BOMS if head.startswith(bom)), None)
     if codec is None and encoding is not None:
         try:
-            "".encode(encoding)
+            "".encode(encoding)  # raises if there is no such text encoding
         except (LookupError, ValueError):
             raise DataError(
                 public(
@@ -115,14 +118,14 @@ def _detect_encoding(file: Path, head: bytes, encoding: str | None, notes: list[
     if codec is None:
         # Without a byte order mark, UTF-16 shows as zero bytes at only the even or only the odd offsets.
         head = head.rstrip(b"\0")
-        even, odd = head[::2].count(0), head[1::2].count(0)
-        codec = (
-            "utf-8"
-            if max(even, odd) <= len(head) / 4 or min(even, odd) > len(head) / 16
-            else "utf-16-be"
-            if even > odd
-            else "utf-16-le"
-        )
+        even_zeros = head[::2].count(0)
+        odd_zeros = head[1::2].count(0)
+        if max(even_zeros, odd_zeros) <= len(head) / 4 or min(even_zeros, odd_zeros) > len(head) / 16:
+            codec = "utf-8"
+        elif even_zeros > odd_zeros:
+            codec = "utf-16-be"
+        else:
+            codec = "utf-16-le"
     if not codec.startswith("utf-8"):
         notes.append(f"the text is read as {codec[:6].upper()}")
     return codec

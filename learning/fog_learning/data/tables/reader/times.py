@@ -37,10 +37,15 @@ _ZONE_OFFSETS_H: Final = {
     "jst": 9,
 }
 _ZONE_OFFSETS_H.update({"est": -5, "edt": -4, "mst": -7, "mdt": -6, "pst": -8, "pdt": -7})
-_ZONE: Final = rf"\s?(?P<zone>{'|'.join(_ZONE_OFFSETS_H)})?\s?(?:(?P<sign>[+-])(?P<zone_h>[01]?\d)(?::?(?P<zone_m>[0-5]\d))?)?(?: utc)?"
+_ZONE: Final = (
+    rf"\s?(?P<zone>{'|'.join(_ZONE_OFFSETS_H)})?"
+    r"\s?(?:(?P<sign>[+-])(?P<zone_h>[01]?\d)(?::?(?P<zone_m>[0-5]\d))?)?(?: utc)?"
+)
 _CLOCK: Final = re.compile(
-    rf"(?:^|(?<=\d)[t_:]|,?\s+)(?P<h>\d\d?):(?P<m>[0-5]\d)(?::(?P<s>[0-5]\d|60)(?P<part>[.,]\d+)?)?(?:\s?(?P<half>[ap])\.?m\.?)?{_ZONE}"
-    r"(?P<year> \d{4})?$"
+    r"(?:^|(?<=\d)[t_:]|,?\s+)"  # what separates the time from the date
+    r"(?P<h>\d\d?):(?P<m>[0-5]\d)(?::(?P<s>[0-5]\d|60)(?P<fraction>[.,]\d+)?)?"
+    rf"(?:\s?(?P<am_pm>[ap])\.?m\.?)?{_ZONE}"
+    r"(?P<year> \d{4})?$"  # the year may come last, as in "jan 5 10:30:00 2026"
 )
 _COMPACT: Final = re.compile(r"^(\d{4})(\d\d)(\d\d)[t_ ](\d\d):?(\d\d):?(\d\d)")
 _WEEKDAY: Final = re.compile(r"^(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*\.?,?\s+")
@@ -66,15 +71,20 @@ def parse_timestamp(text: str, day_first: bool) -> float | None:
     if clock is None:
         return _parse_date(text, day_first)
     date = text[: clock.start()] + (clock["year"] or "")
-    midnight, hour = _parse_date(date, day_first) if date else 0.0, int(clock["h"])
-    if midnight is None or hour > (12 if clock["half"] else 24):
+    midnight = _parse_date(date, day_first) if date else 0.0
+    hour = int(clock["h"])
+    max_hour = 12 if clock["am_pm"] else 24
+    if midnight is None or hour > max_hour:
         return None
-    if clock["half"]:
-        hour = hour % 12 + 12 * (clock["half"] == "p")
+    if clock["am_pm"]:
+        hour %= 12
+        if clock["am_pm"] == "p":
+            hour += 12
     utc_offset_s = _ZONE_OFFSETS_H.get(clock["zone"], 0) * 3600
     if clock["sign"]:
-        utc_offset_s = int(clock["sign"] + "1") * (int(clock["zone_h"]) * 3600 + int(clock["zone_m"] or 0) * 60)
-    fraction_s = float("0." + clock["part"][1:]) if clock["part"] else 0.0
+        sign = -1 if clock["sign"] == "-" else 1
+        utc_offset_s = sign * (int(clock["zone_h"]) * 3600 + int(clock["zone_m"] or 0) * 60)
+    fraction_s = float("0." + clock["fraction"][1:]) if clock["fraction"] else 0.0
     return midnight + hour * 3600 + int(clock["m"]) * 60 + int(clock["s"] or 0) - utc_offset_s + fraction_s
 
 
@@ -94,9 +104,10 @@ def _parse_date(date: str, day_first: bool) -> float | None:
     if match := _YEAR_FIRST.fullmatch(date):
         year, month, day = match[1], int(match[3]), int(match[4])
     elif match := _YEAR_LAST.fullmatch(date):
-        if match[2] == "." and len(match[4]) == 2 and len(date) < 8:
+        first_field, separator, second_field, year = match.groups()
+        if separator == "." and len(year) == 2 and len(date) < 8:
             return None  # a version, such as 1.2.10
-        year, month, day = match[4], int(match[3]), int(match[1])
+        day, month = int(first_field), int(second_field)
         if not day_first:
             month, day = day, month
     elif match := _DAY_NAME.fullmatch(date) or _NAME_DAY.fullmatch(date):
@@ -106,7 +117,12 @@ def _parse_date(date: str, day_first: bool) -> float | None:
         )
     else:
         return None
-    century = 0 if len(year) == 4 else 1900 if int(year) >= 69 else 2000
+    if len(year) == 4:
+        century = 0
+    elif int(year) >= 69:  # as in strptime
+        century = 1900
+    else:
+        century = 2000
     try:
         return datetime(century + int(year), month, day, tzinfo=timezone.utc).timestamp()
     except ValueError:

@@ -51,7 +51,10 @@ class Wrong(Exception):
     """
 
     def __init__(self, row: int, reason: str, public_message: str, ambiguous: bool = False) -> None:
-        self.row, self.reason, self.public_message, self.ambiguous = row, reason, public_message, ambiguous
+        self.row = row
+        self.reason = reason
+        self.public_message = public_message
+        self.ambiguous = ambiguous
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,10 +101,10 @@ def infer_kind(chunks: Sequence[ArrowArray], format: TableFormat) -> ColumnKind:
         present = [text for text in DistinctTexts.from_chunks(chunks).distinct if not is_missing(text)][:_SAMPLE_ROWS]
     if not present:
         return "word" if any(not is_missing_word(text) and text.isalpha() for text in sample) else "number"
-    if format.time_format and 2 * sum(
-        parse_timestamp_as(text, format.time_format) is not None for text in present
-    ) > len(present):
-        return "time"
+    if format.time_format:
+        time_count = sum(parse_timestamp_as(text, format.time_format) is not None for text in present)
+        if 2 * time_count > len(present):
+            return "time"
     if any(text.lower() in BOOLEANS for text in present) and all(
         _parse_boolean(text) is not None or is_missing(text) for text in DistinctTexts.from_chunks(chunks).distinct
     ):
@@ -113,7 +116,8 @@ def infer_kind(chunks: Sequence[ArrowArray], format: TableFormat) -> ColumnKind:
 
 def parse_words(chunks: Sequence[ArrowArray], format: TableFormat) -> Column:
     """Return a column of words, keeping their spelling apart from Unicode normalisation (NFC)."""
-    texts, code_by_word = DistinctTexts.from_chunks(chunks), dict[str, int]()
+    texts = DistinctTexts.from_chunks(chunks)
+    code_by_word: dict[str, int] = {}
     not_missing = {text.lower() for text in format.not_missing if text}
     missing_markers = dict.fromkeys(
         text for text in texts.distinct if is_missing_word(text) and text.lower() not in not_missing
@@ -161,16 +165,15 @@ def parse_numbers(
     decimal_marks = {configured_decimal} if configured_decimal else detect_decimal_marks(texts.distinct)
     if len(decimal_marks) > 1:  # use the more common mark, so that values with the other one are errors
         counts = np.bincount(texts.codes)
-        decimal_marks = {
-            max(
-                ".,",
-                key=lambda mark: sum(
-                    int(count)
-                    for text, count in zip(texts.distinct, counts, strict=True)
-                    if parse_number(text, mark) is not None
-                ),
+
+        def count_readable_rows(mark: str) -> int:
+            return sum(
+                int(count)
+                for text, count in zip(texts.distinct, counts, strict=True)
+                if parse_number(text, mark) is not None
             )
-        }
+
+        decimal_marks = {max(".,", key=count_readable_rows)}
     decimal = next(iter(decimal_marks), file_decimal)
     if decimal is None:
         candidates = (
@@ -179,34 +182,35 @@ def parse_numbers(
             if "," in text or "." in text
         )
         readings = [(text, point, comma) for text, point, comma in candidates if point is not None or comma is not None]
+        # A text that can be read with only one of the marks settles it.
         decimal = next(("." if comma is None else "," for _, point, comma in readings if None in (point, comma)), None)
-        if decimal is None and (
-            ambiguous_value := next((each for each in readings if "," in each[0] or default_decimal == ","), None)
-        ):
-            remedy = "set data.format.decimal to '.' or ','"
-            reason = f"{ambiguous_value[0][:40]!r} may be {ambiguous_value[1]:g} or {ambiguous_value[2]:g}; {remedy}"
-            raise Wrong(
-                texts.first_row(ambiguous_value[0]), reason, f"the decimal mark is unclear; {remedy}", ambiguous=True
-            )
+        if decimal is None:
+            for text, point, comma in readings:
+                if "," in text or default_decimal == ",":
+                    remedy = "set data.format.decimal to '.' or ','"
+                    reason = f"{text[:40]!r} may be {point:g} or {comma:g}; {remedy}"
+                    raise Wrong(texts.first_row(text), reason, f"the decimal mark is unclear; {remedy}", ambiguous=True)
     mark = decimal or "."
     values = texts.parse_all(lambda text: parse_number(text, mark), f"is not a number; {_REMEDY}")
     thousands_mark = "," if mark == "." else "."
     if not configured_decimal and any(thousands_mark in text and not is_missing(text) for text in texts.distinct):
-        return (
-            values,
-            (
-                f"the decimal mark is a {_DECIMAL_MARK_NAMES[mark]}, "
-                f"and {_DECIMAL_MARK_NAMES[thousands_mark]}s group digits (data.format.decimal overrides this)"
-            ),
+        note = (
+            f"the decimal mark is a {_DECIMAL_MARK_NAMES[mark]}, "
+            f"and {_DECIMAL_MARK_NAMES[thousands_mark]}s group digits (data.format.decimal overrides this)"
         )
-    return values, DECIMAL_COMMA_NOTE if mark == "," and not configured_decimal else ""
+    elif mark == "," and not configured_decimal:
+        note = DECIMAL_COMMA_NOTE
+    else:
+        note = ""
+    return values, note
 
 
 def parse_times(chunks: Sequence[ArrowArray], format: TableFormat) -> tuple[Array, str]:
     """Parse a column of times. Return the seconds since 1970, and a note that may be empty."""
     if format.time_format is None and (values := _parse_iso_8601(chunks)) is not None:
         return values, ""
-    texts, time_format = DistinctTexts.from_chunks(chunks), format.time_format
+    texts = DistinctTexts.from_chunks(chunks)
+    time_format = format.time_format
     reason = (
         f"is not a time{f' of the form {time_format}' if time_format else ''}; "
         "correct or remove the row, or set data.format.time_format"
@@ -219,12 +223,14 @@ def parse_times(chunks: Sequence[ArrowArray], format: TableFormat) -> tuple[Arra
             len(text) == 8 and text[:2] in ("19", "20") and parse_timestamp_as(text, "%Y%m%d") is not None
             for text in present
         ):
-            return texts.parse_all(
-                lambda text: parse_timestamp_as(text, "%Y%m%d"), reason
-            ), "eight digits are read as year, month and day"
+            dates = texts.parse_all(lambda text: parse_timestamp_as(text, "%Y%m%d"), reason)
+            return dates, "eight digits are read as year, month and day"
         decimal = format.decimal or ("," if "," in detect_decimal_marks(present[:_SAMPLE_ROWS]) else ".")
         return to_epoch_seconds(texts.parse_all(lambda text: parse_number(text, decimal), reason))
-    day_first, note = (format.day_first, "") if format.day_first is not None else _infer_day_first(texts, present)
+    if format.day_first is not None:
+        day_first, note = format.day_first, ""
+    else:
+        day_first, note = _infer_day_first(texts, present)
     return texts.parse_all(lambda text: parse_timestamp(text, day_first), reason), note
 
 
@@ -244,7 +250,8 @@ def to_epoch_seconds(values: Array) -> tuple[Array, str]:
 def _infer_day_first(texts: DistinctTexts, present: list[str]) -> tuple[bool, str]:
     """Return whether the dates begin with the day, and a note. `present` are the texts that are not missing values."""
     short_dates = [match for text in present if (match := _SHORT_DATE.match(text))]
-    first_fields, last_fields = ({match[index] for match in short_dates} for index in (1, 2))
+    first_fields = {match[1] for match in short_dates}
+    last_fields = {match[2] for match in short_dates}
     # If the last field varies more than the first, it is probably the day and not the year.
     if len(first_fields) <= 2 and len(first_fields) < len(last_fields):
         raise texts.error_for(
@@ -275,7 +282,8 @@ def _parse_iso_8601(chunks: Sequence[ArrowArray]) -> Array | None:
     parts = [np.empty(0)]
     for chunk in chunks:
         timestamps = cast_with_nulls(chunk, pa.timestamp("ns"))
-        timestamps = cast_with_nulls(chunk, pa.timestamp("ns", "UTC")) if timestamps is None else timestamps
+        if timestamps is None:
+            timestamps = cast_with_nulls(chunk, pa.timestamp("ns", "UTC"))
         if timestamps is None:
             return None
         null_sentinel = np.iinfo(np.int64).min
