@@ -37,16 +37,15 @@ def free_slots(entry: JobEntry, node_table: NodeTable, rules: Rules, now: float)
     abandoned = [
         assignment
         for assignment in entry.watched_assignments
-        if not assignment.movable
-        and (
-            (node := node_table.get(assignment.node)) is None
-            or (node.state == OFFLINE and now - node.lost_since >= rules.orphan_after_s)
-        )
+        if not assignment.movable and _is_gone_for_good(node_table.get(assignment.node), rules, now)
     ]
-    return sorted(
-        {assignment.slot for assignment in abandoned}
-        - {assignment.slot for assignment in abandoned if assignment.has_run and entry.file.data.local}
-    )
+    abandoned_slots = {assignment.slot for assignment in abandoned}
+    node_bound_slots = {assignment.slot for assignment in abandoned if assignment.has_run and entry.file.data.local}
+    return sorted(abandoned_slots - node_bound_slots)
+
+
+def _is_gone_for_good(node: Node | None, rules: Rules, now: float) -> bool:
+    return node is None or (node.state == OFFLINE and now - node.lost_since >= rules.orphan_after_s)
 
 
 def _slot_assignments(job: Job, slot: int) -> list[Assignment]:
@@ -62,10 +61,12 @@ def eligible_newcomers(entry: JobEntry, nodes: Iterable[Node], busy_nodes: Mappi
 
     `busy_nodes` maps each occupied node to the job that occupies it.
     """
-    others = [
+    candidates = [
         node for node in node_selection.matching_nodes(entry.file.nodes, nodes) if not has_slot(entry.job, node.node)
     ]
-    return eligible_nodes(others, slot_task_needs(entry.file, entry.method), entry.job, busy_nodes) if others else []
+    if not candidates:
+        return []
+    return eligible_nodes(candidates, slot_task_needs(entry.file, entry.method), entry.job, busy_nodes)
 
 
 def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_table: NodeTable) -> str:
@@ -84,24 +85,21 @@ def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_tab
     def has_capacity(group: str) -> bool:
         return file.models is None or memory_refusal(newcomer, slot_task_needs(file, method, group), job) is None
 
+    has_fixed_nodes = file.nodes.count is not None or bool(file.nodes.select.names)
+    # With `method.branches`, each slot trains a separate part of the model, so none can be added.
+    may_add_slot = file.data.local and not has_fixed_nodes and not method.branches
     slot = next((slot for slot in open_slots if has_capacity(_slot_assignments(job, slot)[0].model or "")), None)
     if slot is not None:
         open_slots.remove(slot)
         assignments = _slot_assignments(job, slot)
         has_run = any(assignment.has_run for assignment in assignments)
-        text = (
+        log_line = (
             f"{newcomer.node} takes slot {slot} of {job.roster[slot]}, "
             f"which {'is gone for good' if has_run else 'never came'}"
         )
-    elif (
-        file.data.local
-        and file.nodes.count is None
-        # With `method.branches`, each slot trains a separate part of the model, so none can be added.
-        and not (file.nodes.select.names or method.branches)
-        and has_capacity(group)
-    ):
+    elif may_add_slot and has_capacity(group):
         slot = len(job.roster)
-        text = f"{newcomer.node} joins with its own data, slot {slot}"
+        log_line = f"{newcomer.node} joins with its own data, slot {slot}"
         job.roster.append(newcomer.node)
         assignments = [
             node_selection.data_assignment(role.name, slot, newcomer.node, newcomer, role.stateful, "")
@@ -116,14 +114,9 @@ def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_tab
     job.standby_nodes = [name for name in job.standby_nodes if name != newcomer.node]
     # Attach the slot to the aggregation tree: below a cluster head, or directly below the root task.
     parent_node = file.given_topology.parents.get(newcomer.node, "")
-    head = next(
-        (
-            assignment.task
-            for assignment in job.assignment_index.in_order(job.assignment_index.on_node(parent_node))
-            if assignment.home[0]
-        ),
-        "",
-    )
+    assignments_on_parent = job.assignment_index.in_order(job.assignment_index.on_node(parent_node))
+    # Only cluster heads have a `home`, the (site, tier) where they belong.
+    head = next((assignment.task for assignment in assignments_on_parent if assignment.home[0]), "")
     if not any(role.bound == "tree" for role in method.roles):
         head = job.root
     for assignment in assignments:
@@ -134,4 +127,4 @@ def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_tab
             assignment.parent = head or tree.parent_for_new_node(
                 job, newcomer.profile.site, newcomer.profile.tier, job.root
             )
-    return text
+    return log_line

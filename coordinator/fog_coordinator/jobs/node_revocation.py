@@ -47,7 +47,8 @@ def revoke(now: float, name: str, operator: str, fleet_state: FleetState, watchd
         watchdog.on_node_changed(now, node)
     for entry in list(fleet_state.job_table.live):
         job = entry.job
-        involved, view = job.involves(name), job.view
+        involved = job.involves(name)
+        old_view = job.view
         if involved:
             fleet_state.log(now, job, f"{name} was revoked by {operator}")
         _forget_checkpoints(now, job, name, fleet_state)
@@ -56,7 +57,7 @@ def revoke(now: float, name: str, operator: str, fleet_state: FleetState, watchd
         if involved:
             entry.unsettled_assignments = None  # makes the reconciler examine all assignments
             Reconciler(fleet_state).reconcile(now, job, [name])
-        if involved and job.state in PLACED_STATES and job.view == view > 0:
+        if involved and job.state in PLACED_STATES and job.view == old_view and old_view > 0:
             fleet_state.raise_view(now, job, f"the other nodes refuse {name} from now on")
         fleet_state.write_job(job)
     fleet_state.send_changed_desired(now)
@@ -79,17 +80,14 @@ def _forget_checkpoints(now: float, job: Job, name: str, fleet_state: FleetState
         assignment.checkpoint_source = ""
         if not assignment.checkpoint_fetched:
             # Labels are the numbers of a task's checkpoints, in ascending order.
-            source = newest_holder(
-                {node: labels[-1] for node, labels in job.checkpoints.get(assignment.task, {}).items() if labels}
-            )
+            labels_by_node = job.checkpoints.get(assignment.task, {})
+            source = newest_holder({node: labels[-1] for node, labels in labels_by_node.items() if labels})
             assignment.checkpoint_source = source if source != assignment.node else ""
-            # Forgetting the node on which the task last ran makes it restart, and so fetch again.
-            assignment.last_instance = ("", assignment.last_instance[1])
-            fleet_state.log(
-                now,
-                job,
-                f"{assignment.task} {f'is restored from {source}' if source else 'restarts from scratch'}: "
-                f"its latest checkpoint is on {name}",
-            )
+            # `last_instance` names the node and the worker process that last ran the task. Forgetting the node makes
+            # the task restart, and so fetch again.
+            _, last_incarnation = assignment.last_instance
+            assignment.last_instance = ("", last_incarnation)
+            action = f"is restored from {source}" if source else "restarts from scratch"
+            fleet_state.log(now, job, f"{assignment.task} {action}: its latest checkpoint is on {name}")
         assignment.checkpoint_fetched = False
         job.assignment_index.reindex(assignment)

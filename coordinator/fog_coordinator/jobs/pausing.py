@@ -32,7 +32,8 @@ that it finds missing. The gap keeps that view below the paused one until it has
 def pause(now: float, job: Job, fleet_state: FleetState, user: str) -> None:
     """Pause a job that has not ended: end its workers, free its nodes and stop its clock."""
     mark_paused(now, job, f"paused by {user}")
-    job.view += PAUSE_VIEW_INCREMENT if job.assignments else 0
+    if job.assignments:
+        job.view += PAUSE_VIEW_INCREMENT
     fleet_state.log(now, job, job.reason)
     fleet_state.reindex_job(now, job)
     fleet_state.write_job(job)
@@ -43,19 +44,26 @@ def mark_paused(now: float, job: Job, reason: str) -> None:
     """Set the job's state to paused, with no live task and no move in progress."""
     if job.state == RUNNING:
         job.paused_at = now
-    job.state, job.since, job.reason = PAUSED, now, reason
+    job.state = PAUSED
+    job.since = now
+    job.reason = reason
     # All current workers become stale, so that one that misses a short pause is replaced like the others.
     job.stale_incarnations = dict(job.max_incarnations)
     for assignment in job.assignments:
-        assignment.incarnation, assignment.successor, assignment.preferred_node = 0, "", ""
+        assignment.incarnation = 0
+        assignment.successor = ""
+        assignment.preferred_node = ""
         assignment.away_since = assignment.gone_since = assignment.drain_round = None
         if assignment.checkpoint_fetched:
-            assignment.checkpoint_source, assignment.checkpoint_fetched = "", False
+            assignment.checkpoint_source = ""
+            assignment.checkpoint_fetched = False
 
 
 def resume(now: float, job: Job, fleet_state: FleetState, text: str) -> None:
     """Put a paused job back into the queue at its old position. `text` is the line for the job's log."""
-    job.state, job.since, job.reason = QUEUED if job.assignments else WAITING, now, text
+    job.state = QUEUED if job.assignments else WAITING
+    job.since = now
+    job.reason = text
     fleet_state.log(now, job, text)
     fleet_state.write_job(job)
 
@@ -72,8 +80,11 @@ def continue_if_ready(now: float, job: Job, fleet_state: FleetState) -> None:
         for name in job.participants()
     ):
         return
-    job.paused_s, job.paused_at = job.total_paused_s(now), None
-    job.state, job.since, job.reason = RUNNING, now, ""
+    job.paused_s = job.total_paused_s(now)
+    job.paused_at = None
+    job.state = RUNNING
+    job.since = now
+    job.reason = ""
     if job.cancel_by is not None:
         job.cancel_by = now + fleet_state.rules.cancel_s
     # If the coordinator recovered the job from its nodes during the pause, no worker has yet reported the layout of the
@@ -96,9 +107,12 @@ def _is_awaited(now: float, job: Job, name: str, is_root_node: bool, node_table:
         return is_root_node or now < job.since + rules.return_s
     if node.leaving and not any(assignment.movable and assignment.node == name for assignment in job.assignments):
         return False
-    worker, wait_reason = node.workers.get(job.id), wait_reason_of(job, node)
+    worker = node.workers.get(job.id)
+    wait_reason = wait_reason_of(job, node)
     # The wait reason "worker" with a ready worker means that its data does not match the job's.
     cannot_take_part = wait_reason == "refused" or (
         wait_reason == "worker" and worker is not None and worker.phase == READY
     )
-    return wait_reason is not None and not cannot_take_part and (is_root_node or now < job.since + rules.prepare_s)
+    if wait_reason is None or cannot_take_part:
+        return False
+    return is_root_node or now < job.since + rules.prepare_s

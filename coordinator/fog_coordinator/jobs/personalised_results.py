@@ -40,7 +40,7 @@ def validate_personalised_models(
         A model or a reason for each slot. The reason is "silent" if nothing was reported, and "unfit" if the model is
             invalid or did not arrive. The result is empty for a job that collects no personalised models.
     """
-    if (terms := personalised_model_terms(entry.file)) is None:
+    if (settings := personalised_model_terms(entry.file)) is None:
         return {}
     groups = {assignment.slot: assignment.model or "" for assignment in entry.job.assignments if assignment.slot >= 0}
     models = {slot: reported.get(slot, "silent") for slot in sorted(groups)}
@@ -48,14 +48,13 @@ def validate_personalised_models(
     received = {
         slot: contents[blob.digest]
         for slot, blob in blobs.items()
-        if is_hash(blob.digest) and blob.digest in contents and not terms.stays_on_node
+        if is_hash(blob.digest) and blob.digest in contents and not settings.stays_on_node
     }
     if entry.job.layout:  # a job without a layout may deliver files that hold no tensors
-        layouts = {
-            slot: _layout(content, shared if terms.overlays_shared else None) for slot, content in received.items()
-        }
+        underlying_weights = shared if settings.overlays_shared else None
+        layouts = {slot: _layout(content, underlying_weights) for slot, content in received.items()}
         expected_layouts = {
-            group: _expected_layouts(entry, group, [each for slot, each in layouts.items() if groups[slot] == group])
+            group: _expected_layouts(entry, group, [layouts[slot] for slot in layouts if groups[slot] == group])
             for group in set(groups.values())
         }
         received = {
@@ -67,7 +66,7 @@ def validate_personalised_models(
 def _layout(personalised: Buffer, shared: Buffer | None) -> str:
     """Return the layout of the personalised tensors laid over the shared ones, or '' if they cannot be read."""
     try:
-        return layout(tensor[:3] for tensor in overlay_tensors(personalised, shared))
+        return layout(tensor[:3] for tensor in overlay_tensors(personalised, shared))  # name, dtype and shape
     except WireError:
         return ""
 
@@ -77,17 +76,15 @@ def _expected_layouts(entry: JobEntry, group: str, layouts: list[str]) -> set[st
 
     Only nodes can build a user's custom module, so for such a model the most frequent of their `layouts` are accepted.
     """
-    model, model_card = job_for_group(entry.file, group).model, build_model_card(entry)
+    model = job_for_group(entry.file, group).model
+    model_card = build_model_card(entry)
     if not is_custom_model(model) and model_card.inputs is not None and model_card.outputs is not None:
         try:
             shapes = resolve_model(model, model_card.inputs.shape, model_card.outputs).parameter_shapes()
         except ConfigError:
             return set()
-        return {
-            layout(
-                (name, "F64" if entry.file.train.dtype == "float64" else "F32", shape) for name, shape in shapes.items()
-            )
-        }
+        dtype = "F64" if entry.file.train.dtype == "float64" else "F32"
+        return {layout((name, dtype, shape) for name, shape in shapes.items())}
     counts = Counter(filter(None, layouts))
     max_count = max(counts.values(), default=0)
-    return {each for each, count in counts.items() if count == max_count}
+    return {candidate for candidate, count in counts.items() if count == max_count}

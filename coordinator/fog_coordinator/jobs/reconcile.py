@@ -63,7 +63,8 @@ class Reconciler:
         running tasks with data that have no move or timeout pending. Setting `entry.unsettled_assignments` to None
         makes the next pass examine all of them.
         """
-        entry, fleet_state = self._fleet_state.job_table[job.id], self._fleet_state
+        entry = self._fleet_state.job_table[job.id]
+        fleet_state = self._fleet_state
         # A sealed job is encrypted end to end, and nodes may have gained or lost the right to its key.
         if job.sealed and fleet_state.desired_state.has_membership_changed(
             job, job.participants() if entry.unsettled_assignments is None else nodes
@@ -79,18 +80,11 @@ class Reconciler:
         if entry.round_closed:
             entry.round_closed = False
             change_tree_if_cheaper(now, entry, fleet_state)
-        assignments = job.assignment_index.in_order(
-            [
-                *entry.watched_assignments,
-                *(assignment for node in nodes for assignment in job.assignment_index.on_node(node)),
-            ]
-        )
+        on_changed_nodes = (assignment for node in nodes for assignment in job.assignment_index.on_node(node))
+        assignments = job.assignment_index.in_order([*entry.watched_assignments, *on_changed_nodes])
         record_node_scales(job, fleet_state.node_table, {assignment.node for assignment in assignments})
-        if (
-            job.state == RUNNING
-            and not job.serves
-            and (reason := all_workers_failed_reason(job, fleet_state.node_table))
-        ):
+        is_training = job.state == RUNNING and not job.serves
+        if is_training and (reason := all_workers_failed_reason(job, fleet_state.node_table)):
             fleet_state.end_job(now, job, FAILED, reason)
             return
         view_raised, log_lines = update_table(
@@ -107,18 +101,17 @@ class Reconciler:
         unsettled = [
             assignment for assignment in assignments if not assignment.is_settled or self._is_leaving(assignment.node)
         ]
-        moves = [
-            (assignment.task, assignment.successor, assignment.checkpoint_source, leaving)
-            for assignment in unsettled
-            if (leaving := list(filter(self._is_leaving, assignment.nodes)))
-            or assignment.successor
-            or assignment.checkpoint_source
-        ]
+        moves = []
+        for assignment in unsettled:
+            leaving_nodes = list(filter(self._is_leaving, assignment.nodes))
+            if leaving_nodes or assignment.successor or assignment.checkpoint_source:
+                moves.append((assignment.task, assignment.successor, assignment.checkpoint_source, leaving_nodes))
         # Reindexing updates what each node is told to run, which is needed only if one of these has changed.
         indexed_state = (job.state, job.view, moves)
         if indexed_state != entry.indexed_state:
             fleet_state.reindex_job(now, job)
-        entry.unsettled_assignments, entry.indexed_state = unsettled, indexed_state
+        entry.unsettled_assignments = unsettled
+        entry.indexed_state = indexed_state
 
     def _is_leaving(self, name: str) -> bool:
         node = self._fleet_state.node_table.get(name)
@@ -126,7 +119,8 @@ class Reconciler:
 
     def _refuse_job(self, now: float, entry: JobEntry, problems: list[str]) -> bool:
         """End a job that cannot begin, and return False for `_preflight` to pass on."""
-        entry.job.problems, entry.job.refused = [truncate_text(text) for text in problems[:MAX_ITEMS]], True
+        entry.job.problems = [truncate_text(text) for text in problems[:MAX_ITEMS]]
+        entry.job.refused = True
         self._fleet_state.end_job(now, entry.job, FAILED, "; ".join(problems))
         return False
 
@@ -138,22 +132,21 @@ class Reconciler:
         job, fleet_state = entry.job, self._fleet_state
         if not job.view:
             return True
-        if job.serves or job.under_way:
-            if job.serves:
-                start_serving_if_ready(now, job, fleet_state)
-            else:
-                continue_if_ready(now, job, fleet_state)
+        if job.serves:
+            start_serving_if_ready(now, job, fleet_state)
+            return True
+        if job.under_way:  # it has begun before, and is resuming from a pause
+            continue_if_ready(now, job, fleet_state)
             return True
         if entry.file.privacy.is_enabled and (problems := privacy_problems(job, entry.file, fleet_state.node_table)):
             return self._refuse_job(now, entry, problems)
         pending, problems = preflight(job, fleet_state.node_table)
-        if problems and (
-            text := place_root_elsewhere(job, fleet_state.node_table, fleet_state.occupied_by_others(job))
-        ):
-            fleet_state.raise_view(now, job, text)
-            return True
-        if problems and not any(item.online for item in pending):
-            return self._refuse_job(now, entry, problems)
+        if problems:
+            if text := place_root_elsewhere(job, fleet_state.node_table, fleet_state.occupied_by_others(job)):
+                fleet_state.raise_view(now, job, text)
+                return True
+            if not any(pending_node.online for pending_node in pending):
+                return self._refuse_job(now, entry, problems)
         skipped_nodes = skippable_nodes(now, job, entry.file, pending, fleet_state.rules)
         if skipped_nodes is not None and not problems:
             if text := replan(
@@ -162,32 +155,32 @@ class Reconciler:
                 fleet_state.raise_view(now, job, text)  # the workers' job file has changed, if not their table
                 return True
             try:
-                if amended := apply_flower_strategy(entry, fleet_state.node_table):
-                    fleet_state.raise_view(now, job, amended)
+                if strategy_line := apply_flower_strategy(entry, fleet_state.node_table):
+                    fleet_state.raise_view(now, job, strategy_line)
                     return True
                 job.inputs = job.inputs or encoded_inputs(job, fleet_state.node_table, fleet_state.credentials.keys)
             except ConfigError as error:
                 return self._refuse_job(now, entry, [str(error)])
-            job.state, job.since, job.started_at, job.reason = RUNNING, now, now, ""
+            job.state = RUNNING
+            job.since = now
+            job.started_at = now
+            job.reason = ""
             job.worker_crashes = {}
             fix_shared_facts(job, fleet_state.node_table)
             recompute_layout(entry)
-            if (text := agree_on_base(job, fleet_state.node_table)) and not entry.method.shared(plan_of(entry.file)[1]):
-                # The text says whether the base (the frozen weights) is sent. That is moot if the method names the
-                # layers to share.
-                fleet_state.log(now, job, text)
+            # This line says whether the base (the frozen weights) is sent. That is moot if the method's settings name
+            # the layers to share.
+            if base_line := agree_on_base(job, fleet_state.node_table):
+                _, method_settings = plan_of(entry.file)
+                if not entry.method.shared(method_settings):
+                    fleet_state.log(now, job, base_line)
             for text in flattened_column_warnings(job, fleet_state.node_table):
                 fleet_state.log(now, job, text)
-            nodes = len(job.participants())
-            passed = (
-                f"{nodes - len(skipped_nodes)} of {nodes} nodes, without {', '.join(skipped_nodes)}"
-                if skipped_nodes
-                else f"{nodes} nodes"
-            )
-            fleet_state.log(
-                now,
-                job,
-                f"preflight passed on {passed}: "
-                f"{'training' if job.rounds else 'the job'} begins{strategy_suffix(entry)}",
-            )
+            node_count = len(job.participants())
+            if skipped_nodes:
+                passed = f"{node_count - len(skipped_nodes)} of {node_count} nodes, without {', '.join(skipped_nodes)}"
+            else:
+                passed = f"{node_count} nodes"
+            activity = "training" if job.rounds else "the job"
+            fleet_state.log(now, job, f"preflight passed on {passed}: {activity} begins{strategy_suffix(entry)}")
         return True

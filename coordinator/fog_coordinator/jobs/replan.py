@@ -40,9 +40,10 @@ def replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_
     if file.learner is UNSET or job.replanned:
         return _replan(job, file, method, node_table, busy_nodes)
     job.blocks = learner_blocks(job, file, node_table)
-    lines = (_replan(job, file, method, node_table, busy_nodes), record_memory_needs(job, file, method, node_table))
+    plan_line = _replan(job, file, method, node_table, busy_nodes)
+    memory_line = record_memory_needs(job, file, method, node_table)
     job.replanned = True
-    return "; ".join(filter(None, reversed(lines)))
+    return "; ".join(filter(None, (memory_line, plan_line)))
 
 
 def _replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> str:
@@ -58,12 +59,10 @@ def _replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy
     job.plan = current_plan or job.plan
     if current_plan is not None and job.blocks:  # only now is the size of the model known
         job.memory_needs = {**job.memory_needs, **current_plan.memory}
-    if current_plan is None or better_plan is None:
-        if (
-            current_plan is not None
-            and job.runner_up is not None
-            and job.runner_up.objective_value < current_plan.objective_value
-        ):
+    if current_plan is None:
+        return ""
+    if better_plan is None:
+        if job.runner_up is not None and job.runner_up.objective_value < current_plan.objective_value:
             job.runner_up = None  # its cost was estimated before the measurements
         return ""
     job.runner_up, job.plan = current_plan, better_plan

@@ -57,11 +57,13 @@ def result_problem(
             means that the weights did not arrive.
     """
     records = list(rounds)
-    problem = _rounds_problem(
-        now, entry, {record.round for record in records}, ran_all_rounds=not reason and not entry.job.stop_reason
-    )
-    problem = problem or _metrics_problem(entry, [metrics, *(record.numbers for record in records)])
-    return problem or (None if reason else _models_problem(entry, models))
+    has_failed = bool(reason)
+    ran_all_rounds = not has_failed and not entry.job.stop_reason
+    if problem := _rounds_problem(now, entry, {record.round for record in records}, ran_all_rounds):
+        return problem
+    if problem := _metrics_problem(entry, [metrics, *(record.numbers for record in records)]):
+        return problem
+    return None if has_failed else _models_problem(entry, models)
 
 
 def _rounds_problem(now: float, entry: JobEntry, reported_rounds: set[int], ran_all_rounds: bool) -> str | None:
@@ -70,7 +72,8 @@ def _rounds_problem(now: float, entry: JobEntry, reported_rounds: set[int], ran_
     `ran_all_rounds` says that the job neither failed nor was stopped. A root may have lost the records of some rounds,
     but there must have been time to run them.
     """
-    job, newest = entry.job, entry.history.newest_round
+    job = entry.job
+    newest = entry.history.newest_round
     if out_of_range := [round_number for round_number in reported_rounds if not 0 <= round_number <= job.rounds]:
         return f"it completes round {out_of_range[0]} of {job.rounds}"
     last = max([entry.last_round, *reported_rounds])
@@ -88,7 +91,8 @@ def _rounds_problem(now: float, entry: JobEntry, reported_rounds: set[int], ran_
 
 def _max_unreported_rounds(now: float, entry: JobEntry) -> float:
     """Return the most rounds that can have been completed since the newest reported one."""
-    job, newest = entry.job, entry.history.newest_round
+    job = entry.job
+    newest = entry.history.newest_round
     since = started_at = job.started_at if job.started_at is not None else now
     if newest in entry.history.rounds:
         since = entry.history.rounds[newest].received_at
@@ -112,7 +116,9 @@ def _metrics_problem(entry: JobEntry, all_metrics: Iterable[Mapping[str, float]]
 def _models_problem(entry: JobEntry, models: Mapping[int, Buffer | None]) -> str | None:
     """Describe the first model whose tensors differ in name, shape or type from those that the workers have built."""
     expected_layout = entry.job.layout if entry.method.gives_model else ""
-    for round_number, content in models.items() if expected_layout else ():
+    if not expected_layout:
+        return None
+    for round_number, content in models.items():
         name = f"the model of round {round_number}" if round_number else "the model"
         if content is None:
             return f"{name} is missing"

@@ -48,14 +48,15 @@ def change_tree_if_cheaper(now: float, entry: JobEntry, fleet_state: FleetState)
     entry.next_tree_search_at = now + max(1.0, hold_s / SEARCHES_PER_HOLD)
     parents, best_cost, current_cost = best_tree(job, entry.file, node_table, fleet_state.occupied_by_others(job))
     # With mobile nodes the best tree differs at each search, so what must persist is that the current tree is poor.
-    if not job.hysteresis.should_switch(
-        now, current_cost, best_cost, "another tree", margin=max(margin, 1 / rounds_left), hold_s=hold_s
-    ):
+    min_gain = max(margin, 1 / rounds_left)
+    if not job.hysteresis.should_switch(now, current_cost, best_cost, "another tree", margin=min_gain, hold_s=hold_s):
         return
     assign_tree(job, parents, node_table)
-    root, root_node = job.assignment_index.by_task[job.root], next(iter(parents))
+    root = job.assignment_index.by_task[job.root]
+    root_node = next(iter(parents))  # the tree maps each node to its parent, and begins with the root
     root.preferred_node = "" if root_node == root.node else root_node
-    job.tree_view = job.view = job.view + 1
+    job.view += 1
+    job.tree_view = job.view
     entry.invalidate_index()
     heads = sorted(assignment.node for assignment in job.assignments if assignment.binding == "tree")
     shape = f"heads on {format_list(heads, 8)}" if heads else "a star"

@@ -47,22 +47,22 @@ def pin_versions(file: JobFile, method: Method, models: ModelRegistry) -> tuple[
         ConfigError: A model or version is unknown, or does not suit the job.
     """
     file = _pin_parent(file, models)
-    parent = [file.retrain.source] if file.retrain and file.retrain.source else []
+    parent_files = [file.retrain.source] if file.retrain and file.retrain.source else []
     module = _shipped_module(file, method, models)
-    file, files = _pin_version(file, method, models)
+    file, version_files = _pin_version(file, method, models)
     group_modules = {name: _module_of_section(group.model, models) for name, group in (file.models or {}).items()}
     groups = file.models and {
         name: replace(group, model=_with_module(group.model, group_modules[name]))
         for name, group in file.models.items()
     }
-    code = dict.fromkeys(each.file for each in (module, *group_modules.values()) if each is not None)
-    file = _pin_learner(
-        replace(file, model=_pin_base(_with_module(file.model, module), models), models=groups), method, models
-    )
+    module_files = dict.fromkeys(shipped.file for shipped in (module, *group_modules.values()) if shipped is not None)
+    model = _pin_base(_with_module(file.model, module), models)
+    file = _pin_learner(replace(file, model=model, models=groups), method, models)
     if file.strategy is not UNSET:  # only the root role, which aggregates the updates, needs the strategy's code
         file = replace(file, strategy=replace(file.strategy, roles=(method.root,) if file.strategy.shipped else ()))
-    projects = (stored for each in job_projects(job_spec(file)).values() for stored in each.files)
-    return file, tuple(dict.fromkeys((*files, *parent, *code, *pinned_base_files(file.model).values(), *projects)))
+    project_files = (stored for project in job_projects(job_spec(file)).values() for stored in project.files)
+    base_files = pinned_base_files(file.model).values()
+    return file, tuple(dict.fromkeys((*version_files, *parent_files, *module_files, *base_files, *project_files)))
 
 
 def _pin_parent(file: JobFile, models: ModelRegistry) -> JobFile:
@@ -74,7 +74,7 @@ def _pin_parent(file: JobFile, models: ModelRegistry) -> JobFile:
             f"retrain.model: {version.ref} does not describe its inputs; only the result of a job can be retrained"
         )
     parent_model, job_model = (
-        "a Learner" if each.learner else model_name(each.model).partition(":")[0] for each in (card, file)
+        "a Learner" if source.learner else model_name(source.model).partition(":")[0] for source in (card, file)
     )
     if parent_model != job_model:
         raise ConfigError(
@@ -100,8 +100,8 @@ def inherited_base(file: JobFile, models: ModelRegistry) -> str:
 
 def _pin_base(model: dict[str, Any], models: ModelRegistry) -> dict[str, Any]:
     if is_pretrained(model) and (section := pretrained_of(model)) is not None:
-        file = section.pinned.file
-        if section.in_registry and _resolve_weights("model.source", section.source, models).source != file:
+        pinned_file = section.pinned.file
+        if section.in_registry and _resolve_weights("model.source", section.source, models).source != pinned_file:
             raise ConfigError(f"model.base is not that of {section.source}; submit the job file again")
     other_keys = {key: value for key, value in model.items() if key != "weights_file"}
     if not is_registry_reference(model.get("weights") or ""):
@@ -222,9 +222,9 @@ def unpinned_spec(spec: dict[str, Any]) -> dict[str, Any]:
     model = {key: value for key, value in _without_pinned_keys(spec["model"]).items() if key != "module"}
     if "module" in spec["model"] and "registry" not in model:
         return {**spec, "model": {**model, "module": model_name(spec["model"]).partition(":")[0]}}
-    return (
-        {**spec, "model": {**model, "registry": model["registry"].partition(":")[0]}} if "registry" in model else spec
-    )
+    if "registry" in model:
+        return {**spec, "model": {**model, "registry": model["registry"].partition(":")[0]}}
+    return spec
 
 
 def _without_pinned_keys(model: dict[str, Any]) -> dict[str, Any]:

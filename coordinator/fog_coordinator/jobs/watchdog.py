@@ -75,7 +75,9 @@ class Watchdog:
                 and now >= job.cancel_by
                 and not has_root_finished(job, fleet_state.node_table)
             ):
-                extra_wait_s = 0.0 if (terms := personalised_model_terms(entry.file)) is None else terms.wait_s
+                personalisation = personalised_model_terms(entry.file)
+                # A job that collects personalised models from its nodes needs longer to deliver.
+                extra_wait_s = 0.0 if personalisation is None else personalisation.wait_s
                 if now >= job.cancel_by + extra_wait_s:
                     reason = (
                         f"{job.root} did not deliver its model within {rules.cancel_s + extra_wait_s:.0f} s, "
@@ -127,12 +129,10 @@ class Watchdog:
         if not nodes:
             return
         without_slot = self._assign_slots(now, entry, nodes)
-        if without_slot and (standby_nodes := sorted(without_slot.difference(job.standby_nodes))):
-            job.standby_nodes = [
-                *(name for name in job.standby_nodes if fleet_state.node_table.get(name)),
-                *standby_nodes,
-            ]
-            for name in standby_nodes:
+        if without_slot and (new_standby_nodes := sorted(without_slot.difference(job.standby_nodes))):
+            still_known = [name for name in job.standby_nodes if fleet_state.node_table.get(name)]
+            job.standby_nodes = still_known + new_standby_nodes
+            for name in new_standby_nodes:
                 fleet_state.log(now, job, f"{name} is online, but no slot is free: it stands by for the next one")
             fleet_state.write_job_soon(now, job)
 
@@ -149,22 +149,27 @@ class Watchdog:
         if job.serves:
             update_members(now, entry, nodes, fleet_state)
             return set()
-        claimed = {
-            name for other in fleet_state.job_table.jobs if other.state in {WAITING, QUEUED} for name in other.roster
+        claimed_by_waiting_jobs = {
+            name
+            for waiting_job in fleet_state.job_table.jobs
+            if waiting_job.state in {WAITING, QUEUED}
+            for name in waiting_job.roster
         }
         eligible_nodes = late_join.eligible_newcomers(
-            entry, (node for node in nodes if node.node not in claimed), fleet_state.occupied_by_others(job)
+            entry,
+            (node for node in nodes if node.node not in claimed_by_waiting_jobs),
+            fleet_state.occupied_by_others(job),
         )
         slots = late_join.free_slots(entry, fleet_state.node_table, fleet_state.rules, now)
-        texts = {
+        log_line_by_node = {
             node.node: late_join.assign_slot(entry, node, slots, fleet_state.node_table) for node in eligible_nodes
         }
-        if lines := [text for text in texts.values() if text]:
+        if lines := [text for text in log_line_by_node.values() if text]:
             for text in lines[:-1]:
                 fleet_state.log(now, job, text)
             fleet_state.raise_view(now, job, lines[-1])
             fleet_state.schedule_reconcile(now, job)
-        return {name for name, text in texts.items() if not text}
+        return {name for name, text in log_line_by_node.items() if not text}
 
     def _relocate(self, now: float, entry: JobEntry) -> None:
         """Start to move tasks that are not tied to data to nodes that have been clearly better for long enough."""
@@ -207,10 +212,5 @@ def needs_reconcile(entry: JobEntry, node_table: NodeTable) -> bool:
         for assignment in assignments
     ):
         return True
-    return any(
-        not is_available(node_table.get(name))
-        for name in (
-            *job.replica_holders.values(),
-            *(assignment.node for assignment in assignments if assignment.movable),
-        )
-    )
+    movable_task_nodes = (assignment.node for assignment in assignments if assignment.movable)
+    return any(not is_available(node_table.get(name)) for name in (*job.replica_holders.values(), *movable_task_nodes))

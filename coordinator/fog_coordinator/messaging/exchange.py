@@ -165,11 +165,10 @@ class Exchange:
         self._core.take_effects()
         self._effects = []
         current_request, self._current_request = self._current_request, None
-        return (
-            SendReply(*current_request[:2], Reply(current_request[2], exit_code=1, error=reason))
-            if current_request is not None
-            else None
-        )
+        if current_request is None:
+            return None
+        user, session, request_id = current_request
+        return SendReply(user, session, Reply(request_id, exit_code=1, error=reason))
 
     def encode_frames(self, now: float, effect: SendToNode | SendReply) -> list[tuple[str, bytes]]:
         """Encode a control message as (topic, payload) pairs, to be sent in order with QoS 1.
@@ -265,10 +264,14 @@ class Exchange:
 
     def on_result(self, now: float, received: ReceivedResult) -> None:
         """Validate a result that has arrived. The caller calls this again for a result that it could not store."""
-        result, node = received.result, received.message.node
-        reason = (
-            "revoked" if node in self._core.revocations else self._core.result_refusal(result.job, result.task, node)
-        )
+        result = received.result
+        node = received.message.node
+        # None means that the result is expected, '' that its job has ended, and any other text is a refusal's code.
+        reason: str | None
+        if node in self._core.revocations:
+            reason = "revoked"
+        else:
+            reason = self._core.result_refusal(result.job, result.task, node)
         if reason is None and (problem := self._validate_result(now, received)):
             self._effects.append(ResultRefused(result.job, node, problem))
             self._queue_acknowledgement(received, "unfit")
@@ -325,12 +328,15 @@ class Exchange:
                 self._effects.append(effect)
 
     def _files_of(self, received: ReceivedResult) -> ResultFiles:
-        entry, result, contents = self._core.job_table[received.result.job], received.result, received.contents
-        personalised = (
-            {}
-            if result.reason
-            else validate_personalised_models(entry, result.personalised_models or {}, received.weights, contents)
-        )
+        entry = self._core.job_table[received.result.job]
+        result = received.result
+        contents = received.contents
+        if result.reason:  # the job has failed
+            personalised = {}
+        else:
+            personalised = validate_personalised_models(
+                entry, result.personalised_models or {}, received.weights, contents
+            )
         return replace(result_files(entry.method, result, received.digest, contents), personalised=personalised)
 
     def _validate_result(self, now: float, received: ReceivedResult) -> str | None:
@@ -338,14 +344,10 @@ class Exchange:
             self._files_of(received)
         except WireError as error:
             return self._core.validate_result(now, received.result, {}, str(error))
-        return self._core.validate_result(
-            now,
-            received.result,
-            {
-                0: received.weights,
-                **{round_number: received.content(blob) for round_number, blob in received.kept_models.items()},
-            },
-        )
+        models_by_round = {0: received.weights}  # 0 stands for the final model
+        for round_number, blob in received.kept_models.items():
+            models_by_round[round_number] = received.content(blob)
+        return self._core.validate_result(now, received.result, models_by_round)
 
     def _root_site_and_tier(self, job: str, node: str) -> tuple[str, str] | None:
         """Return the node's (site, tier) if it may deliver the job's result, or else None.
@@ -353,14 +355,12 @@ class Exchange:
         Only the node of the root task, such as the FedAvg server, may. If the job is sealed (encrypted end to end),
         that node must also be entitled to its key.
         """
-        entry, known_node = self._core.job_table.get(job), self._core.node_table.get(node)
+        entry = self._core.job_table.get(job)
+        known_node = self._core.node_table.get(node)
         root = entry.job.assignment_of(entry.job.root) if entry is not None else None
-        if (
-            known_node is None
-            or root is None
-            or root.node != node
-            or (entry is not None and entry.job.sealed and key_recipient(known_node) is None)
-        ):
+        if known_node is None or root is None or root.node != node:
+            return None
+        if entry is not None and entry.job.sealed and key_recipient(known_node) is None:
             return None
         return known_node.profile.site, known_node.profile.tier
 
@@ -395,11 +395,11 @@ class Exchange:
             self.on_result(now, received)
 
     def _serve_file(self, now: float, peer: FilePeer, payload: bytes) -> None:
-        if now >= self._cached_payload_limit[0]:
-            self._cached_payload_limit = (now + 1.0, self._payload_limit)  # cached, because it looks at all nodes
-        self._send_files(
-            [(peer, frame) for frame in self._core.files.on_frame(now, peer, payload, self._cached_payload_limit[1])]
-        )
+        expires_at, payload_limit = self._cached_payload_limit
+        if now >= expires_at:
+            payload_limit = self._payload_limit  # cached, because it looks at all nodes
+            self._cached_payload_limit = (now + 1.0, payload_limit)
+        self._send_files([(peer, frame) for frame in self._core.files.on_frame(now, peer, payload, payload_limit)])
 
     def _send_files(self, frames: list[tuple[FilePeer, bytes]]) -> None:
         for peer, payload in frames:
@@ -417,7 +417,8 @@ class Exchange:
         if isinstance(message, Request):
             if route.plane != "ctl" or not route.kind.startswith("request~"):
                 raise WireError("a request outside the operators' topic", "not_allowed")
-            user, session = route.sender, route.kind.removeprefix("request~")
+            user = route.sender
+            session = route.kind.removeprefix("request~")
             if (reply := core.callers.authenticate(now, user, session, message)) is not None:
                 core.send_reply(now, user, session, reply)
                 return

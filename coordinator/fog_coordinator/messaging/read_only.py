@@ -93,11 +93,8 @@ class ReadOnlyExchange(Exchange):
                 pass  # the node's next heartbeat also says that it is leaving
             case EnrolRequest() if route.kind == topics.ENROL:
                 if not message.certificate_stored:
-                    self._effects.append(
-                        SendToNode(
-                            route.sender, message.site, EnrolAnswer(message.public_key, "cannot_store"), topics.ENROL
-                        )
-                    )
+                    answer = EnrolAnswer(message.public_key, "cannot_store")
+                    self._effects.append(SendToNode(route.sender, message.site, answer, topics.ENROL))
             case _:
                 super()._dispatch_node_message(now, route, message)
 

@@ -98,16 +98,14 @@ def with_unix_times(body: Struct, wall_clock: WallClock, now: float) -> Struct:
 
     def convert_times(name: str, value: Any) -> Any:
         if isinstance(value, float) and value:  # 0 stands for unknown
-            return (
-                wall_clock.unix_time(value)
-                if name in RELATIVE_TIME_FIELDS
-                else wall_clock.unix_time_of_event(now, value)
-                if name in EVENT_TIME_FIELDS
-                else value
-            )
+            if name in RELATIVE_TIME_FIELDS:
+                return wall_clock.unix_time(value)
+            if name in EVENT_TIME_FIELDS:
+                return wall_clock.unix_time_of_event(now, value)
+            return value
         # A job's `history` is skipped: it has many rounds, and their times count from the start of the job.
         if isinstance(value, tuple) and value and isinstance(value[0], Struct) and name != "history":
-            return tuple(convert_times(name, each) for each in value)
+            return tuple(convert_times(name, item) for item in value)
         if isinstance(value, Struct) and type(value).__module__.startswith(_REPLY_MODULE_PREFIX):
             return replace(
                 value, **{field: convert_times(field, getattr(value, field)) for field in value.__struct_fields__}
@@ -127,8 +125,8 @@ def handle_request(core: Core, now: float, user: str, session: str, request: Req
     Bad input gives an error reply, not an exception.
     """
     core.ensure_started(now)
-    reply, result = _build_reply(core, now, user, request)
-    core.send_reply(now, user, session, reply, result)
+    reply, share_result = _build_reply(core, now, user, request)
+    core.send_reply(now, user, session, reply, share_result)
 
 
 def _build_reply(core: Core, now: float, user: str, request: Request) -> tuple[Reply, ShareResult | None]:
@@ -142,9 +140,8 @@ def _build_reply(core: Core, now: float, user: str, request: Request) -> tuple[R
         api_request = config.convert(request.arguments, request_type)
         body = with_unix_times(_dispatch(core, now, user, request.id, api_request), core.wall_clock, now)
     except FogError as error:
-        if core.disk_status.writable and (
-            isinstance(error, Forbidden) or (request_type is not None and request_type.required_role != "read")
-        ):
+        is_change = request_type is not None and request_type.required_role != "read"
+        if core.disk_status.writable and (isinstance(error, Forbidden) or is_change):
             # Unknown commands share one name, or a user could make up enough of them to flood the audit log.
             command = request.command if request_type is not None else "unknown"
             core.audit.record_refusal(now, user, command, _audit_subject(request), str(error))
@@ -156,9 +153,10 @@ def _build_reply(core: Core, now: float, user: str, request: Request) -> tuple[R
         request_id = api_request.token if isinstance(api_request, EnrolNodes) else request.id
         core.audit.record_change(now, user, request_id, request.command, subject)
         core.files.sweep(now)  # the change may have left stored files unused
-    return Reply(request.id, body), ShareResult(body.job, body.digest, body.round) if isinstance(
-        body, JobResult
-    ) and body.digest else None
+    reply = Reply(request.id, body)
+    if isinstance(body, JobResult) and body.digest:
+        return reply, ShareResult(body.job, body.digest, body.round)
+    return reply, None
 
 
 class Forbidden(Refused):
@@ -175,19 +173,16 @@ def _authorise(core: Core, user: str, request: Request) -> None:
             f"{user!r} is a node, and nodes may not send requests to the coordinator: "
             "use an operator's user (`fogctl broker init --operator NAME`)"
         )
-    request_type, owner = API_REQUESTS.get(request.command), None
+    request_type = API_REQUESTS.get(request.command)
+    owner = None
     is_owner_only = request_type is not None and (
         request_type.required_role == "submit" or request_type is ReadWorkerLog
     )
     if is_owner_only and (entry := core.job_table.get(str(request.arguments.get("job")))) is not None:
         owner = entry.job.user
-    required_role = (
-        "submit"
-        if request_type is ReadDataStats
-        else request_type.required_role
-        if request_type is not None
-        else "read"
-    )
+    required_role = request_type.required_role if request_type is not None else "read"
+    if request_type is ReadDataStats:
+        required_role = "submit"
     if request_type is CancelJob and owner is None and core.adoption.nodes_with_job(str(request.arguments.get("job"))):
         required_role = "admin"  # only nodes know this job, so its owner is unknown
     if reason := core.operators.refusal(user, request.command, required_role, owner):
@@ -217,15 +212,11 @@ def _audit_subject(request: Request) -> str:
         subject = ",".join(map(str, arguments.pop("nodes")))
     if isinstance(spec := request.arguments.get("spec"), dict):
         subject = spec.get("name", subject)
-    return " ".join(
-        [
-            str(subject),
-            *(
-                f"{name}={','.join(map(str, value)) if isinstance(value, list | tuple) else value}"
-                for name, value in arguments.items()
-            ),
-        ]
-    )
+    words = [str(subject)]
+    for name, value in arguments.items():
+        shown_value = ",".join(map(str, value)) if isinstance(value, list | tuple) else value
+        words.append(f"{name}={shown_value}")
+    return " ".join(words)
 
 
 def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRequest[Any]) -> Struct:

@@ -108,8 +108,10 @@ class ResultIntake:
             space: Where large incoming blobs are kept.
         """
         self._fleet = fleet
-        self._address_of, self._sealer_of = address_of, sealer_of
-        self._incarnation, self._space = incarnation, space
+        self._address_of = address_of
+        self._sealer_of = sealer_of
+        self._incarnation = incarnation
+        self._space = space
         self._publish = publish
         self._inboxes: dict[str, JobInbox] = {}
 
@@ -164,7 +166,8 @@ class ResultIntake:
             self._drain_endpoint(inbox)
 
     def _open_inbox(self, kind: str) -> None:
-        blobs, limits = MemoryBlobs(), TransferLimits(unknown_sender_bytes=0)
+        blobs = MemoryBlobs()
+        limits = TransferLimits(unknown_sender_bytes=0)
         local_address = Address(COORDINATOR, CLOUD_SITE, "cloud", kind)
         job = kind.split("~", 1)[1]
         endpoint = Endpoint(

@@ -28,6 +28,7 @@ MAX_RETURN_WAIT_S: Final = 120.0
 """The longest wait for a worker that starts slowly, and the wait for a node that vanished during a slow transfer."""
 MAX_OUTAGE_WAIT_S: Final = 600.0
 """The longest wait for a node whose link has recently had outages."""
+MAX_REASON_CHARS: Final = 300
 
 
 def _live_incarnation(job: Job, assignment: Assignment, node: Node | None) -> int:
@@ -37,17 +38,12 @@ def _live_incarnation(job: Job, assignment: Assignment, node: Node | None) -> in
     if node.awaits_heartbeat:  # a node without a heartbeat yet counts as running its tasks
         return assignment.incarnation
     worker = node.workers.get(job.id)
-    is_running = (
-        worker is not None
-        and worker.phase == READY
-        and not job.is_stale(node.node, worker.incarnation)
-        and not late_worker_problem(job, worker)
-    )
-    if (
-        worker is None
-        or not is_running
-        or (not assignment.movable and (assignment.node == job.overspending_node or _has_failed(assignment, worker)))
-    ):
+    if worker is None or worker.phase != READY:
+        return 0
+    if job.is_stale(node.node, worker.incarnation) or late_worker_problem(job, worker):
+        return 0
+    # A task with data drops out if it has failed, or if its node alone has used up one of the job's budgets.
+    if not assignment.movable and (assignment.node == job.overspending_node or _has_failed(assignment, worker)):
         return 0
     return worker.incarnation
 
@@ -110,21 +106,21 @@ def not_live_reason(now: float, job: Job, assignment: Assignment, node: Node | N
     if _has_failed(assignment, worker):
         return "the task has failed"
     if worker.phase != READY and worker.problems:
-        return printable(
-            f"its worker {'ended' if worker.phase == 'exited' else 'cannot run'}: {'; '.join(worker.problems)}", 300
-        )
+        outcome = "ended" if worker.phase == "exited" else "cannot run"
+        return printable(f"its worker {outcome}: {'; '.join(worker.problems)}", MAX_REASON_CHARS)
     if node.is_flapping(now):
         return "its worker restarts too often"
-    return printable(late_worker_problem(job, worker) or "its worker restarts", 300)
+    return printable(late_worker_problem(job, worker) or "its worker restarts", MAX_REASON_CHARS)
 
 
 def runs_last_instance(job: Job, assignment: Assignment, node: Node | None) -> bool:
     """Whether the node's worker still runs the task's last instance, whose incarnation the coordinator has lost."""
     worker = node.workers.get(job.id) if node is not None else None
+    last_node, _ = assignment.last_instance
     return (
         worker is not None
         and assignment.has_run
-        and not assignment.last_instance[0]
+        and not last_node
         and any(
             (state.task, state.since_view) == (assignment.task, assignment.live_since_view) for state in worker.tasks
         )
@@ -185,7 +181,8 @@ def round_at_drain(job: Job, assignment: Assignment, node: Node | None) -> int |
 
     The result is None if the node is not draining, or has not reported the round yet.
     """
-    worker, state = worker_of(job, node), _draining_task_state(job, assignment, node)
+    worker = worker_of(job, node)
+    state = _draining_task_state(job, assignment, node)
     if node is None or worker is None or state is None:
         return None
     if assignment.drain_round is None and node.last_heartbeat_at - worker.age_s >= node.leaving_since:

@@ -65,9 +65,9 @@ def move_tasks(
         else:
             assignment.away_since = None
             if (assignment.site, assignment.tier) != (node.profile.site, node.profile.tier):
-                moved = assignment.site != node.profile.site
+                site_changed = assignment.site != node.profile.site
                 assignment.site, assignment.tier = node.profile.site, node.profile.tier
-                if moved and assignment.slot >= 0:
+                if site_changed and assignment.slot >= 0:
                     log_lines += _reassign_parent(job, assignment)
                     if node.awaits_heartbeat or assignment.gone_since is not None:
                         assignment.incarnation = 0  # the task must restart at its new site
@@ -112,12 +112,10 @@ def place_root_elsewhere(job: Job, node_table: NodeTable, busy: Mapping[str, str
     """
     assignment = job.assignment_of(job.root)
     node = node_table.get(assignment.node) if assignment is not None and assignment.movable else None
-    if (
-        assignment is None
-        or node is None
-        or (refusal := worker_refusal(node, job)) is None
-        or not refusal.text.startswith(STRATEGY_NOT_ALLOWED)
-    ):
+    if assignment is None or node is None:
+        return ""
+    refusal = worker_refusal(node, job)
+    if refusal is None or not refusal.text.startswith(STRATEGY_NOT_ALLOWED):
         return ""
     task_nodes = {other.node for other in job.assignments if other is not assignment}
     peers = (other for other in node_table if other.profile.tier == node.profile.tier and other.node not in task_nodes)
@@ -129,14 +127,20 @@ def place_root_elsewhere(job: Job, node_table: NodeTable, busy: Mapping[str, str
     return f"{assignment.task} is placed on {target.node}: {node.node} may not run the job's strategy"
 
 
+def _is_cluster_head(assignment: Assignment) -> bool:
+    """Whether the task is an inner node of the aggregation tree. Only those have a `home`, where they belong."""
+    home_site, _ = assignment.home
+    return bool(home_site)
+
+
 def _reassign_parent(job: Job, assignment: Assignment) -> list[str]:
     """Give a task with data whose node has changed site (local network) a parent in the aggregation tree there.
 
     Nothing changes if the job has no cluster heads, names its parents, or forms its tree automatically.
     """
     if (
-        not any(other.home[0] for other in job.assignments)
-        or job.tree_view is not UNSET
+        not any(_is_cluster_head(other) for other in job.assignments)
+        or job.tree_view is not UNSET  # the tree is automatic
         or tree.configured_topology(job).parents
     ):
         return []
@@ -164,16 +168,16 @@ def _hand_over_slot(now: float, job: Job, assignment: Assignment, node_table: No
         for other in job.assignments
         if other.role == assignment.role and other.site == assignment.site and other.node != assignment.node
     )
-    load = Counter(other.node for other in neighbours if other.incarnation)
+    live_task_counts = Counter(other.node for other in neighbours if other.incarnation)
     peers = eligible_nodes(
-        (peer for name in sorted(load) if (peer := node_table.get(name)) is not None),
+        (peer for name in sorted(live_task_counts) if (peer := node_table.get(name)) is not None),
         needs_of_task(job, assignment),
         job,
         {},
     )
     if not peers:
         return []
-    target = min(peers, key=lambda peer: (load[peer.node], tree.connectivity_sort_key(peer)))
+    target = min(peers, key=lambda peer: (live_task_counts[peer.node], tree.connectivity_sort_key(peer)))
     if is_leaving:
         source = assignment.node
     else:
@@ -208,7 +212,7 @@ def _choose_target(
         return preferred[0]
     if assignment.dataless_slot:
         return min(candidates, key=lambda node: _load_sort_key(job, assignment, node), default=None)
-    if assignment.home[0]:
+    if _is_cluster_head(assignment):
         return tree.choose_successor(job, assignment, candidates, replica_holder)
     return best_node(candidates, job.roster, replica_holder, assignment.site)
 
@@ -222,16 +226,16 @@ def _load_sort_key(job: Job, assignment: Assignment, node: Node) -> tuple[int, i
     others = [
         other for other in job.assignment_index.involving(node.node) if (other.successor or other.node) == node.node
     ]
-    return sum(other.slot >= 0 for other in others), len(others), node.profile.site != assignment.site, node.node
+    slot_count = sum(other.slot >= 0 for other in others)
+    return slot_count, len(others), node.profile.site != assignment.site, node.node
 
 
 def _recover(
     now: float, job: Job, assignment: Assignment, node_table: NodeTable, rules: Rules, busy: Mapping[str, str]
 ) -> list[str]:
     """Move a task whose node is gone or cannot run it."""
-    recovery_plan = plan_recovery(
-        job, assignment, assignment.away_since if assignment.away_since is not None else now, node_table, rules
-    )
+    gone_since = assignment.away_since if assignment.away_since is not None else now
+    recovery_plan = plan_recovery(job, assignment, gone_since, node_table, rules)
     if recovery_plan.due_at is None or (assignment.away_since is not None and now < recovery_plan.due_at):
         return []
     target = _choose_target(job, assignment, node_table, busy, recovery_plan.source)
@@ -252,11 +256,9 @@ def _recover(
 def _drain(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mapping[str, str]) -> list[str]:
     """Prepare a successor for a task whose node drains, and move the task when the successor's worker is ready."""
     node = node_table.get(assignment.node)
-    refusal = (
-        rights_refusal(node, assignment.role, assignment.binding, job)
-        if node is not None and not node.leaving
-        else None
-    )
+    refusal = None
+    if node is not None and not node.leaving:
+        refusal = rights_refusal(node, assignment.role, assignment.binding, job)
     if refusal is not None:
         reason = f"{assignment.node} {refusal.text}"
     elif assignment.preferred_node:
@@ -299,14 +301,15 @@ def _switch_checkpoint_source(
     if source is not None and (source.state != OFFLINE or now - source.since < rules.move_after_s):
         return []
     replicas = available_replicas(job, assignment.task, node_table, exclude=assignment.checkpoint_source)
-    if not replicas and not assignment.home[0] and not assignment.inheritable:
+    if not replicas and not _is_cluster_head(assignment) and not assignment.inheritable:
         return []
-    name = newest_holder(replicas)
-    assignment.checkpoint_source = name if name != assignment.node else ""
+    new_source = newest_holder(replicas)
+    assignment.checkpoint_source = new_source if new_source != assignment.node else ""
     job.assignment_index.reindex(assignment)
     # Forgetting the node on which the task last ran makes it restart, and so fetch again.
-    assignment.last_instance = ("", assignment.last_instance[1])
-    action = f"asks {name} for its replica" if name else "restarts from scratch"
+    _, last_incarnation = assignment.last_instance
+    assignment.last_instance = ("", last_incarnation)
+    action = f"asks {new_source} for its replica" if new_source else "restarts from scratch"
     return [f"{assignment.task} {action}: the node with its latest checkpoint is gone"]
 
 
@@ -327,9 +330,5 @@ def _assign_to_node(job: Job, assignment: Assignment, node: Node, source: str) -
 
 def take_over(job: Job, assignment: Assignment, node: Node, node_table: NodeTable) -> None:
     """Give the task of a node that is gone for good to another node, with the newest replica if there is one."""
-    _assign_to_node(
-        job,
-        assignment,
-        node,
-        newest_holder(available_replicas(job, assignment.task, node_table, exclude=assignment.node)),
-    )
+    source = newest_holder(available_replicas(job, assignment.task, node_table, exclude=assignment.node))
+    _assign_to_node(job, assignment, node, source)

@@ -52,12 +52,8 @@ def update_table(
     """
     # What the nodes see of the table: a row (Peer) for each task, who holds the replicas of checkpoints, which outside
     # clients may send requests (ingress), and the terms on which each node shares rows of its data.
-    old_table = (
-        {assignment.task: assignment.peer() for assignment in assignments},
-        job.replica_holders,
-        job.published_ingress,
-        job.row_terms,
-    )
+    old_peers = {assignment.task: assignment.peer() for assignment in assignments}
+    old_table = (old_peers, job.replica_holders, job.published_ingress, job.row_terms)
     for assignment in assignments:
         assignment.drain_round = round_at_drain(job, assignment, node_table.get(assignment.node))
     log_lines = move_tasks(now, job, node_table, rules, busy, assignments)
@@ -73,32 +69,22 @@ def update_table(
     update_replica_holders(now, job, node_table, rules)
     job.row_terms = row_terms(job, node_table)
     # A task that stays live becomes a new instance when it must ask another node for its checkpoint.
-    has_new_instance = any(
-        assignment.incarnation and (assignment.node, assignment.incarnation) != assignment.last_instance
-        for assignment in assignments
-    )
-    if (
-        job.view
-        and not has_new_instance
-        and old_table
-        == (
-            {assignment.task: assignment.peer() for assignment in assignments},
-            job.replica_holders,
-            job.ingress,
-            job.row_terms,
-        )
-    ):
-        return False, log_lines
+    has_new_instance = any(_is_new_instance(assignment) for assignment in assignments)
+    if job.view and not has_new_instance:
+        new_peers = {assignment.task: assignment.peer() for assignment in assignments}
+        if old_table == (new_peers, job.replica_holders, job.ingress, job.row_terms):
+            return False, log_lines
     job.view += 1
     job.published_ingress = dict(job.ingress)
     restarted_nodes: set[str] = set()
     for assignment in assignments:
         if assignment.checkpoint_fetched:
-            assignment.checkpoint_source, assignment.checkpoint_fetched = "", False
+            assignment.checkpoint_source = ""
+            assignment.checkpoint_fetched = False
         if assignment.incarnation:
             assignment.left_reason = ""
-        old_peer = old_table[0].get(assignment.task)
-        if assignment.incarnation and (assignment.node, assignment.incarnation) != assignment.last_instance:
+        old_peer = old_peers.get(assignment.task)
+        if _is_new_instance(assignment):
             log_lines.append(f"{assignment.task} {'restarts' if assignment.has_run else 'starts'} on {assignment.node}")
             if assignment.has_run:
                 restarted_nodes.add(assignment.node)
@@ -115,16 +101,13 @@ def update_table(
                 assignment.class_counts = worker.examples.class_counts.get(assignment.slot, ())
         elif assignment.incarnation and old_peer is not None and not old_peer.live:
             restarted_nodes.add(assignment.node)
-            log_lines.append(
-                f"{assignment.task} is back on "
-                f"{assignment.node}{_absence_suffix(now, node_table.get(assignment.node), rules)}"
-            )
+            suffix = _absence_suffix(now, node_table.get(assignment.node), rules)
+            log_lines.append(f"{assignment.task} is back on {assignment.node}{suffix}")
         elif not assignment.incarnation and old_peer is not None and old_peer.live:
-            assignment.left_reason = (
-                f"it moves to {assignment.node}"
-                if assignment.node != old_peer.node
-                else not_live_reason(now, job, assignment, node_table.get(assignment.node))
-            )
+            if assignment.node != old_peer.node:
+                assignment.left_reason = f"it moves to {assignment.node}"
+            else:
+                assignment.left_reason = not_live_reason(now, job, assignment, node_table.get(assignment.node))
             log_lines.append(f"{assignment.task} left {old_peer.node}: {assignment.left_reason}")
     for name in restarted_nodes:
         if (node := node_table.get(name)) is not None:
@@ -132,14 +115,16 @@ def update_table(
     return True, log_lines
 
 
+def _is_new_instance(assignment: Assignment) -> bool:
+    return bool(assignment.incarnation) and (assignment.node, assignment.incarnation) != assignment.last_instance
+
+
 def _absence_suffix(now: float, node: Node | None, rules: Rules) -> str:
     """Return why a node that has just returned was away, as the end of a log line, or '' if it has not said."""
-    reason = (
-        node.link.absence
-        if node is not None and node.link is not None and now - node.since < rules.offline_after_s
-        else ""
-    )
-    return reason and f": {printable(reason)}"
+    if node is None or node.link is None or not node.link.absence:
+        return ""
+    has_just_returned = now - node.since < rules.offline_after_s
+    return f": {printable(node.link.absence)}" if has_just_returned else ""
 
 
 def _fetch_root_replica(job: Job, assignment: Assignment, node_table: NodeTable) -> list[str]:

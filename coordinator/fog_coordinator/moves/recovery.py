@@ -46,13 +46,13 @@ def available_replicas(job: Job, task: str, node_table: NodeTable, exclude: str 
         if labels and name != exclude and node is not None and node.online:
             newest_labels[name] = labels[-1]
     if newest_labels and convert(job.spec.get("privacy") or {}, Privacy).forbids_repeated_rounds:
-        best = max(labels[-1] for name, labels in job.checkpoints[task].items() if labels and name != exclude)
+        top_label = max(labels[-1] for name, labels in job.checkpoints[task].items() if labels and name != exclude)
         # Two checkpoints are written under each label, and a former holder may have only the first. So the current
         # holder is preferred.
         holder = job.replica_holders.get(task, "")
-        if newest_labels.get(holder) == best:
-            return {holder: best}
-        return {name: label for name, label in newest_labels.items() if label == best or task != job.root}
+        if newest_labels.get(holder) == top_label:
+            return {holder: top_label}
+        return {name: label for name, label in newest_labels.items() if label == top_label or task != job.root}
     return newest_labels
 
 
@@ -87,11 +87,8 @@ def plan_recovery(
         source = newest_holder(replicas)
         if not source and not can_restart_fresh:
             return RecoveryPlan(None)
-        return RecoveryPlan(
-            gone_since + (rules.orphan_after_s if assignment.dataless_slot else rules.move_after_s),
-            source,
-            replicas.get(source, 0),
-        )
+        wait_s = rules.orphan_after_s if assignment.dataless_slot else rules.move_after_s
+        return RecoveryPlan(gone_since + wait_s, source, replicas.get(source, 0))
     would_lose_state = assignment.has_run and assignment.stateful and not can_restart_fresh
     return RecoveryPlan(gone_since + (rules.orphan_after_s if would_lose_state else rules.move_after_s))
 

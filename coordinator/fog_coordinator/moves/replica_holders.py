@@ -32,8 +32,10 @@ def update_replica_holders(now: float, job: Job, node_table: NodeTable, rules: R
         )
 
     def bandwidth(name: str) -> float:
-        return (node.profile.bandwidth_bytes_s if (node := node_table.get(name)) else None) or 0.0
+        node = node_table.get(name)
+        return (node.profile.bandwidth_bytes_s or 0.0) if node else 0.0
 
+    # A holder that has only just gone or returned is kept for now.
     recently_changed = {
         name
         for name in job.replica_holders.values()
@@ -77,19 +79,21 @@ def choose_replica_holders(
         The holder of each task for which there is one.
     """
     chosen: dict[str, str] = {}
-    load: dict[str, int] = {}
+    replica_counts: dict[str, int] = {}
 
     @cache
     def candidates_by_site(role: str) -> dict[str, list[Assignment]]:
         """Return, by site, one assignment of each node that may hold a replica for this role."""
         sites: dict[str, list[Assignment]] = {}
-        for name, assignment in {assignment.node: assignment for assignment in job.assignments}.items():
+        assignment_by_node = {assignment.node: assignment for assignment in job.assignments}
+        for name, assignment in assignment_by_node.items():
             if is_usable(name) and may_hold_replica(name, role):
                 sites.setdefault(assignment.site, []).append(assignment)
         return sites
 
     for assignment in job.assignment_index.stateful:
-        replica_holder, refusing_nodes = job.replica_holders.get(assignment.task, ""), refusers.get(assignment.task, ())
+        replica_holder = job.replica_holders.get(assignment.task, "")
+        refusing_nodes = refusers.get(assignment.task, ())
         if replica_holder in ("", assignment.node, *refusing_nodes) or not (
             is_usable(replica_holder) and may_hold_replica(replica_holder, assignment.role)
         ):
@@ -107,9 +111,10 @@ def choose_replica_holders(
             ]
             if not candidates:
                 continue
-            min_bandwidth = (
-                max(bandwidth(candidate.node) for candidate in candidates) / 10 if job.spec.get("compression") else 0.0
-            )
+            min_bandwidth = 0.0
+            if job.spec.get("compression"):
+                min_bandwidth = max(bandwidth(candidate.node) for candidate in candidates) / 10
+            # The smallest tuple wins, and its last item is the node's name.
             *_, replica_holder = min(
                 (
                     candidate.node in refusing_nodes,
@@ -118,13 +123,13 @@ def choose_replica_holders(
                     disk_rank(candidate.node),
                     candidate.site != assignment.site,
                     candidate.tier != assignment.tier,
-                    load.get(candidate.node, 0),
+                    replica_counts.get(candidate.node, 0),
                     candidate.node,
                 )
                 for candidate in candidates
             )
         chosen[assignment.task] = replica_holder
-        load[replica_holder] = load.get(replica_holder, 0) + 1
+        replica_counts[replica_holder] = replica_counts.get(replica_holder, 0) + 1
     return chosen
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from itertools import count
-from typing import Final
+from typing import Any, Final
 
 from msgspec import UNSET, convert
 from msgspec.structs import replace
@@ -44,12 +44,8 @@ def tree_costs_of(job: Job, file: JobFile, node_table: NodeTable, extra_nodes: I
     node_profiles = by_cost.node_profiles(
         names, {name: node for name in names if (node := node_table.get(name)) is not None}
     )
-    return TreeCosts(
-        round_work(file, len(job.roster), job.blocks)[0],
-        node_profiles,
-        job.roster,
-        convert(file.method.get("costs", {}), LinkCosts),
-    )
+    work, _ = round_work(file, len(job.roster), job.blocks)
+    return TreeCosts(work, node_profiles, job.roster, convert(file.method.get("costs", {}), LinkCosts))
 
 
 def current_tree(job: Job, costs: TreeCosts) -> Parents | None:
@@ -77,11 +73,10 @@ def best_tree(
     Returns:
         The best tree, its objective value, and that of the current tree (None if that is not a valid tree).
     """
-    root, placement = job.assignment_index.by_task[job.root], file.placement or PlacementSection()
-    root_needs, head_needs = (
-        needs_of_task(job, root),
-        TaskNeeds(HEAD_ROLE, "tree", job.memory_needs.get(HEAD_ROLE, 0), constraints_of(file, HEAD_ROLE)),
-    )
+    root = job.assignment_index.by_task[job.root]
+    placement = file.placement or PlacementSection()
+    root_needs = needs_of_task(job, root)
+    head_needs = TaskNeeds(HEAD_ROLE, "tree", job.memory_needs.get(HEAD_ROLE, 0), constraints_of(file, HEAD_ROLE))
 
     def can_take(node: Node, task: TaskNeeds) -> bool:
         runs_role = any(assignment.role == task.role for assignment in job.assignment_index.on_node(node.node))
@@ -93,25 +88,22 @@ def best_tree(
         for node in node_table
         if node.node != root.node and can_take(node, root_needs) and _may_move_root(file, root)
     ]
-    roots = [
-        root.node,
-        *(
-            node.node
-            for node in sorted(
-                root_candidates,
-                key=lambda node: (tree.connectivity_sort_key(node)[:2], node_selection.node_sort_key(node, data_nodes)),
-            )
-        ),
-    ]
+
+    def root_sort_key(node: Node) -> tuple[Any, ...]:
+        bandwidth_and_latency = tree.connectivity_sort_key(node)[:2]
+        return bandwidth_and_latency, node_selection.node_sort_key(node, data_nodes)
+
+    roots = [root.node, *(node.node for node in sorted(root_candidates, key=root_sort_key))]
     heads = [node.node for node in node_table if can_take(node, head_needs)]
     costs = tree_costs_of(job, file, node_table, [*roots, *heads])
     current = current_tree(job, costs)
     best = TreeSearch(costs, placement, roots, heads).best_tree(current)
-    return (
-        best,
-        objective_value(costs.cost(best)[0], placement),
-        objective_value(costs.cost(current)[0], placement) if current else None,
-    )
+
+    def price(parents: Parents) -> float:
+        cost, _ = costs.cost(parents)
+        return objective_value(cost, placement)
+
+    return best, price(best), price(current) if current else None
 
 
 def _may_move_root(file: JobFile, root: Assignment) -> bool:
@@ -140,7 +132,8 @@ def assign_tree(job: Job, parents: Parents, node_table: NodeTable) -> None:
         for assignment in job.assignments
         if assignment.binding == "tree"
     }
-    used_task_ids, heads = {assignment.task for assignment in job.assignments}, []
+    used_task_ids = {assignment.task for assignment in job.assignments}
+    heads = []
     for head in tree_plan.heads:
         if (assignment := old_heads.get((head.node, head.layer))) is None:
             task = next(
@@ -149,7 +142,7 @@ def assign_tree(job: Job, parents: Parents, node_table: NodeTable) -> None:
             assignment = Assignment(
                 task,
                 HEAD_ROLE,
-                -1,
+                -1,  # no slot
                 head.node,
                 *head.home,
                 home=head.home,
@@ -178,7 +171,8 @@ def assign_first_tree(job: Job, file: JobFile, node_table: NodeTable, taken: Map
 
     `taken` maps each occupied node to the other job that occupies it.
     """
-    parents, root = best_tree(job, file, node_table, taken)[0], job.assignment_index.by_task[job.root]
+    parents, _, _ = best_tree(job, file, node_table, taken)
+    root = job.assignment_index.by_task[job.root]
     if (node := node_table.get(next(iter(parents)))) is not None:
         root.node, root.site, root.tier = node.node, node.profile.site, node.profile.tier
     assign_tree(job, parents, node_table)
@@ -188,24 +182,27 @@ def assign_first_tree(job: Job, file: JobFile, node_table: NodeTable, taken: Map
 
 def explain_tree(job: Job, file: JobFile, node_table: NodeTable) -> tuple[str, ...]:
     """Return sentences that explain the tree of a placed job, or () if its topology is not automatic."""
-    if file.topology != "auto" or (parents := current_tree(job, costs := tree_costs_of(job, file, node_table))) is None:
+    if file.topology != "auto":
         return ()
-    root, placement, clusters = next(iter(parents)), file.placement or PlacementSection(), dict[str, list[str]]()
+    costs = tree_costs_of(job, file, node_table)
+    if (parents := current_tree(job, costs)) is None:
+        return ()
+    root = next(iter(parents))
+    placement = file.placement or PlacementSection()
+    clusters: dict[str, list[str]] = {}
     for name, head in parents.items():
         clusters.setdefault(head, []).append(name)
     heads = [head for head in clusters if head not in ("", root)]
+    tree_cost, _ = costs.cost(parents)
     lines = [
-        (
-            f"chosen for {placement.objective}, with the root on {root}: "
-            f"a round takes {_format_cost(costs.cost(parents)[0])} (modelled)"
-        )
+        f"chosen for {placement.objective}, with the root on {root}: a round takes {_format_cost(tree_cost)} (modelled)"
     ]
-    star = {root: ""} | {name: root for name in job.roster if name != root}
-    lines.append(
-        f"a star would take {_format_cost(costs.cost(star)[0])}"
-        if heads
-        else "it is a star, because no cluster has paid so far"
-    )
+    if heads:
+        star = {root: ""} | {name: root for name in job.roster if name != root}
+        star_cost, _ = costs.cost(star)
+        lines.append(f"a star would take {_format_cost(star_cost)}")
+    else:
+        lines.append("it is a star, because no cluster has paid so far")
     for head in heads[:MAX_CLUSTERS_SHOWN]:
         link_kinds = sorted({_LINK_DESCRIPTIONS[costs.hop(name, head).kind] for name in clusters[head]})
         lines.append(
@@ -218,18 +215,17 @@ def explain_tree(job: Job, file: JobFile, node_table: NodeTable) -> tuple[str, .
         lines.append(
             f"assumed: each site shares an uplink of {costs.assumed_links.up_bytes_s / 1e6:.3g} MB/s (method.costs)"
         )
-    if not round_work(file, len(job.roster), job.blocks)[1]:
+    _, is_size_known = round_work(file, len(job.roster), job.blocks)
+    if not is_size_known:
         lines.append(
             f"assumed: a model of {costs.work.model_bytes / 1e6:g} MB, because the coordinator does not know its size"
         )
     margin, hold_s = placement.hysteresis()
-    blocking_key = key_that_pins_tree(file)
-    return (
-        *lines,
-        f"a job with {blocking_key} keeps its first tree"
-        if blocking_key
-        else f"the tree changes if another is {100 * margin:g} % cheaper for {hold_s:g} s",
-    )
+    if blocking_key := key_that_pins_tree(file):
+        lines.append(f"a job with {blocking_key} keeps its first tree")
+    else:
+        lines.append(f"the tree changes if another is {100 * margin:g} % cheaper for {hold_s:g} s")
+    return tuple(lines)
 
 
 _LINK_DESCRIPTIONS: Final = {"direct": "direct links", "site": "their site's network", "broker": "the broker"}

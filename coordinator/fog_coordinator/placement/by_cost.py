@@ -62,11 +62,9 @@ def place_by_rank(
             return {}, f"no node could run {task.task}"
         fitting_nodes = [node for node in candidates if memory.fits({**chosen, task.task: node}, node)]
         if not fitting_nodes:
-            return (
-                (joint_placement, None)
-                if (joint_placement := _place_jointly(tasks, candidates_by_task, memory))
-                else ({}, memory.describe_shortage(task, chosen, candidates))
-            )
+            if joint_placement := _place_jointly(tasks, candidates_by_task, memory):
+                return joint_placement, None
+            return {}, memory.describe_shortage(task, chosen, candidates)
         chosen[task.task] = min(
             fitting_nodes,
             key=lambda node: node_sort_key(
@@ -86,7 +84,9 @@ class _MemoryCheck:
 
     def needed_bytes(self, chosen: Mapping[str, Node], node: Node) -> int:
         needs = [self.needs[task] for task, task_node in chosen.items() if task_node.node == node.node]
-        return worker_bytes([*needs, *([self.data_task_bytes[node.node]] if node.node in self.data_task_bytes else [])])
+        if node.node in self.data_task_bytes:
+            needs.append(self.data_task_bytes[node.node])
+        return worker_bytes(needs)
 
     def fits(self, chosen: Mapping[str, Node], node: Node) -> bool:
         free_bytes = node.free_bytes
@@ -151,13 +151,9 @@ def choose_placement(
     if file.placement is not None:
         candidates_by_task = {task.task: candidates_by_task[task.task] for task in tasks}
         if unplaceable := next((task for task in tasks if not candidates_by_task[task.task]), None):
-            return PlacementChoice(
-                reason=(
-                    "no node is free that is "
-                    f"{describe_constraints(file.placement.constraints_for(unplaceable.role.name, unplaceable.role.rates))} "
-                    "(placement)"
-                )
-            )
+            is_evaluator = unplaceable.role.rates
+            constraints = file.placement.constraints_for(unplaceable.role.name, is_evaluator)
+            return PlacementChoice(reason=f"no node is free that is {describe_constraints(constraints)} (placement)")
     elif fallback_node is not None:
         candidates_by_task = {task.task: candidates_by_task[task.task] or [fallback_node] for task in tasks}
     data_worker_bytes = worker_bytes(needs.get(role.name, 0) for role in method.roles if role.bound == "slot")
@@ -180,7 +176,8 @@ def choose_placement(
         allowed_nodes=_candidate_names(candidates_by_task),
     )
     if not result.plans:
-        if planner.is_automatic(file) or (result.reason is not None and " needs " in result.reason):
+        lacks_memory = result.reason is not None and " needs " in result.reason
+        if planner.is_automatic(file) or lacks_memory:
             return PlacementChoice(reason=result.reason)
         return PlacementChoice(ranked_nodes)
     best = result.plans[0]
@@ -256,7 +253,8 @@ def replan_before_start(
     if best is None or (best.settings, best.node_by_task) == (current.settings, current.node_by_task):
         return current, None
     margin, _ = (file.placement or PlacementSection()).hysteresis()
-    return current, best if best.objective_value < current.objective_value * (1.0 - margin) else None
+    is_clearly_better = best.objective_value < current.objective_value * (1.0 - margin)
+    return current, best if is_clearly_better else None
 
 
 def moves_while_running(

@@ -32,9 +32,12 @@ def disk_requirement(job: Job) -> DiskRequirement:
     """Return zeros for a small model, for one whose size is not known yet, and for a root that does not average."""
     # The result depends on the model's blocks (groups of layers) as measured, and on the number of data nodes.
     cache_key = (job.blocks, len(job.roster))
-    if (cached := vars(job).get("disk_requirement")) is None or cached[0] != cache_key:
-        cached = vars(job)["disk_requirement"] = cache_key, _compute_requirement(job)
-    requirement: DiskRequirement = cached[1]
+    cache = vars(job)  # cached outside the job's fields, so that it is never stored
+    requirement: DiskRequirement
+    cached_key, requirement = cache.get("disk_requirement", (None, None))
+    if cached_key != cache_key:
+        requirement = _compute_requirement(job)
+        cache["disk_requirement"] = cache_key, requirement
     return requirement
 
 
@@ -47,18 +50,20 @@ def _compute_requirement(job: Job) -> DiskRequirement:
         update_bytes = large_shared_bytes(file, spec)
     except ConfigError:
         return DiskRequirement()
-    update_bytes, slots = 0 if file.compression else update_bytes, max(1, len(job.roster))
-    return DiskRequirement(
-        checkpoint_bytes(file, spec),
-        update_bytes * (slots if file.participation is None else file.participation.sample_size(slots)),
-        not file.averaging.is_streaming,
-    )
+    if file.compression:
+        update_bytes = 0
+    trainers = max(1, len(job.roster))
+    updates_per_round = trainers if file.participation is None else file.participation.sample_size(trainers)
+    needs_all_updates = not file.averaging.is_streaming
+    return DiskRequirement(checkpoint_bytes(file, spec), update_bytes * updates_per_round, needs_all_updates)
 
 
 def free_disk_bytes(node: Node) -> int | None:
     """Return the node's free disk space, or None if unknown. The heartbeat's newer value overrides the profile's."""
     reported_bytes = node.gauges.get("disk_free_bytes", -1.0)
-    return int(reported_bytes) if 0 <= reported_bytes < float("inf") else node.profile.disk_free_bytes or None
+    if 0 <= reported_bytes < float("inf"):
+        return int(reported_bytes)
+    return node.profile.disk_free_bytes or None
 
 
 def root_disk_bytes(node: Node, job: Job) -> int:
@@ -78,8 +83,8 @@ def replica_holder_rank(node: Node | None, job: Job) -> int:
     if node is None:
         return 0
     free_bytes = free_disk_bytes(node)
-    return (
-        2
-        if free_bytes is not None and free_bytes < disk_requirement(job).checkpoint_bytes
-        else int(node.profile.sd_card or (node.link is not None and node.link.metered))
-    )
+    if free_bytes is not None and free_bytes < disk_requirement(job).checkpoint_bytes:
+        return 2
+    if node.profile.sd_card or (node.link is not None and node.link.metered):
+        return 1
+    return 0

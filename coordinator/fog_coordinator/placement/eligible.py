@@ -61,9 +61,13 @@ def max_tasks_that_fit(node: Node, other_task_bytes: Sequence[int], needed_bytes
 
 def describe_constraints(constraints: NodeConstraints) -> str:
     """Describe placement constraints for the user, as in 'of tier fog, with label gpu=yes'."""
-    parts = [f"named {', '.join(constraints.names)}"] if constraints.names else []
-    parts += [f"of tier {' or '.join(constraints.tier)}"] if constraints.tier else []
-    parts += [f"of site {' or '.join(constraints.site)}"] if constraints.site else []
+    parts = []
+    if constraints.names:
+        parts.append(f"named {', '.join(constraints.names)}")
+    if constraints.tier:
+        parts.append(f"of tier {' or '.join(constraints.tier)}")
+    if constraints.site:
+        parts.append(f"of site {' or '.join(constraints.site)}")
     parts += [f"with label {key}={required}" for key, required in constraints.labels.items()]
     return ", ".join(parts) or "of any kind"
 
@@ -125,13 +129,10 @@ class TaskNeeds(Struct, frozen=True):
 def needs_of_task(job: Job, assignment: Assignment) -> TaskNeeds:
     """Return the requirements of a placed task, with the memory estimate that placement used."""
     section = job.spec.get("placement") if assignment.binding != "slot" else None
-    constraints = (
-        msgspec.convert(section, PlacementSection).constraints_for(
-            assignment.role, assignment.role == job.evaluator_role
-        )
-        if section is not None
-        else None
-    )
+    constraints = None
+    if section is not None:
+        is_evaluator = assignment.role == job.evaluator_role
+        constraints = msgspec.convert(section, PlacementSection).constraints_for(assignment.role, is_evaluator)
     if assignment.dataless_slot:
         select = msgspec.convert(job.spec.get("nodes", {}), Nodes).select
         constraints = NodeConstraints(
@@ -150,10 +151,8 @@ def constraints_of(file: JobFile, role: str) -> NodeConstraints | None:
     """Return the job file's placement constraints for a role, or None if it has no `placement` section."""
     if file.placement is None:
         return None
-    # A role that `rates` is one that evaluates the model.
-    return file.placement.constraints_for(
-        role, any(method_role.rates and method_role.name == role for method_role in method_of(file).roles)
-    )
+    is_evaluator = any(method_role.rates and method_role.name == role for method_role in method_of(file).roles)
+    return file.placement.constraints_for(role, is_evaluator)
 
 
 # -- eligibility ---------------------------------------------------------------------------
@@ -198,11 +197,8 @@ def _run_checks(node: Node, task: TaskNeeds, job: Job, busy_nodes: Mapping[str, 
     if node.link is not None and node.link.month_used_up and not job.serves:
         yield Refusal("constraint", "has used up its bytes of the month (policy.month in its agent's configuration)")
     if task.constraints is not None and not meets_constraints(task.constraints, node):
-        yield Refusal(
-            "constraint",
-            f"not {describe_constraints(task.constraints)} "
-            f"({'nodes.select' if task.binding == 'slot' else 'placement'})",
-        )
+        section_name = "nodes.select" if task.binding == "slot" else "placement"
+        yield Refusal("constraint", f"not {describe_constraints(task.constraints)} ({section_name})")
     yield memory_refusal(node, task, job)
     yield worker_refusal(node, job)
 
@@ -213,13 +209,12 @@ def rights_refusal(node: Node, role: str, binding: TaskBinding, job: Job) -> Ref
         return Refusal("record", node.exclusion_reason)
     if (refusal := certificate_refusal(node, job)) is not None:
         return refusal
-    required_rights: list[Right] = [] if binding == "slot" else ["head" if binding == "tree" else "aggregate"]
-    missing_rights = node.missing_rights([*required_rights, *_sample_rights(job, role)])
-    return (
-        Refusal("record", f"has no right to {' and '.join(missing_rights)} (`fogctl node set`)")
-        if missing_rights
-        else None
-    )
+    required_rights: list[Right] = []
+    if binding != "slot":
+        required_rights.append("head" if binding == "tree" else "aggregate")
+    if missing_rights := node.missing_rights([*required_rights, *_sample_rights(job, role)]):
+        return Refusal("record", f"has no right to {' and '.join(missing_rights)} (`fogctl node set`)")
+    return None
 
 
 def certificate_refusal(node: Node, job: Job) -> Refusal | None:
@@ -246,21 +241,18 @@ def capability_refusal(node: Node, role: str, job: Job) -> Refusal | None:
         return Refusal("torch", f"has no torch, which {role} needs")
     if role == job.root_role and (disk_refusal := _disk_refusal(node, job)) is not None:
         return disk_refusal
-    return (
-        Refusal("constraint", "has none of the job's data")
-        if job.evaluator_role and role == job.evaluator_role and node.node not in job.roster
-        else None
-    )
+    if job.evaluator_role and role == job.evaluator_role and node.node not in job.roster:
+        return Refusal("constraint", "has none of the job's data")
+    return None
 
 
 def _disk_refusal(node: Node, job: Job) -> Refusal | None:
     """Refuse a node with too little disk for the root (the aggregating task), unless it has its checkpoints already."""
     free_bytes = free_disk_bytes(node)
-    if (
-        free_bytes is None
-        or node.node in job.checkpoints.get(job.root, {})
-        or (needed_bytes := root_disk_bytes(node, job)) <= free_bytes
-    ):
+    if free_bytes is None or node.node in job.checkpoints.get(job.root, {}):
+        return None
+    needed_bytes = root_disk_bytes(node, job)
+    if needed_bytes <= free_bytes:
         return None
     return Refusal("disk", f"{needed_bytes / 1e6:.0f} MB of disk needed, {free_bytes / 1e6:.0f} MB free")
 
@@ -268,13 +260,15 @@ def _disk_refusal(node: Node, job: Job) -> Refusal | None:
 def version_refusal(node: Node, served: ServedVersion, job: Job) -> Refusal | None:
     """Refuse a serving node that cannot load this model version's export (its ONNX files) beside the active one."""
     memory = job.serving.memory.get(node.node) if job.serving is not None else None
-    rows = (memory.max_batch if memory else 0) or job.max_batch
-    active_bytes = job.serving.active.export.session_bytes(rows) if job.serving is not None else 0
-    needed_bytes = served.export.session_bytes(rows) - active_bytes
+    batch_size = (memory.max_batch if memory else 0) or job.max_batch
+    active_bytes = job.serving.active.export.session_bytes(batch_size) if job.serving is not None else 0
+    needed_bytes = served.export.session_bytes(batch_size) - active_bytes
     is_split = job.serving is not None and job.serving.is_cut  # a split model gives each node only the blocks that fit
-    return _compatibility_refusal(node, served) or (
-        None if node.free_bytes is None or is_split else _refuse_if_too_little(needed_bytes, node.free_bytes)
-    )
+    if incompatibility := _compatibility_refusal(node, served):
+        return incompatibility
+    if node.free_bytes is None or is_split:
+        return None
+    return _refuse_if_too_little(needed_bytes, node.free_bytes)
 
 
 def _compatibility_refusal(node: Node, served: ServedVersion) -> Refusal | None:
@@ -312,32 +306,26 @@ def memory_refusal(node: Node, task: TaskNeeds, job: Job) -> Refusal | None:
     free_bytes = node.free_bytes
     if not task.memory_bytes or free_bytes is None:
         return None
-    incoming_task_bytes = [
+    task_bytes = [
         job.memory_needs.get(assignment.memory_key, 0)
         for assignment in job.assignment_index.involving(node.node)
         if assignment.task != task.task
         and (assignment.successor == node.node or (assignment.node == node.node and not assignment.incarnation))
     ]
+    task_bytes.append(task.memory_bytes)
     running_bytes = 0
     if worker_of(job, node) is not None:
-        running_bytes = (
-            TORCH_FREE_WORKER_BYTES
-            if job.is_torch_free(node.node, [assignment.role for assignment in job.assignment_index.on_node(node.node)])
-            else WORKER_BYTES
-        )
-    needed_bytes = (
-        worker_bytes([*incoming_task_bytes, task.memory_bytes, *([running_bytes] if running_bytes else [])])
-        - running_bytes
-    )
+        roles_on_node = [assignment.role for assignment in job.assignment_index.on_node(node.node)]
+        running_bytes = TORCH_FREE_WORKER_BYTES if job.is_torch_free(node.node, roles_on_node) else WORKER_BYTES
+        task_bytes.append(running_bytes)
+    needed_bytes = worker_bytes(task_bytes) - running_bytes
     return _refuse_if_too_little(needed_bytes, max(0, free_bytes - task.promised_bytes))
 
 
 def _refuse_if_too_little(needed_bytes: int, free_bytes: int) -> Refusal | None:
-    return (
-        Refusal("memory", f"{needed_bytes / 1e6:.0f} MB needed, {free_bytes / 1e6:.0f} MB free")
-        if needed_bytes > free_bytes
-        else None
-    )
+    if needed_bytes > free_bytes:
+        return Refusal("memory", f"{needed_bytes / 1e6:.0f} MB needed, {free_bytes / 1e6:.0f} MB free")
+    return None
 
 
 # -- what workers found --------------------------------------------------------------------
@@ -358,7 +346,8 @@ def worker_refusal(node: Node, job: Job) -> Refusal | None:
 
 def record_refusal(node: Node, job: Job) -> None:
     """Remember a worker's refusal after the worker has exited, or forget it once a newer worker is ready."""
-    worker, refusal = worker_of(job, node), worker_refusal(node, job)
+    worker = worker_of(job, node)
+    refusal = worker_refusal(node, job)
     if worker is None:
         return
     if refusal is not None:
@@ -418,7 +407,8 @@ class _OccupiedNodes(Mapping[str, str]):
     """A lazy mapping from each fully occupied node to the last of the jobs that it runs."""
 
     def __init__(self, jobs: list[Job], max_jobs: int) -> None:
-        self._jobs, self._max_jobs = jobs, max_jobs
+        self._jobs = jobs
+        self._max_jobs = max_jobs
 
     def __getitem__(self, node: str) -> str:
         names = [job.id for job in self._jobs if job.involves(node)]
@@ -464,7 +454,7 @@ def _role_memory_bytes(file: JobFile, method: Method) -> dict[str, int]:
     return {
         role.name: min(option.memory[role.name] for option in options)
         for role in method.roles
-        if all(role.name in o.memory for o in options)
+        if all(role.name in option.memory for option in options)
     }
 
 

@@ -21,7 +21,8 @@ from fog_learning.job.sections import Nodes
 
 def matching_nodes(nodes: Nodes, fleet: Iterable[Node]) -> list[Node]:
     """Return the nodes of `fleet` that the job's `nodes.select` matches, in the order given."""
-    select, names = nodes.select, set(nodes.select.names)
+    select = nodes.select
+    names = set(nodes.select.names)
     return [
         node
         for node in fleet
@@ -39,11 +40,9 @@ def choose_roster(nodes: Nodes, usable: Sequence[Node], busy_nodes: Collection[s
     if nodes.select.names and nodes.count is None:
         return list(nodes.select.names), None
     if nodes.count is None:
-        return (
-            ([node.node for node in usable], None)
-            if usable
-            else ([], f"no node online that is {describe_selector(nodes)}")
-        )
+        if not usable:
+            return [], f"no node online that is {describe_selector(nodes)}"
+        return [node.node for node in usable], None
     if len(usable) < nodes.count:
         return [], f"{len(usable)} of {nodes.count} nodes that are {describe_selector(nodes)}"
     chosen = sorted(usable, key=lambda node: (not node.online, node.node in busy_nodes, node.node))
@@ -53,13 +52,11 @@ def choose_roster(nodes: Nodes, usable: Sequence[Node], busy_nodes: Collection[s
 def describe_selector(nodes: Nodes) -> str:
     """Describe `nodes.select` for the user, as in 'of tier thing or edge, of site hall-2'."""
     select = nodes.select
-    parts = (
-        [f"named {', '.join(select.names)}"]
-        if select.names
-        else [f"of tier {' or '.join(select.tier)}"]
-        if select.tier
-        else []
-    )
+    parts = []
+    if select.names:
+        parts.append(f"named {', '.join(select.names)}")
+    elif select.tier:
+        parts.append(f"of tier {' or '.join(select.tier)}")
     if select.site:
         parts.append(f"of site {' or '.join(select.site)}")
     parts += [f"labelled {key}={value}" for key, value in (select.labels or {}).items()]
@@ -114,24 +111,26 @@ def build_assignments(
     Every task gets the root, the task that makes each round final, as its parent. The inner nodes of an aggregation
     tree are added later by `placement.tree`.
     """
-    result: list[Assignment] = []
+    assignments: list[Assignment] = []
     root = next(role for role in method.roles if role.name == method.root)
-    root_task = (
-        f"{root.name}-0"
-        if root.bound == "slot"
-        else next((task.task for task in tasks if task.role.name == root.name), root.name)
-    )
+    if root.bound == "slot":
+        root_task = f"{root.name}-0"
+    else:
+        root_task = next((task.task for task in tasks if task.role.name == root.name), root.name)
     for role in method.roles:
         if role.bound == "slot":
             for slot, name in enumerate(nodes):
-                result.append(data_assignment(role.name, slot, name, nodes_by_name.get(name), role.stateful, root_task))
+                assignments.append(
+                    data_assignment(role.name, slot, name, nodes_by_name.get(name), role.stateful, root_task)
+                )
     for task in tasks:
-        node, role = node_by_task[task.task], task.role
-        result.append(
+        node = node_by_task[task.task]
+        role = task.role
+        assignments.append(
             Assignment(
                 task.task,
                 role.name,
-                -1,
+                -1,  # no slot
                 node.node,
                 node.profile.site,
                 node.profile.tier,
@@ -140,10 +139,10 @@ def build_assignments(
                 index=task.index,
             )
         )
-    for assignment in result:
+    for assignment in assignments:
         if assignment.task == root_task:
             assignment.parent = ""
-    return sorted(result, key=lambda assignment: (assignment.slot, assignment.role, assignment.index))
+    return sorted(assignments, key=lambda assignment: (assignment.slot, assignment.role, assignment.index))
 
 
 def data_task_id(role: str, slot: int) -> str:

@@ -23,16 +23,17 @@ MAX_NAMED_RECEIVERS: Final = 20
 
 def row_terms(job: Job, node_table: NodeTable) -> dict[str, RowTerms]:
     """Return the terms of each of the job's nodes that has any, or {} if the job moves no rows."""
+    if not job.shared_dataset:
+        return {}
     terms_by_node: dict[str, RowTerms] = {}
-    for name in {assignment.node: None for assignment in job.assignments} if job.shared_dataset else ():
+    for name in dict.fromkeys(assignment.node for assignment in job.assignments):
         node = node_table.get(name)
-        # A node may be unknown if the coordinator has recovered the job from other nodes. Its recorded terms then hold.
-        adopted_terms = job.row_terms.get(name, RowTerms())
-        terms = (
-            adopted_terms
-            if node is None
-            else node.profile.rows.for_dataset(job.shared_dataset).to_terms(not node.missing_rights(["see_samples"]))
-        )
+        if node is None:
+            # The coordinator may have recovered the job from other nodes before this one has reported.
+            terms = job.row_terms.get(name, RowTerms())
+        else:
+            may_see_samples = not node.missing_rights(["see_samples"])
+            terms = node.profile.rows.for_dataset(job.shared_dataset).to_terms(may_see_samples)
         if terms != RowTerms():
             terms_by_node[name] = terms
     return terms_by_node
@@ -43,7 +44,8 @@ def row_move_refusals(job: Job, node_table: NodeTable) -> tuple[RowMoveRefusal, 
 
     Senders are the data nodes. Receivers are the data nodes and the nodes with a task that receives other nodes' rows.
     """
-    sharing, terms = msgspec.convert(job.spec.get("privacy", {}), Privacy).share_samples, row_terms(job, node_table)
+    sharing = msgspec.convert(job.spec.get("privacy", {}), Privacy).share_samples
+    terms = row_terms(job, node_table)
     if not job.shared_dataset or (sharing is True and not terms):
         return ()
     nodes = {

@@ -221,24 +221,20 @@ def _form_clusters(
     cluster. Without `heads`, a member that is among the `candidates` heads each cluster. `clusters_headed` counts the
     clusters of each head in this layer, and is updated.
     """
-    cluster_count = (
-        -(-len(pending_members) // layer.size)
-        if layer.size
-        else max(1, min(len(heads), len(pending_members) // 2))
-        if use_all_heads and heads
-        else 1
-    )
+    if layer.size:
+        cluster_count = -(-len(pending_members) // layer.size)  # rounded up
+    elif use_all_heads and heads:
+        cluster_count = max(1, min(len(heads), len(pending_members) // 2))
+    else:
+        cluster_count = 1
     next_layer = []
     for members in _split_evenly(pending_members, cluster_count):
         if len(members) < 2:
             next_layer += members
             continue
         member_nodes = {member.node for member in members}
-        possible_heads = [
-            node
-            for node in heads or (node for node in candidates if node.node in member_nodes)
-            if tree.can_head_another(node)
-        ]
+        eligible = heads or [node for node in candidates if node.node in member_nodes]
+        possible_heads = [node for node in eligible if tree.can_head_another(node)]
         if not possible_heads:
             tree.headless_clusters += 1
             next_layer += members
@@ -277,7 +273,7 @@ def _split_evenly(pending_members: list[_Member], cluster_count: int) -> list[li
     """Cut into `cluster_count` runs whose sizes differ by at most one."""
     size, remainder = divmod(len(pending_members), cluster_count)
     boundaries = [i * size + min(i, remainder) for i in range(cluster_count + 1)]
-    return [pending_members[a:b] for a, b in itertools.pairwise(boundaries)]
+    return [pending_members[start:stop] for start, stop in itertools.pairwise(boundaries)]
 
 
 # -- a tree given by `topology.parents` ----------------------------------------------------
@@ -300,19 +296,19 @@ def _tree_from_parents(parents: Mapping[str, str], roster: Sequence[str], nodes:
     """
     heads_in_tree = set(parents.values()) - {root}
     head_of = {name: name if name in heads_in_tree else parents.get(name, root) for name in roster}
-    depth: dict[str, int] = {}
+    layer_of: dict[str, int] = {}
     for name in roster:
         head, height = head_of[name], 1
         while head in heads_in_tree:
-            depth[head] = max(depth.get(head, 0), height)
+            layer_of[head] = max(layer_of.get(head, 0), height)
             head, height = parents.get(head, root), height + 1
-    order = sorted(depth, key=lambda name: (depth[name], name))
+    order = sorted(layer_of, key=lambda name: (layer_of[name], name))
     index = {name: position for position, name in enumerate(order)}
     heads = []
     for name in order:
         known_node = nodes.get(name)
         home = (known_node.profile.site, known_node.profile.tier) if known_node else ("home", "edge")
-        heads.append(Head(name, depth[name], home, index.get(parents.get(name, root), ROOT)))
+        heads.append(Head(name, layer_of[name], home, index.get(parents.get(name, root), ROOT)))
     return Tree(heads, [index.get(head_of[name], ROOT) for name in roster])
 
 
@@ -323,15 +319,15 @@ def add_tree_assignments(
     assignments: list[Assignment], roles: Sequence[Role], tree: Tree, nodes: Mapping[str, Node], root_task: str
 ) -> list[Assignment]:
     """Add a task of each of `roles` on every head, set the data tasks' parents, and return all assignments, sorted."""
-    ids: list[str] = []
-    count: dict[int, int] = {}
+    head_ids: list[str] = []
+    heads_per_layer: dict[int, int] = {}
     for head in tree.heads:
-        count[head.layer] = count.get(head.layer, 0) + 1
-        ids.append(f"{head.layer}-{count[head.layer]}")
-    names = [f"{roles[0].name}-{head_id}" for head_id in ids]
+        heads_per_layer[head.layer] = heads_per_layer.get(head.layer, 0) + 1
+        head_ids.append(f"{head.layer}-{heads_per_layer[head.layer]}")
+    head_tasks = [f"{roles[0].name}-{head_id}" for head_id in head_ids]
 
     def task(index: int) -> str:
-        return names[index] if index != ROOT else root_task
+        return head_tasks[index] if index != ROOT else root_task
 
     for assignment in assignments:
         if assignment.slot >= 0:
@@ -340,9 +336,9 @@ def add_tree_assignments(
         site, tier = (nodes[head.node].profile.site, nodes[head.node].profile.tier) if head.node in nodes else head.home
         for role in roles:
             assignment = Assignment(
-                f"{role.name}-{ids[head_index]}",
+                f"{role.name}-{head_ids[head_index]}",
                 role.name,
-                -1,
+                -1,  # no slot
                 head.node,
                 site,
                 tier,
@@ -385,14 +381,16 @@ def parent_for_new_node(job: Job, site: str, tier: str, root_task: str) -> str:
     That is the head with most of the site's data nodes, preferring those of the same tier. Failing that it is any head
     at the site, and then the root.
     """
-    count: dict[tuple[bool, str], int] = {}
+    member_counts: dict[tuple[bool, str], int] = {}
+    # Only a head has a site in its `home`, which is (site, tier).
     heads_in_tree = {assignment.task for assignment in job.assignments if assignment.home[0]}
     for assignment in job.assignments:
         if assignment.slot >= 0 and assignment.site == site and assignment.parent in heads_in_tree:
             key = (assignment.tier == tier, assignment.parent)
-            count[key] = count.get(key, 0) + 1
-    if count:
-        return min(count, key=lambda key: (not key[0], -count[key], key[1]))[1]
+            member_counts[key] = member_counts.get(key, 0) + 1
+    if member_counts:
+        _, _, best_head = min((not same_tier, -members, head) for (same_tier, head), members in member_counts.items())
+        return best_head
     local_heads = sorted(
         assignment.task
         for assignment in job.assignments

@@ -53,22 +53,16 @@ def best_chains(
         stage_chains: dict[tuple[int, P], list[PricedChain[P]]] = {}
         for location, stop in product(locations, range(1, blocks + 1)):
             first_segment = Segment(stage, location, 0, stop)
-            chains = (
-                []
-                if (first_price := price(first_segment, None)) is None
-                else [PricedChain(first_price, (first_segment,))]
-            )
+            first_price = price(first_segment, None)
+            chains = [] if first_price is None else [PricedChain(first_price, (first_segment,))]
             for earlier_stage in reversed(chains_by_stage):
                 for (placed_blocks, _), prefixes in earlier_stage.items():
-                    if (
-                        placed_blocks < stop
-                        and (
-                            added_price := price(
-                                segment := Segment(stage, location, placed_blocks, stop), prefixes[0].segments[-1]
-                            )
-                        )
-                        is not None
-                    ):
+                    if placed_blocks >= stop:
+                        continue
+                    segment = Segment(stage, location, placed_blocks, stop)
+                    # These prefixes all end at the same block and location, so one price holds for all of them.
+                    added_price = price(segment, prefixes[0].segments[-1])
+                    if added_price is not None:
                         chains += [
                             PricedChain(chain.price + added_price, (*chain.segments, segment)) for chain in prefixes
                         ]

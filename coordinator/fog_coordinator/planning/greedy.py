@@ -33,7 +33,8 @@ def assign_greedily(
         ]
         if not prices:
             return None
-        chosen[task] = candidates[task][min(prices)[1]]
+        _, cheapest_index = min(prices)
+        chosen[task] = candidates[task][cheapest_index]
     return chosen
 
 

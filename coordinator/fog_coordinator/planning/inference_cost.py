@@ -94,14 +94,16 @@ class ChainCostModel:
             placement: The job's `placement` section, which has its objective.
             byte_inputs: Whether the model's inputs are integers from 0 to 255, and so can be sent as bytes.
         """
-        self._version, self._export, self._placement, self._low_battery = version, export, placement, plan.low_battery
-        self._tasks, self._entry = {each.task: each for each in tasks}, tasks[0]
-        self._blocks, self._fixed_boundaries = (
-            len(export.borders),
-            [0, *plan.segment_starts(export), len(export.borders)] if plan.cuts else [],
-        )
-        self._links = links_of(each.profile for each in tasks)
-        exit_fractions = {each.block: each.share for each in exits}
+        self._version = version
+        self._export = export
+        self._placement = placement
+        self._low_battery = plan.low_battery
+        self._tasks = {task.task: task for task in tasks}
+        self._entry = tasks[0]
+        self._blocks = len(export.borders)
+        self._fixed_boundaries = [0, *plan.segment_starts(export), len(export.borders)] if plan.cuts else []
+        self._links = links_of(task.profile for task in tasks)
+        exit_fractions = {early_exit.block: early_exit.share for early_exit in exits}
         *exited_before, _ = accumulate((exit_fractions.get(name, 0.0) for name in export.borders), initial=0.0)
         self._reach_fractions = [*(max(0.0, 1.0 - fraction) for fraction in exited_before), 0.0]
         """The fraction of rows that reach each block."""
@@ -113,7 +115,8 @@ class ChainCostModel:
             ENVELOPE_BYTES + row_bytes(tensor_before(export, block), coding, plan.activations)
             for block, coding in enumerate(codings)
         ]
-        self._cumulative_s = {each.task: list(accumulate(self._block_s(each), initial=0.0)) for each in tasks}
+        """The size of the message that enters each block. The last one is that with the scores."""
+        self._cumulative_s = {task.task: list(accumulate(self._block_s(task), initial=0.0)) for task in tasks}
         """For each task, the prefix sums of its blocks' seconds."""
 
     def best_chain(self) -> SegmentChain | None:
@@ -121,8 +124,9 @@ class ChainCostModel:
         priced_chains = best_chains(
             self._blocks, [[task] for task in self._tasks], self._allowed_price, keep=len(self._tasks)
         )
+        # Stage 0 is the entry, and each later segment is a hop to a helper.
         chains = (
-            tuple(Hop(each.location, each.start) for each in priced_chain.segments if each.stage)
+            tuple(Hop(segment.location, segment.start) for segment in priced_chain.segments if segment.stage)
             for priced_chain in priced_chains
         )
         return next(
@@ -136,7 +140,7 @@ class ChainCostModel:
     def cost(self, chain: SegmentChain) -> Cost:
         costs = [self._cost(*pair)[0] for pair in self._segments(chain)]
         return Cost(
-            sum(each.seconds for each in costs), sum(each.joules for each in costs), sum(each.bytes for each in costs)
+            sum(cost.seconds for cost in costs), sum(cost.joules for cost in costs), sum(cost.bytes for cost in costs)
         )
 
     def compute_s(self, chain: SegmentChain) -> dict[str, float]:
@@ -147,13 +151,12 @@ class ChainCostModel:
         """Return each block's expected seconds per row. Untimed blocks are extrapolated by their FLOPs."""
         flops = block_flops(self._export)
         profiled_s = {block: seconds for block, seconds in task.block_s.items() if block < self._blocks}
-        flop_s = (
-            sum(profiled_s.values()) / max(1.0, sum(flops[block] for block in profiled_s))
-            if profiled_s
-            else 1 / task.profile.forward_flops
-        )
+        if profiled_s:
+            seconds_per_flop = sum(profiled_s.values()) / max(1.0, sum(flops[block] for block in profiled_s))
+        else:
+            seconds_per_flop = 1 / task.profile.forward_flops
         return [
-            self._reach_fractions[block] * profiled_s.get(block, flop_count * flop_s)
+            self._reach_fractions[block] * profiled_s.get(block, flop_count * seconds_per_flop)
             for block, flop_count in enumerate(flops)
         ]
 
@@ -167,58 +170,55 @@ class ChainCostModel:
     def _allowed_price(self, segment: Segment[str], previous: Segment[str] | None) -> float | None:
         """Return the segment's price, or None if the fixed cuts, or its node's policy or memory, rule it out."""
         task = self._tasks[segment.location]
+        is_helper = segment.stage > 0
         if self._fixed_boundaries:
             spans = list(pairwise(self._fixed_boundaries))
-            if (segment.start, segment.stop) not in (spans[1:] if segment.stage else spans[:1]):
+            allowed_spans = spans[1:] if is_helper else spans[:1]
+            if (segment.start, segment.stop) not in allowed_spans:
                 return None
-        if segment.stage and not (
-            task.may_see_activations if segment.start else task.may_see_inputs and not self._export.signature.own_scale
-        ):
+        if is_helper:
+            if segment.start:
+                may_receive = task.may_see_activations
+            else:  # with `own_scale`, each node normalises inputs in its own way, so they cannot be passed on
+                may_receive = task.may_see_inputs and not self._export.signature.own_scale
+            if not may_receive:
+                return None
+        if not blocks_fit(self._export, range(segment.start, segment.stop), task.capacity_bytes):
             return None
-        return (
-            self._price(segment, previous)
-            if blocks_fit(self._export, range(segment.start, segment.stop), task.capacity_bytes)
-            else None
-        )
+        return self._price(segment, previous)
 
     def _price(self, segment: Segment[str], previous: Segment[str] | None) -> float:
         cost, joules = self._cost(segment, previous)
         low_battery_tasks = {
-            task for task, each in self._tasks.items() if each.battery is not None and each.battery < self._low_battery
+            name for name, task in self._tasks.items() if task.battery is not None and task.battery < self._low_battery
         }
-        return (
-            sum(joules.get(task, 0.0) for task in low_battery_tasks)
-            + LOW_BATTERY_TIE_WEIGHT * objective_value(cost, self._placement)
-            if low_battery_tasks
-            else objective_value(cost, self._placement)
-        )
+        price = objective_value(cost, self._placement)
+        if not low_battery_tasks:
+            return price
+        return sum(joules.get(name, 0.0) for name in low_battery_tasks) + LOW_BATTERY_TIE_WEIGHT * price
 
     def _compute_s(self, segment: Segment[str]) -> float:
         return self._cumulative_s[segment.location][segment.stop] - self._cumulative_s[segment.location][segment.start]
 
     def _cost(self, segment: Segment[str], previous: Segment[str] | None) -> tuple[Cost, dict[str, float]]:
         """Return the cost that the segment adds, and its joules by task."""
-        task, compute_s = self._tasks[segment.location], self._compute_s(segment)
+        task = self._tasks[segment.location]
+        compute_s = self._compute_s(segment)
         if task is not self._entry:  # the entry's op overhead is the same in every chain, so it is left out
             compute_s += self._reach_fractions[segment.start] * task.profile.op_s
-        seconds, sent_bytes, joules = (
-            compute_s / (1.0 - min(task.utilisation, MAX_UTILISATION)),
-            0.0,
-            {task.task: compute_s * task.profile.core_w},
-        )
+        seconds = compute_s / (1.0 - min(task.utilisation, MAX_UTILISATION))
+        sent_bytes = 0.0
+        joules = {task.task: compute_s * task.profile.core_w}
         if task is not self._entry:
-            sender, arriving_fraction = (
-                self._entry if previous is None else self._tasks[previous.location],
-                self._reach_fractions[segment.start],
-            )
+            sender = self._entry if previous is None else self._tasks[previous.location]
+            arriving_fraction = self._reach_fractions[segment.start]
+            # The rows arrive from the sender, and the scores of those that finish here return to the entry.
             for other, fraction, size in (
                 (sender, arriving_fraction, self._message_bytes[segment.start]),
                 (self._entry, arriving_fraction - self._reach_fractions[segment.stop], self._message_bytes[-1]),
             ):
-                seconds, sent_bytes = (
-                    seconds + fraction * self._transfer_s(size, other, task),
-                    sent_bytes + fraction * size,
-                )
+                seconds += fraction * self._transfer_s(size, other, task)
+                sent_bytes += fraction * size
                 for endpoint in (other, task):
                     joules[endpoint.task] = joules.get(endpoint.task, 0.0) + fraction * size * endpoint.profile.byte_j
         return Cost(seconds, sum(joules.values()), sent_bytes), joules

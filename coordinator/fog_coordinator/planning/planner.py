@@ -76,14 +76,13 @@ def shortlist(
     with_data = [profile for profile in by_name if profile.node in data_node_names]
     without_data = [profile for profile in by_name if profile.node not in data_node_names]
     shortlisted: dict[str, NodeProfile] = {}
+    rankings = [
+        sorted(group, key=sort_key)
+        for sort_key in OBJECTIVES[objective].shortlist_keys
+        for group in (with_data, without_data)
+    ]
     # Take the best node of every ranking, then the second best, and so on until the list is full.
-    for same_rank in zip_longest(
-        *(
-            sorted(group, key=sort_key)
-            for sort_key in OBJECTIVES[objective].shortlist_keys
-            for group in (with_data, without_data)
-        )
-    ):
+    for same_rank in zip_longest(*rankings):
         for profile in same_rank:
             if profile is not None and len(shortlisted) < max_candidates:
                 shortlisted[profile.node] = profile
@@ -167,10 +166,12 @@ def requirement_options(file: JobFile, slots: int, block_reports: BlockReports =
     Raises:
         ConfigError: The method's costs or the data's shape are not known here, or the model cannot be cut.
     """
-    method, plan = resolve_method(file)
+    method, method_settings = resolve_method(file)
     if method.demands is None:
         raise ConfigError(f"the costs of method {method.name} are not known")
-    options = method.demands(file, plan, model_spec_of(file, block_reports), slots, count_test_examples(file))
+    options = method.demands(
+        file, method_settings, model_spec_of(file, block_reports), slots, count_test_examples(file)
+    )
     if file.learner is not UNSET:  # the steps of the user's own code are unknown, so a round counts as one
         options = tuple(replace(option, steps=1) for option in options)
     declared_bytes = declared_memory(file, method)
@@ -179,11 +180,9 @@ def requirement_options(file: JobFile, slots: int, block_reports: BlockReports =
 
 def declared_memory(file: JobFile, method: Method) -> dict[str, int]:
     """Return the bytes that `resources.memory_mb` declares for each role's worker, or {} if it is not set."""
-    return (
-        {}
-        if file.resources.memory_mb is None
-        else {role.name: file.resources.memory_mb * 1_000_000 for role in method.roles}
-    )
+    if file.resources.memory_mb is None:
+        return {}
+    return {role.name: file.resources.memory_mb * 1_000_000 for role in method.roles}
 
 
 def estimate_memory(file: JobFile, method: Method) -> dict[str, int]:
@@ -196,17 +195,14 @@ def estimate_memory(file: JobFile, method: Method) -> dict[str, int]:
     except ConfigError:
         return {}
     torch_free_roles = method.light_roles(file)
-    return {
-        role.name: role_memory_bytes(
-            file,
-            spec,
-            role.large_copies(file, spec) if role.large_copies and large_model_bytes(file, spec) else role.copies,
-            role.bound == "slot",
-            role.name in torch_free_roles,
-        )
-        for role in method.roles
-        if role.copies and spec.blocks
-    }
+    bytes_by_role = {}
+    for role in method.roles:
+        if not role.copies or not spec.blocks:
+            continue
+        copies = role.large_copies(file, spec) if role.large_copies and large_model_bytes(file, spec) else role.copies
+        has_data = role.bound == "slot"
+        bytes_by_role[role.name] = role_memory_bytes(file, spec, copies, has_data, role.name in torch_free_roles)
+    return bytes_by_role
 
 
 def model_spec_of(file: JobFile, block_reports: BlockReports = ()) -> ModelSpec:
@@ -221,10 +217,9 @@ def model_spec_of(file: JobFile, block_reports: BlockReports = ()) -> ModelSpec:
             for block in block_reports
         )
         return ModelSpec(file.learner.reference, (), 0, factory=file.learner.reference, told=blocks)
-    shape, classes = known_shape(file.data.name, file.regression, file.data.view(file.data.default_view_slot)) or (
-        None,
-        1 if file.regression else None,
-    )
+    feature_view = file.data.view(file.data.default_view_slot)  # the features of the examples that the model sees
+    default_classes = 1 if file.regression else None
+    shape, classes = known_shape(file.data.name, file.regression, feature_view) or (None, default_classes)
     if not is_custom_model(file.model) or not block_reports:
         return resolve_model(file.model, shape, classes)
     outputs = file.model.get("classes") or classes or prod(block_reports[-1].output_shape)
@@ -307,8 +302,12 @@ class _PlanSearch:
         allowed_nodes: Mapping[str, Collection[str]],
     ) -> None:
         """Shortlist the nodes for each task. `all_candidates` may include nodes with too little memory."""
-        self.placement, self.options, self.data_roles, self.tasks = placement, options, data_roles, tasks
-        self.roster, self.all_candidates = roster, all_candidates
+        self.placement = placement
+        self.options = options
+        self.data_roles = data_roles
+        self.tasks = tasks
+        self.roster = roster
+        self.all_candidates = all_candidates
         self.links = links_of((*roster, *all_candidates))
         self.data_nodes = {profile.node for profile in roster}
         self.candidates_by_task: dict[str, list[NodeProfile]] = {}
@@ -329,7 +328,8 @@ class _PlanSearch:
         """Price every candidate with every cut of the model. Ties go to the earlier node, then to the earlier cut."""
         cuts = {option.blocks: option for option in self.options if option.blocks}
         options = self.options[:1] if self.options[0].blocks is None else [cuts[blocks] for blocks in sorted(cuts)]
-        task, options = self.tasks[0].task, list(filter(self._data_tasks_fit, options))
+        task = self.tasks[0].task
+        options = list(filter(self._data_tasks_fit, options))
         combinations = ((option, {task: profile}) for profile in self.candidates_by_task[task] for option in options)
         priced = [
             (price, option, assignment)
@@ -349,7 +349,7 @@ class _PlanSearch:
             for assignment in self._assignments_to_price(option, prices):
                 self._record_price(option, assignment, prices)
             priced += [(price, option_index, names, assignment) for names, (price, assignment) in prices.items()]
-        priced.sort(key=lambda item: item[:3])
+        priced.sort(key=lambda item: item[:3])  # by price, then option, then the nodes' names
         return [
             self._build_plan(self.options[option_index], assignment) for _, option_index, _, assignment in priced[:keep]
         ]
@@ -374,10 +374,10 @@ class _PlanSearch:
             task_flops, self.candidates_by_task, lambda assignment: self._price(option, assignment)
         )
         if current is None:
-            largest = sorted(self.tasks, key=lambda task: -option.memory.get(task.role.name, 0))
+            largest_first = sorted(self.tasks, key=lambda task: -option.memory.get(task.role.name, 0))
             fits = partial(self._fits_memory, option)
             current = find_feasible_assignment(
-                [task.task for task in largest], self.candidates_by_task, fits, 2 * MAX_EXACT_ASSIGNMENTS
+                [task.task for task in largest_first], self.candidates_by_task, fits, 2 * MAX_EXACT_ASSIGNMENTS
             )
         best_price: float | None = None
         while current is not None:
@@ -419,11 +419,9 @@ class _PlanSearch:
         return profiles_by_role
 
     def _price(self, option: Requirements, assignment: Mapping[str, NodeProfile]) -> float | None:
-        return (
-            objective_value(self._cost(option, assignment), self.placement)
-            if self._fits_memory(option, assignment)
-            else None
-        )
+        if not self._fits_memory(option, assignment):
+            return None
+        return objective_value(self._cost(option, assignment), self.placement)
 
     def _fits_memory(self, option: Requirements, assignment: Mapping[str, NodeProfile]) -> bool:
         nodes = {profile.node: profile for profile in assignment.values()}
@@ -440,7 +438,8 @@ class _PlanSearch:
             if task.task in assignment and assignment[task.task].node == profile.node
         ]
         if profile.node in self.data_nodes:  # one worker for all tasks
-            needs.append(self._data_worker_need(option)[1])
+            _, data_worker_bytes = self._data_worker_need(option)
+            needs.append(data_worker_bytes)
         return worker_bytes(needs)
 
     def _data_tasks_fit(self, option: Requirements) -> bool:
@@ -455,10 +454,9 @@ class _PlanSearch:
     def _build_plan(self, option: Requirements, assignment: Mapping[str, NodeProfile]) -> PlacementPlan:
         cost = self._cost(option, assignment)
         profiles_by_node = {node_profile.node: node_profile for node_profile in (*assignment.values(), *self.roster)}
+        task_locations = [f"{task} on {profile.node}" for task, profile in assignment.items()]
         return PlacementPlan(
-            title=", ".join(
-                filter(None, (option.title, *(f"{task} on {profile.node}" for task, profile in assignment.items())))
-            ),
+            title=", ".join(filter(None, (option.title, *task_locations))),
             settings=dict(option.settings),
             node_by_task={task: profile.node for task, profile in assignment.items()},
             memory=dict(option.memory),
@@ -483,26 +481,22 @@ class _PlanSearch:
         """Explain why nothing fits, as in 'server needs 900 MB, largest free is 512 MB on pi-1'."""
         options = [option for option in self.options if self._data_tasks_fit(option)]
         if not options:
-            role, needed_bytes = min(
-                ((self._data_worker_need(option)) for option in self.options), key=lambda item: item[1]
-            )
-            return describe_memory_shortage(
-                role,
-                needed_bytes,
-                [
-                    profile
-                    for profile in self.roster
-                    if profile.memory_bytes is not None and profile.memory_bytes < needed_bytes
-                ],
-            )
+            data_needs = (self._data_worker_need(option) for option in self.options)
+            role, needed_bytes = min(data_needs, key=lambda role_and_bytes: role_and_bytes[1])
+            too_small = [
+                profile
+                for profile in self.roster
+                if profile.memory_bytes is not None and profile.memory_bytes < needed_bytes
+            ]
+            return describe_memory_shortage(role, needed_bytes, too_small)
         unplaceable = [task for task in self.tasks if not self.candidates_by_task[task.task]]
         task = (unplaceable or self.tasks)[0]
         option = min(options, key=lambda option: option.memory.get(task.role.name, 0))
         largest = max(self.all_candidates, key=_free_memory_sort_key)
         if not unplaceable and len(self.tasks) > 1:
-            needed_bytes = worker_bytes(option.memory.get(each.role.name, 0) for each in self.tasks)
+            needed_bytes = worker_bytes(option.memory.get(other.role.name, 0) for other in self.tasks)
             return describe_memory_shortage(
-                ", ".join(each.task for each in self.tasks) + " together", needed_bytes, [largest]
+                ", ".join(other.task for other in self.tasks) + " together", needed_bytes, [largest]
             )
         return describe_memory_shortage(task.task, self._needed_bytes(option, {task.task: largest}, largest), [largest])
 

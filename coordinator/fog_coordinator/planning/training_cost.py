@@ -33,6 +33,7 @@ from fog_learning.job.sections import PlacementSection
 
 CHUNK_BYTES: Final = 256 * 1024
 """The size of a transfer's chunks. A relay forwards the first chunk before the sender has sent the last."""
+BISECTION_STEPS: Final = 20
 
 
 def objective_value(cost: Cost, placement: PlacementSection) -> float:
@@ -71,12 +72,15 @@ def finish_times(work: Sequence[tuple[NodeProfile, float]], active_fraction: flo
         if profile.effective_facts.machine:
             machines.setdefault(profile.effective_facts.machine, []).append(index)
     for members in machines.values():
-        cores, clock, done_work_s = max(1, *(work[index][0].effective_facts.cores for index in members)), 0.0, 0.0
+        cores = max(1, *(work[index][0].effective_facts.cores for index in members))
+        clock = 0.0
+        done_work_s = 0.0
         for finished_count, index in enumerate(sorted(members, key=end_times.__getitem__)):
-            clock += (work[index][1] - done_work_s) * max(
-                1.0, active_fraction * (len(members) - finished_count) / cores
-            )
-            end_times[index], done_work_s = clock, work[index][1]
+            _, work_s = work[index]
+            slowdown = max(1.0, active_fraction * (len(members) - finished_count) / cores)
+            clock += (work_s - done_work_s) * slowdown
+            end_times[index] = clock
+            done_work_s = work_s
     return end_times
 
 
@@ -106,11 +110,11 @@ def step_cost(
         profiles_by_role,
         links or links_of(profile for profiles in profiles_by_role.values() for profile in profiles),
     )
-    cycles = [
+    phase_times = [
         accumulator.add_phase(phase, concurrent_phases=() if index else requirements.beside)
         for index, phase in enumerate(requirements.cycle)
     ]
-    cycle_s = max(cycles, default=0.0) if requirements.overlaps else sum(cycles)
+    cycle_s = max(phase_times, default=0.0) if requirements.overlaps else sum(phase_times)
     seconds = cycle_s / requirements.steps
     fraction = 1.0 / requirements.round_steps
     per_round_s = sum(accumulator.add_phase(phase, fraction) for phase in requirements.round)
@@ -129,9 +133,9 @@ def _handling_s(
     The hub handles its messages one after another, while the others work in parallel. Half of the cost at each end is
     the acknowledgement, so a broadcast is sent once but still pays for an acknowledgement from every receiver.
     """
-    return hub.message_end_s * ((1 + len(others)) / 2 if is_broadcast else active_fraction * len(others)) + min(
-        finish_times([(profile, profile.message_end_s) for profile in others], active_fraction)
-    )
+    hub_messages = (1 + len(others)) / 2 if is_broadcast else active_fraction * len(others)
+    other_end_times = finish_times([(profile, profile.message_end_s) for profile in others], active_fraction)
+    return hub.message_end_s * hub_messages + min(other_end_times)
 
 
 def buffer_period(times: Sequence[float], size: int) -> float:
@@ -141,11 +145,15 @@ def buffer_period(times: Sequence[float], size: int) -> float:
     found by bisection.
     """
     low, high = 0.0, max(times)
-    for _ in range(20 if high else 0):
+    if not high:
+        return high
+    for _ in range(BISECTION_STEPS):
         period = (low + high) / 2
-        low, high = (
-            (low, period) if sum(1 / max(1, ceil(time / period)) for time in times) >= size - 1e-9 else (period, high)
-        )
+        updates_per_period = sum(1 / max(1, ceil(time / period)) for time in times)
+        if updates_per_period >= size - 1e-9:
+            high = period
+        else:
+            low = period
     return high
 
 
@@ -157,9 +165,13 @@ def sampled_period(times: Sequence[float], size: int, concurrency: int) -> float
     if concurrency >= len(times) or not any(times):
         return 0.0
     low, idle_s = 0.0, sum(times) / concurrency
-    for _ in range(20):
+    for _ in range(BISECTION_STEPS):
         middle = (low + idle_s) / 2
-        low, idle_s = (middle, idle_s) if sum(time / (time + middle) for time in times) > concurrency else (low, middle)
+        working_tasks = sum(time / (time + middle) for time in times)
+        if working_tasks > concurrency:
+            low = middle
+        else:
+            idle_s = middle
     return size / sum(1 / (time + idle_s) for time in times)
 
 
@@ -169,7 +181,9 @@ class _CostAccumulator:
     def __init__(
         self, requirements: Requirements, profiles_by_role: Mapping[str, Sequence[NodeProfile]], links: LinkMatrix
     ) -> None:
-        self.requirements, self.profiles_by_role, self.links = requirements, profiles_by_role, links
+        self.requirements = requirements
+        self.profiles_by_role = profiles_by_role
+        self.links = links
         self.joules = self.bytes = 0.0
         self.phase_seconds: dict[str, float] = {}
         colocated = (
@@ -199,25 +213,23 @@ class _CostAccumulator:
             for other in concurrent_phases
             for profile in self.profiles_by_role.get(other.role, ())
         ]
-        active_fraction, joules = (
-            self._active_fraction(len(role_profiles)),
-            [seconds * profile.core_w for profile, seconds in work],
-        )
-        self.joules += fraction * (
-            active_fraction * sum(joules[: len(role_profiles)]) + sum(joules[len(role_profiles) :])
-        )
+        task_count = len(role_profiles)  # the first items of `work` are this phase's, and the rest are concurrent
+        active_fraction = self._active_fraction(task_count)
+        joules = [seconds * profile.core_w for profile, seconds in work]
+        self.joules += fraction * (active_fraction * sum(joules[:task_count]) + sum(joules[task_count:]))
         end_times = finish_times(work, active_fraction)
-        checkpointed_at = end_times[: len(role_profiles)]
+        checkpointed_at = end_times[:task_count]
         if phase.saves:
             checkpoint_times = finish_times(
                 [(profile, phase.saves * self._checkpoint_s(profile)) for profile in role_profiles], active_fraction
             )
             checkpointed_at = [end + seconds for end, seconds in zip(checkpointed_at, checkpoint_times, strict=True)]
-        computed_at, ready_at = self._quorum_time(end_times[: len(role_profiles)]), self._quorum_time(checkpointed_at)
+        computed_at = self._quorum_time(end_times[:task_count])
+        ready_at = self._quorum_time(checkpointed_at)
         arrived_at = self._arrival_time(
             phase, role_profiles, checkpointed_at, self.profiles_by_role.get(phase.to, ()), fraction
         )
-        phase_s = max([arrived_at, *end_times[len(role_profiles) :]])
+        phase_s = max([arrived_at, *end_times[task_count:]])
         if phase_s > arrived_at and self.requirements.head_start:
             # The concurrent work has already begun during these last phases of the previous cycle.
             head_start = _CostAccumulator(self.requirements, self.profiles_by_role, self.links)
@@ -315,11 +327,10 @@ class _CostAccumulator:
         A broadcast goes to the broker only once for all receivers.
         """
         direct = self.links.direct_links(pairs)
-        relayed = len(pairs) - len(direct)
-        broker_bytes = size * (min(1, relayed) if is_broadcast else relayed)
-        return broker_bytes + size * len(direct), broker_bytes / hub.bytes_s + sum(
-            size / link.bytes_per_s for link in direct
-        )
+        relayed_count = len(pairs) - len(direct)
+        broker_bytes = size * (min(1, relayed_count) if is_broadcast else relayed_count)
+        seconds = broker_bytes / hub.bytes_s + sum(size / link.bytes_per_s for link in direct)
+        return broker_bytes + size * len(direct), seconds
 
     def _add_traffic(
         self,

@@ -76,11 +76,9 @@ class TreeCosts:
 
         A slot is one trainer's part of the data. `assumed_links` describes the links that nobody measures.
         """
-        self.work, self.profiles, self.assumed_links = (
-            work,
-            {profile.node: profile for profile in profiles},
-            assumed_links,
-        )
+        self.work = work
+        self.profiles = {profile.node: profile for profile in profiles}
+        self.assumed_links = assumed_links
         self.training_s = {
             name: slots * compute_s(work.training, self.profiles[name]) for name, slots in Counter(roster).items()
         }
@@ -105,40 +103,38 @@ class TreeCosts:
         return self._hops[node, head]
 
     def _compute_hop(self, node: NodeProfile, head: NodeProfile) -> TreeHop:
-        size, assumed_links, sites = (
-            self.work.model_bytes,
-            self.assumed_links,
-            {node.effective_facts.site, head.effective_facts.site},
-        )
+        size = self.work.model_bytes
+        assumed_links = self.assumed_links
+        sites = {node.effective_facts.site, head.effective_facts.site}
         averaging_s = compute_s(self.work.averaging, head) + 2 * head.message_end_s
-        fixed_s, averaging_j, cpu = (
-            averaging_s + 2 * node.message_end_s + head.checkpoint_s,
-            averaging_s * head.core_w,
-            (f"cpu {head.node}", averaging_s),
-        )
-        relayed = self._broker_links.between(node.node, head.node)
-        declared = [
+        fixed_s = averaging_s + 2 * node.message_end_s + head.checkpoint_s
+        averaging_j = averaging_s * head.core_w
+        head_cpu = (f"cpu {head.node}", averaging_s)
+        broker_link = self._broker_links.between(node.node, head.node)
+        declared_links = [
             link
             for link in (node.effective_facts.links.get(head.node), head.effective_facts.links.get(node.node))
             if link
         ]
-        if declared or (len(sites) == 1 and sites <= self.lan_sites):
-            links = declared or [
+        if declared_links or (len(sites) == 1 and sites <= self.lan_sites):
+            links = declared_links or [
                 Link(
-                    min(relayed.latency_s, assumed_links.d2d_latency_s),
-                    max(relayed.bytes_per_s, assumed_links.d2d_bytes_s),
+                    min(broker_link.latency_s, assumed_links.d2d_latency_s),
+                    max(broker_link.bytes_per_s, assumed_links.d2d_bytes_s),
                 )
             ]
             sending_s = fmean(size / max(1.0, local_link.bytes_per_s) for local_link in links)
             seconds = fixed_s + 2 * (sending_s + fmean(local_link.latency_s for local_link in links))
             joules = averaging_j + 2 * size * min(assumed_links.d2d_j_per_byte, node.byte_j + head.byte_j)
-            return TreeHop("direct" if declared else "site", seconds, joules, (cpu, (f"local {head.node}", sending_s)))
+            return TreeHop(
+                "direct" if declared_links else "site", seconds, joules, (head_cpu, (f"local {head.node}", sending_s))
+            )
         uplinks = [(f"site {site}", size / assumed_links.up_bytes_s) for site in sorted(sites & self.lan_sites)]
         crossing_s = sum(assumed_links.up_latency_s + seconds for _, seconds in uplinks)
         seconds = fixed_s + 2 * max(
             crossing_s, transfer_s(size, node, head, self._broker_links) - node.message_end_s - head.message_end_s
         )
-        shared_resources = (cpu, (f"link {head.node}", size / head.bytes_s), *uplinks)
+        shared_resources = (head_cpu, (f"link {head.node}", size / head.bytes_s), *uplinks)
         uplink_crossings = 1 if "cloud" in (node.effective_facts.tier, head.effective_facts.tier) else 2
         return TreeHop(
             "broker", seconds, averaging_j + 2 * size * (node.byte_j + head.byte_j), shared_resources, uplink_crossings
@@ -146,9 +142,11 @@ class TreeCosts:
 
     def pruned_tree(self, parents: Parents) -> Parents | None:
         """Return the tree without unused nodes, parents first, or None if it has a cycle or is too deep."""
-        depths, tree = {"": -1}, {}
+        depths = {"": -1}
+        tree = {}
         for start in self.training_s:
-            path, name = list[str](), start
+            path = list[str]()
+            name = start
             while name not in depths and len(path) <= MAX_HOPS:
                 path.append(name)
                 name = parents[name]
@@ -163,26 +161,23 @@ class TreeCosts:
 
         Only the bytes that cross uplinks are counted.
         """
-        hops, load = {name: self.hop(name, head) for name, head in tree.items() if head}, defaultdict[str, float](float)
+        hops = {name: self.hop(name, head) for name, head in tree.items() if head}
+        load = defaultdict[str, float](float)
         for hop in hops.values():
             for resource, seconds in hop.shared_resources:
                 load[resource] += seconds
         root = self.profiles[next(iter(tree))]
         path_s = {root.node: 0.0}
         for name, hop in hops.items():
-            path_s[name] = (
-                path_s[tree[name]]
-                + hop.seconds
-                + max([load[resource] - seconds for resource, seconds in hop.shared_resources])
-            )
+            queueing_s = max([load[resource] - seconds for resource, seconds in hop.shared_resources])
+            path_s[name] = path_s[tree[name]] + hop.seconds + queueing_s
         evaluating_s = compute_s(self.work.evaluating, root)
         end_times = [path_s[name] + seconds for name, seconds in self.training_s.items()]
         seconds = max(evaluating_s + self.training_s.get(root.node, 0.0), *end_times)
         joules = self._training_j + evaluating_s * root.core_w + sum([hop.joules for hop in hops.values()])
         joules += seconds * sum([self.profiles[name].idle_w for name in tree])
-        return Cost(
-            seconds, joules, 2 * self.work.model_bytes * sum([hop.uplink_crossings for hop in hops.values()])
-        ), sum(end_times) / len(end_times)
+        uplink_bytes = 2 * self.work.model_bytes * sum([hop.uplink_crossings for hop in hops.values()])
+        return Cost(seconds, joules, uplink_bytes), sum(end_times) / len(end_times)
 
     @cached_property
     def _training_j(self) -> float:
@@ -199,15 +194,23 @@ def round_work(file: JobFile, slots: int, block_reports: planner.BlockReports = 
     except ConfigError:
         spec = None
     if spec is None or not spec.parameters:
-        return RoundWork(
-            DEFAULT_MODEL_BYTES, Phase("trainer", 0.0, 1), Phase("head", DEFAULT_MODEL_BYTES, 1), Phase("root", 0.0, 0)
-        ), False
+        default_work = RoundWork(
+            model_bytes=DEFAULT_MODEL_BYTES,
+            training=Phase("trainer", flops=0.0, ops=1),
+            averaging=Phase("head", flops=DEFAULT_MODEL_BYTES, ops=1),
+            evaluating=Phase("root", flops=0.0, ops=0),
+        )
+        return default_work, False
     steps = file.method.get("local_steps")
     # Take the phases of plain FedAvg, in which all trainers report directly to the server.
     (star,) = requirements(file, StarSettings(local_steps=steps) if steps else StarSettings(), spec, slots, 0)
     training, averaging = star.cycle
-    flops = file.evaluation.at_root * spec.flops * planner.count_test_examples(file) / file.evaluation.every
-    per_update = Phase("head", UPDATE_FLOPS * spec.parameters, 1)
-    return RoundWork(
-        (training.bytes + averaging.bytes) / 2, training, per_update, Phase("root", flops, 0, rates=True)
-    ), True
+    flops_per_example = spec.flops if file.evaluation.at_root else 0
+    evaluation_flops = flops_per_example * planner.count_test_examples(file) / file.evaluation.every
+    work = RoundWork(
+        model_bytes=(training.bytes + averaging.bytes) / 2,
+        training=training,
+        averaging=Phase("head", flops=UPDATE_FLOPS * spec.parameters, ops=1),
+        evaluating=Phase("root", flops=evaluation_flops, ops=0, rates=True),  # `rates` marks an evaluation
+    )
+    return work, True

@@ -41,7 +41,10 @@ class TreeSearch:
         self, costs: TreeCosts, placement: PlacementSection, roots: Sequence[str], heads: Collection[str]
     ) -> None:
         """`roots` are the nodes that may be the root, likeliest first, and `heads` those that may head a cluster."""
-        self._costs, self._placement, self._roots, self._heads = costs, placement, roots, set(heads)
+        self._costs = costs
+        self._placement = placement
+        self._roots = roots
+        self._heads = set(heads)
         self._names = sorted(costs.profiles)
         self._effort_left = MAX_EFFORT
         self._tree_prices: dict[tuple[str | None, ...], float] = {}
@@ -49,11 +52,13 @@ class TreeSearch:
         """The prices of trees before pruning. Most moves propose a tree that another move has proposed before."""
         self._visited: set[tuple[str | None, ...]] = set()
         self._best: tuple[tuple[float, float], Parents] = ((math.inf, 0.0), {})
+        """((price, mean seconds of the trainers), tree) of the best tree so far."""
 
     def best_tree(self, current: Parents | None = None) -> Parents:
         """Return the best tree found, pruned by `TreeCosts.pruned_tree`. The `current` tree wins a tie."""
         starts = [self.star(next(iter(current))) | current] if current else []
-        for root in self._roots[: max(1, min(MAX_START_ROOTS, MAX_EFFORT // 20 // len(self._names)))]:
+        root_count = max(1, min(MAX_START_ROOTS, MAX_EFFORT // 20 // len(self._names)))
+        for root in self._roots[:root_count]:
             starts += [self.star(root), self._greedy_clusters(root, 0.0), self._greedy_clusters(root, 0.3)]
         for start in sorted(starts, key=self._price):
             self._local_search(start)
@@ -61,10 +66,12 @@ class TreeSearch:
         for restart in range(RESTARTS):  # some gains need several moves at once
             if self._effort_left > 0:
                 self._local_search(self._random_tree(self._roots[restart % len(self._roots)], rng))
-        return self._best[1]
+        _, best_tree = self._best
+        return best_tree
 
     def _random_tree(self, root: str, rng: Random) -> Parents:
-        parents, inner_nodes = {root: ""}, [root]
+        parents = {root: ""}
+        inner_nodes = [root]
         for name in rng.sample(self._names, len(self._names)):
             if name != root:
                 parents[name] = rng.choice(inner_nodes)
@@ -91,12 +98,13 @@ class TreeSearch:
     def _compute_price(self, parents: Parents) -> float:
         if (tree := self._costs.pruned_tree(parents)) is None or not self.is_allowed(tree):
             return math.inf
-        if (key := tuple(map(tree.get, self._names))) not in self._tree_prices:
+        key = tuple(map(tree.get, self._names))
+        if key not in self._tree_prices:
             self._effort_left -= len(tree)
             cost, mean_s = self._costs.cost(tree)
             price = objective_value(cost, self._placement)
             self._tree_prices[key] = price + SMOOTHING * objective_value(replace(cost, seconds=mean_s), self._placement)
-            self._best = min(self._best, ((price, mean_s), tree), key=lambda each: each[0])
+            self._best = min(self._best, ((price, mean_s), tree), key=lambda score_and_tree: score_and_tree[0])
         return self._tree_prices[key]
 
     def _greedy_clusters(self, root: str, min_rate_fraction: float) -> Parents:
@@ -105,7 +113,8 @@ class TreeSearch:
         All nodes of a site in `lan_sites` share a local network, and so are neighbours. A node's declared links are
         ignored if they are slower than `min_rate_fraction` of its fastest.
         """
-        profiles, unclustered = self._costs.profiles, set(self._costs.training_s) - {root}
+        profiles = self._costs.profiles
+        unclustered = set(self._costs.training_s) - {root}
         sites: dict[str, set[str]] = {site: set() for site in self._costs.lan_sites}
         neighbours = {name: sites.get(profile.effective_facts.site, set()) for name, profile in profiles.items()}
         for name, profile in profiles.items():
@@ -117,11 +126,15 @@ class TreeSearch:
                 if other in profiles and link.bytes_per_s >= min_bytes_s:
                     neighbours[name].add(other)
                     neighbours[other].add(name)
-        parents, unclustered = self.star(root), unclustered - neighbours[root]
+        parents = self.star(root)
+        unclustered = unclustered - neighbours[root]
         for head in sorted(
             self._heads - {root}, key=lambda name: (-len(neighbours[name]), self._costs.hop(name, root).seconds, name)
         ):
-            if parents[head] == root and len(members := neighbours[head] & unclustered) > 1:
+            if parents[head] != root:
+                continue
+            members = neighbours[head] & unclustered
+            if len(members) > 1:
                 parents |= dict.fromkeys(members - {head}, head)
                 unclustered -= members
         return parents
@@ -130,8 +143,13 @@ class TreeSearch:
         """Take every move that lowers the price, until none does, the tree was seen before, or the budget is spent."""
         if self._effort_left <= 0:
             return
-        price, previous_price, names = self._price(parents), math.inf, Random(0).sample(self._names, len(self._names))
-        while price < previous_price and (key := tuple(map(parents.get, self._names))) not in self._visited:
+        price = self._price(parents)
+        previous_price = math.inf
+        names = Random(0).sample(self._names, len(self._names))
+        while price < previous_price:
+            key = tuple(map(parents.get, self._names))
+            if key in self._visited:
+                return
             self._visited.add(key)
             previous_price = price
             for name in names:
@@ -143,10 +161,12 @@ class TreeSearch:
 
     def _reroot(self, parents: Parents, root: str) -> Parents:
         """Return the tree with the same edges and another root."""
-        rerooted, child = dict(parents), ""
+        rerooted = dict(parents)
+        child, node = "", root  # walk up from the new root, and reverse each edge
         for _ in parents:
-            rerooted[root], child, root = child, root, parents[root]
-            if not root:
+            rerooted[node] = child
+            child, node = node, parents[node]
+            if not node:
                 break
         return rerooted
 
@@ -158,15 +178,17 @@ class TreeSearch:
         """
         if not (parent := parents[name]):
             return
-        inner_nodes, profiles = set(parents.values()), self._costs.profiles
+        inner_nodes = set(parents.values())
+        profiles = self._costs.profiles
         if name in inner_nodes:
             yield {node: parent if head == name else head for node, head in parents.items()}
         for root in self._roots[:MAX_START_ROOTS]:  # the node links the whole tree to a root without data
             if root != name and root not in self._costs.training_s:
                 yield self._reroot(parents, name) | {name: root, root: ""}
+        is_small_fleet = len(self._names) <= 2 * MAX_START_ROOTS
         for other in self._names:
             linked = other in profiles[name].effective_facts.links or name in profiles[other].effective_facts.links
-            if other == name or not (other in inner_nodes or linked or len(self._names) <= 2 * MAX_START_ROOTS):
+            if other == name or not (other in inner_nodes or linked or is_small_fleet):
                 continue
             yield parents | {name: other}
             swap = {name: other, other: name}

@@ -51,24 +51,19 @@ def fix_shared_facts(job: Job, node_table: NodeTable) -> None:
     root = job.assignment_of(job.root)
     if root is not None and (node := node_table.get(root.node)) is not None:
         profile = node.profile
-        job.versions = dict(
-            list({"foglearn": profile.version, "python": profile.python, **profile.libraries}.items())[:MAX_ITEMS]
-        )
+        versions = {"foglearn": profile.version, "python": profile.python, **profile.libraries}
+        job.versions = dict(list(versions.items())[:MAX_ITEMS])
     for worker in workers_of(job, node_table).values():
-        job.classes, job.initial_weights_digest = (
-            job.classes or worker.classes,
-            job.initial_weights_digest or worker.weights_digest,
-        )
+        job.classes = job.classes or worker.classes
+        job.initial_weights_digest = job.initial_weights_digest or worker.weights_digest
     job.layout = job.layout or _majority_layout(
         {name: worker.layout for name, worker in workers_of(job, node_table).items()},
         root.node if root is not None else "",
     )
-    if (
-        job.inputs is None
-        and (sets := example_sets(job, node_table))
-        and not any(example_set.columns for example_set in sets.get("", {}).values())
-    ):
-        job.inputs = raw_inputs(job, sets)  # inputs with `columns` need a vocabulary first: see vocabulary.py
+    if job.inputs is None and (sets := example_sets(job, node_table)):
+        needs_vocabulary = any(example_set.columns for example_set in sets.get("", {}).values())
+        if not needs_vocabulary:  # otherwise vocabulary.py sets the inputs
+            job.inputs = raw_inputs(job, sets)
 
 
 def raw_inputs(job: Job, sets: Mapping[str, Mapping[str, ExampleSummary]]) -> Inputs:
@@ -134,29 +129,22 @@ def late_worker_problem(job: Job, worker: WorkerState) -> str | None:
     if "learner" in job.spec:
         return late_learner_problem(job, worker)
     worker_classes, job_classes = worker.classes, job.classes
-    if worker_classes is not None and job_classes is not None and worker_classes.digest != job_classes.digest:
-        return (
-            f"its labels mean {_describe_classes(worker_classes)}, but those of the job mean "
-            f"{_describe_classes(job_classes)}; give it the same classes under the same names and restart its agent"
-        )
-    if (
-        worker_classes is not None
-        and job_classes is not None
-        and worker_classes.output_count != job_classes.output_count
-    ):
-        return (
-            f"its data has {worker_classes.output_count} classes, but the job's model has {job_classes.output_count}; "
-            "set model.classes in the job file"
-        )
-    if (
-        worker_classes is not None
-        and job_classes is not None
-        and worker_classes.public_data_digest != job_classes.public_data_digest
-    ):
-        return (
-            "its samples of data.public differ from those with which the job began; "
-            "copy their files from another node and restart its agent"
-        )
+    if worker_classes is not None and job_classes is not None:
+        if worker_classes.digest != job_classes.digest:
+            return (
+                f"its labels mean {_describe_classes(worker_classes)}, but those of the job mean "
+                f"{_describe_classes(job_classes)}; give it the same classes under the same names and restart its agent"
+            )
+        if worker_classes.output_count != job_classes.output_count:
+            return (
+                f"its data has {worker_classes.output_count} classes, "
+                f"but the job's model has {job_classes.output_count}; set model.classes in the job file"
+            )
+        if worker_classes.public_data_digest != job_classes.public_data_digest:
+            return (
+                "its samples of data.public differ from those with which the job began; "
+                "copy their files from another node and restart its agent"
+            )
     if (
         worker.examples is not None
         and job.inputs is not None
@@ -185,14 +173,16 @@ def _late_examples_problem(examples: ExampleSummary, inputs: Inputs) -> str | No
     if (examples.shape, examples.features) == (job_inputs.raw_shape, job_inputs.features):
         kinds = zip(job_inputs.features, column_kinds(examples), column_kinds(job_inputs), strict=False)
         mismatches = (
-            f"its column {name} holds {local}s, but that of the job holds {common}s"
-            for name, local, common in kinds
-            if local != common
+            f"its column {name} holds {on_worker}s, but that of the job holds {in_job}s"
+            for name, on_worker, in_job in kinds
+            if on_worker != in_job
         )
         return next((f"{text}; correct its files and restart its agent" for text in mismatches), None)
-    local, common = _describe_shape(examples, job_inputs), _describe_shape(job_inputs, examples)
+    on_worker = _describe_shape(examples, job_inputs)
+    in_job = _describe_shape(job_inputs, examples)
     return (
-        f"its examples have {local}, but those of the job have {common}; give it the same columns and restart its agent"
+        f"its examples have {on_worker}, but those of the job have {in_job}; "
+        "give it the same columns and restart its agent"
     )
 
 
@@ -235,10 +225,12 @@ def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | 
         name: dict(zip(example_set.features, column_kinds(example_set), strict=False))
         for name, example_set in examples.items()
     }
-    for column in (
-        examples[shape_groups[0][0]].features if any(example_set.columns for example_set in examples.values()) else ()
-    ):
-        if len(kind_groups := group_by_value({name: node_kinds.get(column) for name, node_kinds in kinds.items()})) > 1:
+    has_columns = any(example_set.columns for example_set in examples.values())
+    # By now all nodes have the same columns, so those of the first will do.
+    columns = examples[shape_groups[0][0]].features if has_columns else ()
+    for column in columns:
+        kind_groups = group_by_value({name: node_kinds.get(column) for name, node_kinds in kinds.items()})
+        if len(kind_groups) > 1:
             groups = "; ".join(f"{_format_nodes_have(nodes)} {kinds[nodes[0]].get(column)}s" for nodes in kind_groups)
             return (
                 f"column {column} is not of one kind on all nodes: {groups}; "
@@ -248,25 +240,23 @@ def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | 
         ((name, example_set.windows) for name, example_set in examples.items() if example_set.windows),
         key=lambda pair: pair[1].period,
     )
-    if other := next(
-        (pair for pair in reversed(node_windows) if not pair[1].is_compatible_with(node_windows[0][1])), None
-    ):
-        groups = "; ".join(f"{name} has {windows}" for name, windows in (node_windows[0], other))
-        return f"the nodes' windows differ: {groups}; resample the rows to one rate, and write their times in one unit"
-    if (
-        len(
-            media := group_by_value(
-                {
-                    name: (example_set.image, example_set.text)
-                    for name, example_set in examples.items()
-                    if example_set.image or example_set.text
-                }
+    for node, windows in reversed(node_windows):
+        fastest_node, fastest_windows = node_windows[0]
+        if not windows.is_compatible_with(fastest_windows):
+            return (
+                f"the nodes' windows differ: {fastest_node} has {fastest_windows}; {node} has {windows}; "
+                "resample the rows to one rate, and write their times in one unit"
             )
-        )
-        > 1
-    ):
+    decoding_by_node = {
+        name: (example_set.image, example_set.text)
+        for name, example_set in examples.items()
+        if example_set.image or example_set.text
+    }
+    decoding_groups = group_by_value(decoding_by_node)
+    if len(decoding_groups) > 1:
         groups = "; ".join(
-            f"{_format_nodes_have(nodes)} {examples[nodes[0]].image or examples[nodes[0]].text}" for nodes in media
+            f"{_format_nodes_have(nodes)} {examples[nodes[0]].image or examples[nodes[0]].text}"
+            for nodes in decoding_groups
         )
         return (
             f"the nodes read their images or texts in different ways: {groups}; "
@@ -288,18 +278,20 @@ def _classes_mismatch(job: Job, node_table: NodeTable) -> str | None:
     Each node numbers its class names itself, so all need the same names.
     """
     classes = {name: worker.classes for name, worker in workers_of(job, node_table).items() if worker.classes}
-    outputs, meanings = (
-        group_by_value({name: class_set.output_count for name, class_set in classes.items()}),
-        group_by_value({name: class_set.digest for name, class_set in classes.items()}),
-    )
-    if len(meanings) > 1:
-        groups = "; ".join(f"{_format_nodes_have(nodes)} {_describe_classes(classes[nodes[0]])}" for nodes in meanings)
+    output_count_groups = group_by_value({name: class_set.output_count for name, class_set in classes.items()})
+    meaning_groups = group_by_value({name: class_set.digest for name, class_set in classes.items()})
+    if len(meaning_groups) > 1:
+        groups = "; ".join(
+            f"{_format_nodes_have(nodes)} {_describe_classes(classes[nodes[0]])}" for nodes in meaning_groups
+        )
         return (
             f"the nodes' labels do not mean the same: {groups}; "
             "give every node all classes under the same names, or number them from 0"
         )
-    if len(outputs) > 1:
-        groups = "; ".join(f"{classes[nodes[0]].output_count} on {format_list(nodes, 4)}" for nodes in outputs)
+    if len(output_count_groups) > 1:
+        groups = "; ".join(
+            f"{classes[nodes[0]].output_count} on {format_list(nodes, 4)}" for nodes in output_count_groups
+        )
         return (
             f"the nodes' data has different numbers of classes: {groups}; set model.classes: "
             f"{max(class_set.output_count for class_set in classes.values())} or more"
@@ -314,21 +306,21 @@ def _public_data_mismatch(job: Job, node_table: NodeTable) -> str | None:
         for name, worker in workers_of(job, node_table).items()
         if worker.classes
     }
-    sets = group_by_value(digests)
-    if len(sets) < 2:
+    digest_groups = group_by_value(digests)
+    if len(digest_groups) < 2:
         return None
-    groups = "; ".join(f"{_format_nodes_have(nodes)} {digests[nodes[0]] or 'none'}" for nodes in sets)
+    groups = "; ".join(f"{_format_nodes_have(nodes)} {digests[nodes[0]] or 'none'}" for nodes in digest_groups)
     return f"the samples of data.public are not the same on all nodes: {groups}; copy the files of one node to all"
 
 
 def _weights_mismatch(job: Job, node_table: NodeTable) -> str | None:
     """Return a problem unless all nodes have the same initial weights."""
     digests = {name: worker.weights_digest for name, worker in workers_of(job, node_table).items()}
-    files = group_by_value(digests)
-    if len(files) < 2:
+    digest_groups = group_by_value(digests)
+    if len(digest_groups) < 2:
         return None
     name = (job.spec.get("model") or {}).get("weights", "")
-    groups = "; ".join(f"{_format_nodes_have(nodes)} {digests[nodes[0]] or 'none'}" for nodes in files)
+    groups = "; ".join(f"{_format_nodes_have(nodes)} {digests[nodes[0]] or 'none'}" for nodes in digest_groups)
     return f"model.weights {name} is not the same file on all nodes: {groups}; copy one of them to all"
 
 
@@ -366,7 +358,9 @@ def example_sets(
         data: {} for data in ("", *(view.data for view in _data_section(job).resolved_views.values() if view.data))
     }
     for node, worker in workers_of(job, node_table, nodes).items():
-        for example_set in (worker.examples, *worker.examples.other_datasets) if worker.examples is not None else ():
+        if worker.examples is None:
+            continue
+        for example_set in (worker.examples, *worker.examples.other_datasets):
             if example_set.data in by_dataset:
                 by_dataset[example_set.data][node] = example_set
     return {data: examples for data, examples in by_dataset.items() if examples}
@@ -375,6 +369,6 @@ def example_sets(
 def _describe_classes(classes: ClassSet) -> str:
     if not classes.digest:
         return f"the numbers 0 to {classes.label_count - 1}"
-    return ", ".join(classes.names) + (
-        f" and {classes.label_count - len(classes.names)} more" if classes.label_count > len(classes.names) else ""
-    )
+    names = ", ".join(classes.names)
+    unlisted_count = classes.label_count - len(classes.names)
+    return f"{names} and {unlisted_count} more" if unlisted_count > 0 else names

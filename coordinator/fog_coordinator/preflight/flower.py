@@ -31,7 +31,9 @@ def apply_flower_strategy(entry: JobEntry, node_table: NodeTable) -> str | None:
         ConfigError: The nodes disagree, or report a strategy that cannot run.
     """
     job, file = entry.job, entry.file
-    if file.learner is UNSET or not file.learner.flower or (strategy := _agreed_strategy(job, node_table)) is None:
+    if file.learner is UNSET or not file.learner.flower:
+        return None
+    if (strategy := _agreed_strategy(job, node_table)) is None:
         return None
     try:
         amended = with_flower_strategy(file, strategy)
@@ -47,11 +49,9 @@ def apply_flower_strategy(entry: JobEntry, node_table: NodeTable) -> str | None:
 
 def strategy_suffix(entry: JobEntry) -> str:
     """Return the words that name a Flower job's strategy in the log line of its start, or an empty string."""
-    return (
-        f", with the strategy {describe_strategy(entry.file)}"
-        if entry.file.learner and entry.file.learner.flower
-        else ""
-    )
+    if entry.file.learner and entry.file.learner.flower:
+        return f", with the strategy {describe_strategy(entry.file)}"
+    return ""
 
 
 def _agreed_strategy(job: Job, node_table: NodeTable) -> FlowerStrategy | None:
@@ -65,7 +65,8 @@ def _agreed_strategy(job: Job, node_table: NodeTable) -> FlowerStrategy | None:
             validate_arguments(strategy)
         except ConfigError as error:
             raise ConfigError(f"{name}: {error}") from None
-        if (nodes := next((nodes for other, nodes in groups if other == strategy), None)) is None:
+        nodes = next((nodes for other, nodes in groups if other == strategy), None)
+        if nodes is None:
             groups.append((strategy, [name]))
         else:
             nodes.append(name)
@@ -77,4 +78,4 @@ def _agreed_strategy(job: Job, node_table: NodeTable) -> FlowerStrategy | None:
         raise ConfigError(
             f"the ServerApp builds different strategies on the nodes: {details}; let it depend on the run config alone"
         )
-    return groups[0][0] if groups else None
+    return next((strategy for strategy, _ in groups), None)

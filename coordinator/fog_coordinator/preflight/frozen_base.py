@@ -24,24 +24,24 @@ def agree_on_base(job: Job, node_table: NodeTable) -> str:
     Returns:
         A line for the job's log, or an empty string if there is nothing to report.
     """
-    nodes: dict[str, list[str]] = {}
+    nodes_by_digest: dict[str, list[str]] = {}
     for name, worker in workers_of(job, node_table).items():
         if worker.phase == READY:
-            nodes.setdefault(worker.frozen_digest or "", []).append(name)
-    if job.inputs is None or not any(nodes):
+            nodes_by_digest.setdefault(worker.frozen_digest or "", []).append(name)
+    if job.inputs is None or not any(nodes_by_digest):
         return ""
-    if "" in nodes:
+    if "" in nodes_by_digest:
         return (
-            f"whole models are sent, because no frozen base is known on {format_list(nodes[''], 4)}; "
+            f"whole models are sent, because no frozen base is known on {format_list(nodes_by_digest[''], 4)}; "
             "upgrade foglearn there, and if model.weights is a file of `fogctl models init`, write it again"
         )
-    if len(nodes) > 1:
-        bases = "; ".join(f"{digest} on {format_list(names, 4)}" for digest, names in list(nodes.items())[:4])
+    if len(nodes_by_digest) > 1:
+        bases = "; ".join(f"{digest} on {format_list(names, 4)}" for digest, names in list(nodes_by_digest.items())[:4])
         return (
             f"whole models are sent, because the nodes' frozen bases differ ({bases}); "
             f"to send only what is trained, {SAME_BASE_REMEDY}"
         )
-    (digest,) = nodes
+    (digest,) = nodes_by_digest
     job.inputs = replace(job.inputs, frozen=digest)
     return f"the frozen base {digest} is the same on all nodes: only the trained weights are sent"
 

@@ -84,30 +84,33 @@ def _groups(values: Mapping[str, _T], key: Callable[[_T], Hashable]) -> list[lis
 
 
 def _majority_report(reports: Mapping[str, LearnerReport]) -> LearnerReport:
-    return reports[_groups(reports, lambda report: (report.array_signature, report.base_digest))[0][0]]
+    largest_group = _groups(reports, lambda report: (report.array_signature, report.base_digest))[0]
+    return reports[largest_group[0]]
 
 
 def learners_mismatch(job: Job, node_table: NodeTable) -> str | None:
     """Return why the ready workers cannot train together, or None."""
     if not (reports := _reports(job, node_table)):
         return "no node has reported which arrays the Learner shares"
-    if len(groups := _groups(reports, lambda report: report.array_signature)) > 1:
+    groups = _groups(reports, lambda report: report.array_signature)
+    if len(groups) > 1:
         group_arrays = ((nodes, reports[nodes[0]].shared) for nodes in groups)
         details = "; ".join(
             f"{shared.values} values (layout {shared.layout[:8]}) on {format_list(nodes, 4)}"
             for nodes, shared in group_arrays
         )
         return f"the nodes' Learners share different arrays: {details}; {SAME_ARRAYS_REMEDY}"
-    if len(groups := _groups(reports, lambda report: report.base_digest)) > 1:
+    groups = _groups(reports, lambda report: report.base_digest)
+    if len(groups) > 1:
         details = "; ".join(f"{reports[nodes[0]].base_digest or 'none'} on {format_list(nodes, 4)}" for nodes in groups)
         return f"the frozen base is not the same on all nodes: {details}; {SAME_BASE_REMEDY}"
-    rows = [
+    example_counts = [
         count
         for worker in _learner_workers(job, node_table).values()
         if worker.examples
         for count in worker.examples.rows.values()
     ]
-    if rows and not any(rows):
+    if example_counts and not any(example_counts):
         return (
             "num_examples is 0 on every node, so there is nothing to train on; "
             "check where the Learner looks for its data"
@@ -125,11 +128,9 @@ def agree_on_learner(job: Job, node_table: NodeTable) -> None:
         if job.initial_weights_digest not in ("", majority.base_digest):
             for name in reports:
                 record_warnings(job, name, [BASE_MISMATCH_WARNING])
-        job.inputs, job.layout, job.initial_weights_digest = (
-            Inputs((), shared=majority.shared),
-            majority.shared.layout,
-            majority.base_digest,
-        )
+        job.inputs = Inputs((), shared=majority.shared)
+        job.layout = majority.shared.layout
+        job.initial_weights_digest = majority.base_digest
     elif not job.layout and (workers := _learner_workers(job, node_table)):  # a job recovered from its nodes
         job.layout, job.initial_weights_digest = mode(
             (worker.layout, worker.weights_digest) for worker in workers.values()
@@ -147,7 +148,8 @@ def _compare_declarations(job: Job, node_table: NodeTable) -> None:
         if worker.examples is not None
         for digest in (worker.examples.declarations or {}).values()
     }
-    for nodes in _groups(digests, lambda digest: digest)[1:]:
+    minority_groups = _groups(digests, lambda digest: digest)[1:]
+    for nodes in minority_groups:
         for name in nodes:
             record_warnings(job, name, [DECLARATIONS_WARNING])
 
@@ -158,7 +160,8 @@ def _versions(job: Job, node_table: NodeTable) -> dict[str, str]:
     for name in dict.fromkeys(job.roster):
         if (node := node_table.get(name)) is None:
             continue
-        examples = worker.examples if (worker := node.workers.get(job.id)) is not None else None
+        worker = node.workers.get(job.id)
+        examples = worker.examples if worker is not None else None
         libraries = examples.libraries if examples is not None and examples.libraries is not UNSET else {}
         for library, version in {"foglearn": node.profile.version, **libraries}.items():
             counts[library][version] += 1
@@ -170,7 +173,8 @@ def _versions(job: Job, node_table: NodeTable) -> dict[str, str]:
 def _format_versions(counts: Counter[str]) -> str:
     text, *others = (version for version, _ in counts.most_common())
     for version in others:
-        if len(longer := f"{text}, {version}") > MAX_VERSIONS_CHARS:
+        longer = f"{text}, {version}"
+        if len(longer) > MAX_VERSIONS_CHARS:
             break
         text = longer
     return text
@@ -201,18 +205,13 @@ def learner_blocks(job: Job, file: JobFile, node_table: NodeTable) -> tuple[Bloc
     if not (reports := _reports(job, node_table)):
         return ()
     slowest = max(reports, key=lambda name: reports[name].costs.round_s)
-    node, examples = node_table.get(slowest), file.train.batch_size * StarSettings().nominal_steps
-    flops = (
-        reports[slowest].costs.round_s
-        * NodeProfile(slowest, node.facts if node is not None else None).flops
-        / TRAINING_STEP_COST
-        / examples
-    )
-    return (
-        BlockReport(
-            "learner", (), (), _majority_report(reports).shared.size_bytes // 4, int(min(MAX_SAFE_INTEGER, flops))
-        ),
-    )
+    node = node_table.get(slowest)
+    examples_per_round = file.train.batch_size * StarSettings().nominal_steps
+    flops_per_s = NodeProfile(slowest, node.facts if node is not None else None).flops
+    # A block's FLOPs are those of one example's forward pass, and a training step costs TRAINING_STEP_COST of those.
+    flops = reports[slowest].costs.round_s * flops_per_s / TRAINING_STEP_COST / examples_per_round
+    parameters = _majority_report(reports).shared.size_bytes // 4  # counted as float32
+    return (BlockReport("learner", (), (), parameters, int(min(MAX_SAFE_INTEGER, flops))),)
 
 
 def record_memory_needs(job: Job, file: JobFile, method: Method, node_table: NodeTable) -> str:
@@ -223,21 +222,19 @@ def record_memory_needs(job: Job, file: JobFile, method: Method, node_table: Nod
     """
     if not (reports := _reports(job, node_table)):
         return ""
-    size, memory = (
-        _majority_report(reports).shared.size_bytes,
-        median_high(report.costs.memory_bytes for report in reports.values()),
-    )
+    shared_bytes = _majority_report(reports).shared.size_bytes
+    learner_bytes = median_high(report.costs.memory_bytes for report in reports.values())
     if file.resources.memory_mb is None:
         learner_roles = method.learner_roles(file)
         needs = {
             role.name: TORCH_FREE_WORKER_BYTES
-            + (role.copies or DEFAULT_MODEL_COPIES) * size
-            + memory * (role.name in learner_roles)
+            + (role.copies or DEFAULT_MODEL_COPIES) * shared_bytes
+            + (learner_bytes if role.name in learner_roles else 0)
             for role in method.roles
         }
         job.memory_needs = {role: int(min(MAX_SAFE_INTEGER, need)) for role, need in needs.items()}
     slowest = max(reports, key=lambda name: reports[name].costs.round_s)
     return (
-        f"measured: the Learner shares {size / 1e6:.3g} MB, needs {memory / 1e6:.0f} MB of memory, "
+        f"measured: the Learner shares {shared_bytes / 1e6:.3g} MB, needs {learner_bytes / 1e6:.0f} MB of memory, "
         f"and about {reports[slowest].costs.round_s:.2g} s for a round on the slowest node, {slowest}"
     )
