@@ -125,10 +125,10 @@ def resolve_model(
         Refused: The import is not in `allow_models`.
     """
     entry, parameters, declared_shape, declared_classes = _parse_model_section(model)
-    shape, outputs = (
-        declared_shape or input_shape,
-        1 if entry is not None and entry.reconstructs else declared_classes or classes,
-    )
+    shape = declared_shape or input_shape
+    outputs = declared_classes or classes
+    if entry is not None and entry.reconstructs:
+        outputs = 1
     if isinstance(parameters, Pretrained):
         if outputs is None:
             raise ConfigError("the number of classes is not known here; set model.classes in the job file")
@@ -145,9 +145,10 @@ def resolve_model(
     if entry is None:
         factory = str(model["import"])
         if allow_models is not None and not is_factory_allowed(factory, allow_models):
-            allowed, module = ", ".join(sorted(allow_models)) or "none", factory.partition(":")[0]
+            allowed = ", ".join(sorted(allow_models)) or "none"
+            module = factory.partition(":")[0]
             # If the factory is listed but not allowed, it is listed with a digest that does not match.
-            if any(entry.partition("@")[0] in (factory, module) for entry in allow_models):
+            if any(listed.partition("@")[0] in (factory, module) for listed in allow_models):
                 digest = _file_digest(module) or "unknown, as it cannot be found"
                 raise Refused(
                     f"model {factory}: the file of {module} is not the one that allow_models of the agent allows; "
@@ -160,7 +161,8 @@ def resolve_model(
         return ModelSpec(factory, shape, outputs, factory=factory, arguments=dict(parameters))
     spec = entry.make_spec(parameters, shape, outputs)
     spec.check()
-    return with_exits(spec, keys) if (keys := parse_exit_keys(model)).exits else spec
+    exit_keys = parse_exit_keys(model)
+    return with_exits(spec, exit_keys) if exit_keys.exits else spec
 
 
 def is_factory_allowed(factory: str, allow_models: Collection[str]) -> bool:
@@ -168,10 +170,10 @@ def is_factory_allowed(factory: str, allow_models: Collection[str]) -> bool:
 
     An entry that ends in "@DIGEST" matches only while the module's file has that SHA-256.
     """
-    for name, _, digest in (entry.partition("@") for entry in allow_models):
-        if name in (factory, factory.partition(":")[0]) and (
-            not digest or digest == _file_digest(factory.partition(":")[0])
-        ):
+    module = factory.partition(":")[0]
+    for allowed in allow_models:
+        name, _, digest = allowed.partition("@")
+        if name in (factory, module) and (not digest or digest == _file_digest(module)):
             return True
     return False
 
@@ -180,11 +182,9 @@ def _file_digest(module: str) -> str:
     """Return the SHA-256 of a module's file without running it, or an empty string if there is no file."""
     try:
         module_spec = importlib.util.find_spec(module)
-        return (
-            ""
-            if module_spec is None or not module_spec.origin
-            else hashlib.sha256(Path(module_spec.origin).read_bytes()).hexdigest()
-        )
+        if module_spec is None or not module_spec.origin:
+            return ""
+        return hashlib.sha256(Path(module_spec.origin).read_bytes()).hexdigest()
     except (ImportError, OSError, ValueError):
         return ""
 
@@ -201,11 +201,9 @@ def _parse_model_section(model: dict[str, Any]) -> tuple[ModelEntry | None, Any,
     For a custom module, the entry is None and the parameters are its `arguments`. The last two are None if not set.
     """
     remaining_keys = dict(model)
-    classes, input_shape, weights = (
-        remaining_keys.pop("classes", None),
-        remaining_keys.pop("input_shape", None),
-        remaining_keys.pop("weights", None),
-    )
+    classes = remaining_keys.pop("classes", None)
+    input_shape = remaining_keys.pop("input_shape", None)
+    weights = remaining_keys.pop("weights", None)
     remaining_keys.pop("weights_file", None)  # set by the coordinator, not by the user
     if isinstance(weights, str) and ":" in weights:
         config.convert(weights, ModelReference, key="model.weights")
@@ -228,7 +226,8 @@ def _parse_model_section(model: dict[str, Any]) -> tuple[ModelEntry | None, Any,
     remaining_keys = {key: value for key, value in remaining_keys.items() if key not in EXIT_KEYS}
     if "import" in remaining_keys or "module" in remaining_keys:
         kind = "import" if "import" in remaining_keys else "module"
-        factory, arguments = remaining_keys.pop(kind), remaining_keys.pop("arguments", {})
+        factory = remaining_keys.pop(kind)
+        arguments = remaining_keys.pop("arguments", {})
         if kind == "module" and pinned_module(model) is None:
             config.convert(factory, ModelReference, key="model.module")
         if kind == "import" and not (isinstance(factory, str) and _FACTORY_PATTERN.fullmatch(factory)):
@@ -243,7 +242,8 @@ def _parse_model_section(model: dict[str, Any]) -> tuple[ModelEntry | None, Any,
                 "arguments, classes, input_shape, weights, send_frozen"
             )
         return None, arguments, shape, classes
-    name, entries = remaining_keys.pop("name", None), MODELS | NON_ZOO_MODELS
+    name = remaining_keys.pop("name", None)
+    entries = MODELS | NON_ZOO_MODELS
     if not isinstance(name, str) or name not in entries:
         raise ConfigError(
             f'model.name {name!r} is unknown; allowed: {", ".join(entries)} (or import: "package.module:Factory")'

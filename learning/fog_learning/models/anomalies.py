@@ -12,4 +12,5 @@ def anomaly_scores(reconstructed: Tensor, x: Tensor) -> Tensor:
     let the many normal ones hide a single anomalous one.
     """
     errors = (reconstructed.reshape(x.shape) - x).double().square()
-    return errors.unsqueeze(-1).flatten(2).mean(2).amax(1)
+    column_errors = errors.unsqueeze(-1).flatten(2).mean(2)  # (B, columns)
+    return column_errors.amax(1)

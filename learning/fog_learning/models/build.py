@@ -32,7 +32,8 @@ class BranchedNetwork(nn.Module):
 
     def __init__(self, spec: ModelSpec, parts: Mapping[str, nn.Module]) -> None:
         super().__init__()
-        self._blocks, self._heads = spec.block_names, {head.after: head for head in spec.exits}
+        self._blocks = spec.block_names
+        self._heads = {head.after: head for head in spec.exits}
         for name, part in parts.items():
             self.add_module(name, part)
 
@@ -75,7 +76,8 @@ def build_module(
         Refused: The module's code was sent by the coordinator, and this process does not trust it.
     """
     if spec.factory:
-        module = (_build_pretrained if is_full_pretrained_network(spec) else _build_custom)(spec, seed).to(dtype)
+        build = _build_pretrained if is_full_pretrained_network(spec) else _build_custom
+        module = build(spec, seed).to(dtype)
         if first == 0 and last is None:
             return module
         from fog_learning.models.module_cuts import extract_segment
@@ -83,7 +85,8 @@ def build_module(
         return extract_segment(module, spec.input_shape, first, last, training)
     if dtype == torch.bfloat16:  # the initial weights are written through numpy, which lacks bfloat16
         return build_module(spec, first, last, seed, torch.float64).to(dtype)
-    shape, blocks = spec.shape_before(first), OrderedDict[str, nn.Module]()
+    shape = spec.shape_before(first)
+    blocks = OrderedDict[str, nn.Module]()
     # The layers draw random weights that are overwritten below. Building on the meta device would avoid that, but it
     # imports sympy, which costs 1.5 s and 35 MB.
     with torch.random.fork_rng(devices=[]):
@@ -95,14 +98,10 @@ def build_module(
             blocks[block.name] = nn.Sequential(layers)
     module = nn.Sequential(blocks)
     if spec.exits and (first, last) == (0, None):
-        module = BranchedNetwork(
-            spec,
-            blocks
-            | {
-                head.spec.name: build_module(head.spec, dtype=dtype).get_submodule(head.spec.name)
-                for head in spec.exits
-            },
-        )
+        side_heads = {
+            head.spec.name: build_module(head.spec, dtype=dtype).get_submodule(head.spec.name) for head in spec.exits
+        }
+        module = BranchedNetwork(spec, blocks | side_heads)
     fill_initial_weights(spec, lambda name, _: module.get_parameter(name).detach().numpy(), first, last, seed)
     return module
 
@@ -112,13 +111,13 @@ def _build_layer(layer: Layer, shape: Shape, dtype: torch.dtype) -> nn.Module:
         case Linear():
             return nn.Linear(shape[0], layer.features, dtype=dtype)
         case Conv():
-            return (nn.Conv1d if len(shape) == 2 else nn.Conv2d)(
-                shape[0], layer.channels, layer.kernel, layer.stride, layer.padding, dtype=dtype
-            )
+            conv_class = nn.Conv1d if len(shape) == 2 else nn.Conv2d
+            return conv_class(shape[0], layer.channels, layer.kernel, layer.stride, layer.padding, dtype=dtype)
         case GroupNorm():
             return nn.GroupNorm(layer.groups, shape[0], dtype=dtype)
         case MaxPool():
-            return (nn.MaxPool1d if len(shape) == 2 else nn.MaxPool2d)(layer.kernel)
+            pool_class = nn.MaxPool1d if len(shape) == 2 else nn.MaxPool2d
+            return pool_class(layer.kernel)
         case Relu():
             return nn.ReLU()
         case Flatten():

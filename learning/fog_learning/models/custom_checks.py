@@ -41,11 +41,8 @@ def prepare_custom_module(module: nn.Module, input_shape: Shape) -> None:
                 f"has {name} as {value.dtype}, which cannot be sent; allowed: {', '.join(map(str, DTYPES.values()))}"
             )
     if not any(parameter.requires_grad for parameter in module.parameters()):
-        reason = (
-            "all its parameters are frozen (requires_grad is False)"
-            if any(True for _ in module.parameters())
-            else "it has no parameters"
-        )
+        has_parameters = any(True for _ in module.parameters())
+        reason = "all its parameters are frozen (requires_grad is False)" if has_parameters else "it has no parameters"
         raise ConfigError(f"has nothing to train: {reason}")
 
 
@@ -71,7 +68,7 @@ def _run_first_forward(module: nn.Module, input_shape: Shape) -> None:
 
 
 def _cast_inputs_to_long(module: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
-    return tuple(each.long() for each in inputs)
+    return tuple(tensor.long() for tensor in inputs)
 
 
 def _first_lazy_tensor(module: nn.Module) -> str:

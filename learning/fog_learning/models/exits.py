@@ -46,7 +46,8 @@ def parse_exit_keys(model: Mapping[str, Any]) -> ExitKeys:
     """Parse the early-exit keys of a `model:` section. Raise `ConfigError` naming any invalid key."""
     present_keys = {key: model[key] for key in EXIT_KEYS if key in model}
     keys = config.convert(present_keys, ExitKeys, key="model") if present_keys else ExitKeys()
-    if not keys.exits and (ineffective_keys := present_keys.keys() - {"exits"}):
+    ineffective_keys = present_keys.keys() - {"exits"}
+    if not keys.exits and ineffective_keys:
         raise ConfigError(
             f"model.{min(ineffective_keys)}: the model has no side heads; set model.exits, or remove the key"
         )
@@ -68,20 +69,18 @@ def with_exits(spec: ModelSpec, keys: ExitKeys) -> ModelSpec:
             f"model.exits: {unknown[0]!r} is not a block of model {spec.name} before its last; allowed: "
             f"{', '.join(inner_blocks) or 'none'}"
         )
-    weights, heads = (
-        dict(zip(keys.exits, keys.exit_weights or [DEFAULT_EXIT_WEIGHT] * len(keys.exits), strict=True)),
-        [],
-    )
-    for facts in (each for each in spec.facts() if each.name in weights):
-        sides = facts.output_shape[1:]
+    loss_weights = keys.exit_weights or [DEFAULT_EXIT_WEIGHT] * len(keys.exits)
+    weight_by_block = dict(zip(keys.exits, loss_weights, strict=True))
+    heads = []
+    for block_facts in spec.facts():
+        if block_facts.name not in weight_by_block:
+            continue
+        sides = block_facts.output_shape[1:]  # the spatial dimensions
         kernel = min(ceil(max(sides) / MAX_POOLED_SIDE), *sides) if sides else 1
-        layers: tuple[Layer, ...] = (
-            *([MaxPool("pool", kernel)] if kernel > 1 else []),
-            Flatten(),
-            Linear("linear", spec.classes),
-        )
-        block = Block(f"exit_{facts.name}", layers)
-        heads.append(
-            SideHead(facts.name, ModelSpec(block.name, facts.output_shape, spec.classes, (block,)), weights[facts.name])
-        )
+        layers: tuple[Layer, ...] = (Flatten(), Linear("linear", spec.classes))
+        if kernel > 1:
+            layers = (MaxPool("pool", kernel), *layers)
+        block = Block(f"exit_{block_facts.name}", layers)
+        head_spec = ModelSpec(block.name, block_facts.output_shape, spec.classes, (block,))
+        heads.append(SideHead(block_facts.name, head_spec, weight_by_block[block_facts.name]))
     return replace(spec, exits=tuple(heads))

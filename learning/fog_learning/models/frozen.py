@@ -44,7 +44,8 @@ def frozen_names(module: nn.Module, input_shape: Shape, initial_weights: Mapping
             # The module may refuse made-up values. A separate check runs it on real examples before the job starts.
             with suppress(Exception):
                 module.train()(batch)
-    state, buffers = module.state_dict(), {name for name, _ in module.named_buffers(remove_duplicate=False)}
+    state = module.state_dict()
+    buffers = {name for name, _ in module.named_buffers(remove_duplicate=False)}
     changed = {
         name
         for name in initial_weights
@@ -57,7 +58,8 @@ def frozen_names(module: nn.Module, input_shape: Shape, initial_weights: Mapping
     mutable_buffers = {
         name for name in buffers if name.rpartition(".")[0] in changed_layers or not name.startswith(frozen_prefixes)
     }
-    return frozenset(initial_weights.keys() - trainable - trainable_names(module) - changed - mutable_buffers)
+    trainable_now = trainable_names(module)  # a forward pass may have unfrozen parameters
+    return frozenset(initial_weights.keys() - trainable - trainable_now - changed - mutable_buffers)
 
 
 def _is_frozen(submodule: nn.Module) -> bool:

@@ -24,24 +24,19 @@ SHARED_MODEL_KEYS: Final = ("input_shape", "classes")
 
 def model_group_of(job: JobFile, slot: int, node: str, tier: str, site: str, labels: Mapping[str, str]) -> str:
     """Return the first group that selects this slot and its node, or an empty string if none does."""
-    groups = (job.models or {}).items()
-    return next(
-        (
-            name
-            for name, group in groups
-            if group.select.admits(node, tier, site, labels) and slot in (group.select.slots or (slot,))
-        ),
-        "",
-    )
+    for name, group in (job.models or {}).items():
+        selector = group.select
+        if selector.admits(node, tier, site, labels) and (not selector.slots or slot in selector.slots):
+            return name
+    return ""
 
 
 def job_for_group(job: JobFile, group: str) -> JobFile:
     """Return the job as if all its nodes had this group's model. An empty `group` means the job's default model."""
     if not group or job.models is None:
         return job
-    return replace(
-        job, model={**{key: job.model[key] for key in SHARED_MODEL_KEYS if key in job.model}, **job.models[group].model}
-    )
+    shared_keys = {key: job.model[key] for key in SHARED_MODEL_KEYS if key in job.model}
+    return replace(job, model={**shared_keys, **job.models[group].model})
 
 
 def model_sections(job: JobFile) -> dict[str, dict[str, Any]]:
@@ -77,8 +72,9 @@ def check_groups_match_fleet(job: JobFile, node_locations: Mapping[str, tuple[st
     `node_locations` maps each node to its tier and site.
     """
     for name, group in (job.models or {}).items():
-        if min(group.select.slots, default=0) >= len(node_locations) or not any(
-            group.select.admits(node, *location, {}) for node, location in node_locations.items()
+        are_slots_out_of_range = min(group.select.slots, default=0) >= len(node_locations)
+        if are_slots_out_of_range or not any(
+            group.select.admits(node, tier, site, {}) for node, (tier, site) in node_locations.items()
         ):
             available_nodes = ", ".join(
                 f"{node} ({tier}, {site})" for node, (tier, site) in list(node_locations.items())[:8]
@@ -101,9 +97,11 @@ def _check_selector(job: JobFile, key_path: str, select: GroupSelector) -> None:
     selected_names = job.nodes.select.names
     if select == GroupSelector():
         raise ConfigError(f"{key_path}: it selects all nodes; set names, tier, site, labels or slots")
-    if (slots := job.nodes.count or len(selected_names)) and max(select.slots, default=0) >= slots:
+    slot_count = job.nodes.count or len(selected_names)
+    if slot_count and max(select.slots, default=0) >= slot_count:
         raise ConfigError(
-            f"{key_path}.slots: {max(select.slots)}, but the job's {slots} nodes have the slots 0 to {slots - 1}"
+            f"{key_path}.slots: {max(select.slots)}, "
+            f"but the job's {slot_count} nodes have the slots 0 to {slot_count - 1}"
         )
     if selected_names and (unknown_names := sorted(set(select.names) - set(selected_names))):
         raise ConfigError(f"{key_path}.names: {unknown_names[0]} is not among nodes.select.names")

@@ -127,20 +127,20 @@ def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
 
 def _build_trainer(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer: Peer) -> Machine:
     member = _build_member(job, plan, peer)
-    client = CompressedClientChannel.from_job(job, peer.slot)
+    client_channel = CompressedClientChannel.from_job(job, peer.slot)
     member.secure_sum = SecureClientChannel.from_job(job, peer.slot)
+    row_queue = None
+    if plan.movement_settings is not None:
+        cluster_rounds = job.train.rounds * plan.period_of_layer(1)
+        row_queue = plan.movement_settings.build_row_queue(peer.slot, plan.nominal_steps, cluster_rounds)
     return LeafTrainer(
         plan=plan,
         block_schedule=block_schedule,
         slot=peer.slot,
         member=member,
-        row_queue=None
-        if plan.movement_settings is None
-        else plan.movement_settings.build_row_queue(
-            peer.slot, plan.nominal_steps, job.train.rounds * plan.period_of_layer(1)
-        ),
+        row_queue=row_queue,
         sharer=sharing.build_sharer(job, peer.slot),
-        compressed=CompressedMemberChannel(client) if client else UNSET,
+        compressed=CompressedMemberChannel(client_channel) if client_channel else UNSET,
         learner_state=LearnerState.from_job(job),
     )
 
@@ -157,10 +157,10 @@ def _build_aggregator(job: JobFile, plan: Plan, block_schedule: BlockSchedule, p
         period=period,
     )
     # A head has no slot, so a hash of its task id seeds its codec.
-    if client := CompressedClientChannel.from_job(job, zlib.crc32(peer.task.encode())):
-        client.follower.relays_changes = bool(head.intake.compressed)
-        client.first_model_done = job.learner is not UNSET
-        aggregator.compressed = CompressedMemberChannel(client)
+    if client_channel := CompressedClientChannel.from_job(job, zlib.crc32(peer.task.encode())):
+        client_channel.follower.relays_changes = bool(head.intake.compressed)
+        client_channel.first_model_done = job.learner is not UNSET
+        aggregator.compressed = CompressedMemberChannel(client_channel)
         aggregator.residual = HeadResidual(job.learner is not UNSET)
     return aggregator
 
@@ -381,13 +381,16 @@ def _check_compression(job: JobFile, plan: Plan) -> None:
             "set compressed: upper or root"
         )
     periods = [plan.period] * 2 if isinstance(plan.period, int) else plan.period
-    if layers := [layer for layer, period in enumerate(periods, 1) if period > 1 and layer > plan.uncompressed_layers]:
-        remedy = (
-            f"compressed: upper with period: [{periods[0]}]" if layers == [1] or isinstance(plan.period, int) else ""
-        )
+    conflicting_layers = [
+        layer for layer, period in enumerate(periods, 1) if period > 1 and layer > plan.uncompressed_layers
+    ]
+    if conflicting_layers:
+        remedy = "compressed: root"
+        if conflicting_layers == [1] or isinstance(plan.period, int):
+            remedy = f"compressed: upper with period: [{periods[0]}], or {remedy}"
         raise ConfigError(
             "method.period: compressed links carry changes of the root's model, "
-            f"but rounds within a cluster begin from other models; set {remedy and f'{remedy}, or '}compressed: root"
+            f"but rounds within a cluster begin from other models; set {remedy}"
         )
 
 
@@ -404,18 +407,18 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
         }
         yield IneffectiveKeys(
             "method",
-            tuple(filter(is_key_set.get, is_key_set)),
+            tuple(key for key, is_set in is_key_set.items() if is_set),
             "the job's tree is a star, without cluster heads",
             "give it layers (topology.layers)",
         )
-    for entry in _ineffective_cluster_keys(
+    for key_group in _ineffective_cluster_keys(
         replace(plan, mode=_effective_mode(job, plan)),
         all_compressed=job.compression is not None and (is_star or plan.compressed == "all"),
     ):
         if job.topology != "auto":
-            yield entry
-        elif entry.section != "method.costs":  # `topology: auto` uses the costs to choose the tree
-            yield replace(entry, keys=tuple(key for key in entry.keys if key != "costs"))
+            yield key_group
+        elif key_group.section != "method.costs":  # `topology: auto` uses the costs to choose the tree
+            yield replace(key_group, keys=tuple(key for key in key_group.keys if key != "costs"))
     if plan.deep_every == 1:
         yield IneffectiveKeys(
             "method", ("deep",), "these blocks are averaged in every round, like all others", "set deep_every above 1"
@@ -433,10 +436,11 @@ def _ineffective_cluster_keys(plan: Plan, all_compressed: bool) -> Iterator[Inef
     """
     relays = plan.downlink == "relay" and not all_compressed
     if all_compressed:
-        non_default_keys = (
-            *(("mode",) if plan.mode != "vertical" else ()),
-            *(("downlink",) if plan.downlink != "direct" else ()),
-        )
+        non_default_keys = []
+        if plan.mode != "vertical":
+            non_default_keys.append("mode")
+        if plan.downlink != "direct":
+            non_default_keys.append("downlink")
         keys = (*non_default_keys, "consensus", "uplink", "objective", "costs")
         yield IneffectiveKeys(
             "method",
@@ -476,7 +480,8 @@ def _check_deep(job: JobFile, plan: Plan) -> None:
             f"method.deep: model {spec.name} has no block {', '.join(unknown)}; "
             f"its blocks are {', '.join(spec.block_names)}"
         )
-    if not {name.split(".")[0] for name in spec.parameter_shapes()} - set(plan.deep):
+    blocks_with_weights = {name.split(".")[0] for name in spec.parameter_shapes()}
+    if blocks_with_weights <= set(plan.deep):
         raise ConfigError(
             "method.deep names every block that has weights, so that nothing would be averaged in between; "
             "leave one out"
@@ -487,7 +492,7 @@ def preflight(model: ModelFacts, plan: Plan) -> list[str]:
     """Check `method.deep` against the model that a node has built, before the job starts. Return the problems."""
     if problems := model.unknown_block_errors("deep", plan.deep):
         return problems
-    if plan.deep and not set(model.weighted_blocks) - set(plan.deep):
+    if plan.deep and set(model.weighted_blocks) <= set(plan.deep):
         return [
             (
                 f"method.deep names all blocks of model {model.name}, "
@@ -618,6 +623,7 @@ METHOD = Method(
 ).with_inferred_support()
 # The variants. With compression, these roles hold more copies of the model in memory.
 COMPRESSED = METHOD.holding(compression.COMPRESSION_MODEL_COPIES, "server", "aggregator", "trainer")
-SECURE, SECURE_COMPRESSED = secure_variant(METHOD), secure_variant(COMPRESSED)
+SECURE = secure_variant(METHOD)
+SECURE_COMPRESSED = secure_variant(COMPRESSED)
 ASYNCHRONOUS = asynchronous_variant(METHOD)
 ASYNCHRONOUS_COMPRESSED = asynchronous_variant(COMPRESSED)

@@ -121,7 +121,10 @@ class BlockSchedule(Struct, frozen=True):
 
     def last_full_round_before(self, root_round: int) -> int:
         """Return the last full round before this one, or 0 if there is none. It last averaged the deep blocks."""
-        return (root_round - 1) // self.deep_every * self.deep_every if self.deep else root_round - 1
+        previous_round = root_round - 1
+        if not self.deep:
+            return previous_round
+        return previous_round // self.deep_every * self.deep_every
 
     def excluded_blocks(self, root_round: int) -> str:
         """Return the comma-separated names of the blocks that this round leaves out."""

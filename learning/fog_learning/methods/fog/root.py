@@ -120,11 +120,9 @@ class Root(MultiTimerMachine, kw_only=True):
     def channel(self) -> RootChannel:
         """The object that decides how models travel to the members: in full, or as compressed changes."""
         member_links = self.head.intake.compressed
-        return (
-            CompressedRootChannel(self.compressed, self.senders, member_links, self.head)
-            if self.compressed and self.senders and member_links
-            else PLAIN_ROOT_CHANNEL
-        )
+        if self.compressed and self.senders and member_links:
+            return CompressedRootChannel(self.compressed, self.senders, member_links, self.head)
+        return PLAIN_ROOT_CHANNEL
 
     @property
     def hooks(self) -> RoundHooks:
@@ -158,11 +156,9 @@ class Root(MultiTimerMachine, kw_only=True):
             return self._handle_while_stopping(event)
         self.head.set_checkpoint_label(self.round_log.round - 1)
         if self.head.channel.can_handle(event):
-            return (
-                self._after_head_step(self.head.handle_channel_event(event, now), now)
-                if self.phase == "running"
-                else []
-            )
+            if self.phase != "running":
+                return []
+            return self._after_head_step(self.head.handle_channel_event(event, now), now)
         self._track_membership(event)
         match event:
             case Started(roster):
@@ -172,10 +168,9 @@ class Root(MultiTimerMachine, kw_only=True):
             case Restored(label, roster):
                 restore_commands = self._ops_after_restore(label)
                 resume_commands = self.head.resume_after_restore(roster, self._member_tasks(roster), now)
-                return [
-                    *restore_commands,
-                    *(self._open_round(now) if self.phase == "idle" else self._after_head_step(resume_commands, now)),
-                ]
+                if self.phase == "idle":
+                    return [*restore_commands, *self._open_round(now)]
+                return [*restore_commands, *self._after_head_step(resume_commands, now)]
             case TreeChanged(tree_number, tasks) if tree_number != self.tree_number:
                 self.tree_number = tree_number
                 self.head.on_tree_changed(tasks, [peer for peer in tasks if self._is_member(peer)], now)
@@ -189,7 +184,7 @@ class Root(MultiTimerMachine, kw_only=True):
             case Joined(peer) if self._is_member(peer):
                 join_commands = self.head.on_joined(peer, now)
                 return self._open_round(now) if self.phase == "idle" else self._after_head_step(join_commands, now)
-            case Left(peer, False) if self._is_member(peer):
+            case Left(peer, False) if self._is_member(peer):  # False: no new instance has replaced it yet
                 return self._after_head_step(self.head.on_left(peer, now), now)
             case Joined():  # a stalled round may now be able to sample another trainer
                 return self._after_head_step([], now)
@@ -220,9 +215,8 @@ class Root(MultiTimerMachine, kw_only=True):
             case OpCompleted():
                 return self._after_head_step(self.head.on_op_completed(event), now)
             case OpFailed(("init" | "rated" as op_kind, *_), reason):
-                return self.round_log.fail(
-                    f"{'creating the initial weights' if op_kind == 'init' else 'the evaluation'} failed: {reason}"
-                )
+                activity = "creating the initial weights" if op_kind == "init" else "the evaluation"
+                return self.round_log.fail(f"{activity} failed: {reason}")
             case OpFailed():
                 return self._after_head_step(self.head.on_op_failed(event, now), now)
             case TimerFired():
@@ -253,9 +247,8 @@ class Root(MultiTimerMachine, kw_only=True):
         return self.round_log.displayed_round
 
     def _is_member(self, peer: Peer) -> bool:
-        return (peer.parent == self.task_id and peer.role in ("aggregator", "trainer")) or (
-            peer.parent == "" and peer.role == "trainer"
-        )
+        is_child = peer.parent == self.task_id and peer.role in ("aggregator", "trainer")
+        return is_child or (peer.parent == "" and peer.role == "trainer")
 
     def _member_tasks(self, roster: tuple[Peer, ...]) -> tuple[str, ...]:
         """Return the task ids of the members, given the roster (all live tasks of the job)."""
@@ -282,9 +275,9 @@ class Root(MultiTimerMachine, kw_only=True):
         self.channel.add_peers(peers, filter(self._is_member, peers))
 
     def _receive_message(self, sender: str, message: HeadBoundMessage, now: float) -> list[Command]:
-        is_first = sender not in self.head.answers
+        is_first_answer = sender not in self.head.answers
         commands = self.head.receive_message(sender, message, now)
-        if is_first and sender in self.head.answers and isinstance(message, MemberUpdate):
+        if is_first_answer and sender in self.head.answers and isinstance(message, MemberUpdate):
             self.channel.record_arrival(sender, message, now)
         return commands
 
@@ -314,33 +307,32 @@ class Root(MultiTimerMachine, kw_only=True):
         """
         assert self.weights is not None
         round_number = self.round_log.round
-        evaluate: EvaluationMode | UnsetType = (
-            "first" if self.evaluates_federated and self.round_log.is_evaluated(round_number - 1) else UNSET
-        )
+        evaluate: EvaluationMode | UnsetType = UNSET
+        if self.evaluates_federated and self.round_log.is_evaluated(round_number - 1):
+            evaluate = "first"
         if round_number > self.round_log.rounds:
-            cohort, evaluate = Cohort(), "only"
+            cohort = Cohort()
+            evaluate = "only"
         else:
-            cohort = Cohort.from_slots(
-                self.plan.clusters, None if self.sampler is None else self.sampler.chosen, self.head.intake.subtrees
-            )
+            sampled_slots = None if self.sampler is None else self.sampler.chosen
+            cohort = Cohort.from_slots(self.plan.clusters, sampled_slots, self.head.intake.subtrees)
             if self.sampler is not None:
                 cohort = cohort.with_gains(self.sampler.gains, self.head.children)
         self.channel.open_round(cohort.chosen_slots)
-        is_full_model = (
-            self.block_schedule.last_full_round_before(round_number) == round_number - 1 or evaluate == "only"
-        )
+        follows_full_round = self.block_schedule.last_full_round_before(round_number) == round_number - 1
+        is_full_model = follows_full_round or evaluate == "only"
         self.head.call_state.steps = self.hooks.steps
         calls = self.head.open_round(
             round_number,
-            round_number,
-            (),
-            self.weights,
-            now,
-            cohort,
-            is_full_model,
-            self.full_model,
-            self.block_schedule.excluded_blocks(round_number),
-            evaluate,
+            root_round=round_number,
+            parent_lineage=(),
+            weights=self.weights,
+            now=now,
+            cohort=cohort,
+            is_full_model=is_full_model,
+            base=self.full_model,
+            excluded_blocks=self.block_schedule.excluded_blocks(round_number),
+            evaluate=evaluate,
         )
         # The round stalls at once if no chosen trainer has a live head.
         return self._after_head_step(calls, now)
@@ -358,25 +350,24 @@ class Root(MultiTimerMachine, kw_only=True):
             self._advance_lineage()
             return [*commands, *self._call_members(now)]
         if self.head.failure_reason:
-            return [
-                *commands,
-                *self.round_log.fail(
-                    f"no node can continue in round {self.round_log.displayed_round}: {self.head.failure_reason}"
-                ),
-            ]
+            reason = f"no node can continue in round {self.round_log.displayed_round}: {self.head.failure_reason}"
+            return [*commands, *self.round_log.fail(reason)]
         if result is None or self.phase != "running":
             return commands
         if not is_training_round:
             return [*commands, *self._record_federated_evaluation(), *self.round_log.finish(self.result_weights)]
-        return [*commands, *(self._contribution_ops(result) or self._apply_strategy_or_publish(result, now))]
+        if contribution_ops := self._contribution_ops(result):
+            return [*commands, *contribution_ops]
+        return [*commands, *self._apply_strategy_or_publish(result, now)]
 
     def _contribution_ops(self, result: ClusterResult) -> list[Command]:
         """Return the op that estimates the contributions of the members' updates, if this round has one."""
         assert self.weights is not None
         member_models = result.member_models or ()
-        rows = self.head.intake.subtrees.rows_by_slot
+        rows_by_slot = self.head.intake.subtrees.rows_by_slot
         updates = [
-            (model, {slot: rows.get(slot, 1) for slot in member_input.slots}) for model, member_input in member_models
+            (model, {slot: rows_by_slot.get(slot, 1) for slot in member_input.slots})
+            for model, member_input in member_models
         ]
         example_counts = [member_input.examples for _, member_input in member_models]
         if ops := self.hooks.before_merge(self.round_log.round, self.weights, updates, example_counts):
@@ -393,7 +384,7 @@ class Root(MultiTimerMachine, kw_only=True):
         # The rule "each" gives the strategy every member's model, and not only their mean.
         member_models = (result.member_models or ()) if self.head.intake.aggregation.rule == "each" else ()
         models = [(model, float(member_input.examples)) for model, member_input in member_models]
-        run = strategy.step_op(
+        step_op = strategy.step_op(
             self.weights, result.weights, ("stepped",), self.round_log.round, len(result.slots), result.examples, models
         )
         slot_params = {
@@ -401,13 +392,15 @@ class Root(MultiTimerMachine, kw_only=True):
             for i, (_, member_input) in enumerate(member_models)
             if len(member_input.slots) == 1
         }
-        refs = run.refs if self.full_model is None or self._has_all_blocks else {**run.refs, "own": self.full_model}
-        return replace(run, refs=refs, numbers={**run.numbers, **slot_params})
+        refs = step_op.refs
+        if self.full_model is not None and not self._has_all_blocks:
+            refs = {**refs, "own": self.full_model}
+        return replace(step_op, refs=refs, numbers={**step_op.numbers, **slot_params})
 
     def _publish_weights(self, result: ClusterResult, now: float) -> list[Command]:
         """Start encoding the new weights if the channel needs to, and otherwise close the round."""
-        is_sent = not self.round_log.is_last_round or self.evaluates_federated
-        if is_sent:
+        will_be_sent = not self.round_log.is_last_round or self.evaluates_federated
+        if will_be_sent:
             ops = self.channel.publish(result.weights, self.round_log.round, result.metrics.get("loss", 0.0))
             if ops:
                 self.phase = "coding"
@@ -424,18 +417,22 @@ class Root(MultiTimerMachine, kw_only=True):
         record = self._round_record(result, now)
         metric_commands = report_loss(result.metrics)
         if self.evaluates_federated:
-            close_commands = [
-                *self._record_federated_evaluation(),
-                *self.round_log.close(
-                    record,
-                    rate=self.round_log.is_evaluated(round_number),
-                    weights=self.result_weights if self._has_all_blocks else None,
-                ),
+            evaluation_commands = self._record_federated_evaluation()
+            close_commands = self.round_log.close(
+                record,
+                rate=self.round_log.is_evaluated(round_number),  # whether the record awaits an evaluation
+                weights=self.result_weights if self._has_all_blocks else None,
+            )
+            return [
+                *evaluation_commands,
+                *close_commands,
+                SaveCheckpoint(round_number),
+                *metric_commands,
+                *self._open_round(now),
             ]
-            return [*close_commands, SaveCheckpoint(round_number), *metric_commands, *self._open_round(now)]
-        evaluation_ops = (
-            [self._evaluation_op(round_number)] if self.round_log.is_evaluated_centrally(round_number) else []
-        )
+        evaluation_ops = []
+        if self.round_log.is_evaluated_centrally(round_number):
+            evaluation_ops.append(self._evaluation_op(round_number))
         close_commands = self.round_log.close(
             record, rate=bool(evaluation_ops), weights=self.weights if self._has_all_blocks else None
         )

@@ -46,14 +46,12 @@ class SenderTable(Struct):
         self, receipts: ReceiptTracker, subtrees: SubtreeIndex, chosen_slots: Slots | None
     ) -> dict[str, Receipt]:
         """Return the receipts of all senders that may take part in a round with `chosen_slots` (None for all)."""
-        head_by_slot = (
-            subtrees.parent_by_slot
-            if chosen_slots is None
-            else {slot: subtrees.parent_by_slot[slot] for slot in chosen_slots if slot in subtrees.parent_by_slot}
-        )
-        head_by_sender = {str(slot): head for slot, head in head_by_slot.items()} | {
-            name: head for name, head in subtrees.parent_by_head.items() if name in self.is_uncompressed
-        }
+        head_by_slot = subtrees.parent_by_slot
+        if chosen_slots is not None:
+            head_by_slot = {slot: head_by_slot[slot] for slot in chosen_slots if slot in head_by_slot}
+        # A trainer's key is its slot, and a head's key is its task id.
+        head_by_sender = {str(slot): head for slot, head in head_by_slot.items()}
+        head_by_sender |= {name: head for name, head in subtrees.parent_by_head.items() if name in self.is_uncompressed}
         return {
             key: receipts.receipt_for(self.client_ids.get(key, -1))
             for key, head in head_by_sender.items()
@@ -133,9 +131,9 @@ class CompressedRootChannel(RootChannel):
             examples = sum(
                 rows for slot, rows in subtrees.rows_by_slot.items() if subtrees.member_of_slot(slot) == peer.task
             )
-            self.server.add_peer(
-                replace(peer, slot=self.senders.client_id(sender_key(peer.slot, peer.task)), examples=examples)
-            )
+            # The server's channel identifies its clients by `slot`.
+            client_id = self.senders.client_id(sender_key(peer.slot, peer.task))
+            self.server.add_peer(replace(peer, slot=client_id, examples=examples))
         # A reference model that was created during an encoding would miss this round's change.
         if not self.server.running_encodings:
             self.server.assign_new_clients()
@@ -159,9 +157,8 @@ class CompressedRootChannel(RootChannel):
 
         Answers are timed from the start of the round, so the size counts only if the call was sent at that moment.
         """
-        self.server.record_call_size(
-            self._client_ids([member]), model if self.now == self.head.closing_policy.opened_at else None
-        )
+        is_sent_at_round_start = self.now == self.head.closing_policy.opened_at
+        self.server.record_call_size(self._client_ids([member]), model if is_sent_at_round_start else None)
 
     def record_arrival(self, member: str, update: MemberUpdate, now: float) -> None:
         for client_id in self._client_ids([member]):

@@ -38,7 +38,7 @@ from fog_common.wire.control.slots import Slots
 from fog_learning.compression.error_feedback import SentUpdate
 from fog_learning.core.op import FINAL_PARAM
 from fog_learning.methods.fog.plan import BlockSchedule, Plan
-from fog_learning.protocols.offload.movement.messages import FlowPlan, RowsUsed, RowTransfer
+from fog_learning.protocols.offload.movement.messages import FlowPlan, RowPortions, RowsUsed, RowTransfer
 from fog_learning.protocols.offload.movement.row_queue import RowQueue
 from fog_learning.protocols.offload.sharing.messages import SharedRowSet
 from fog_learning.protocols.offload.sharing.sharer import SampleSharer
@@ -169,20 +169,19 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
             case OpCompleted(("trained", _, training_count), refs, metrics, seconds) if (
                 training_count == self.training_count and self.current_call
             ):
-                return self._on_trained(
-                    refs["weights"], refs.get("own"), with_training_time(metrics, seconds, self.current_call.steps), now
-                )
+                metrics = with_training_time(metrics, seconds, self.current_call.steps)
+                return self._on_trained(refs["weights"], refs.get("own"), metrics, now)
             case OpFailed(("evaluated" | "trained" | "encoded" as op_kind, _, training_count), reason) if (
                 training_count == self.training_count and self.current_call is not None
             ):
                 call = self.current_call
                 self.newest_round = call.round_number - 1  # so that a repeated call of this round is accepted
-                reason = f"{'evaluation' if op_kind == 'evaluated' else 'training'} failed: {reason}"
-                cancellations = (
-                    [Cancel((op, call.round_number, training_count)) for op in ("trained", "encoded")]
-                    if op_kind == "evaluated"
-                    else []
-                )
+                if op_kind == "evaluated":
+                    reason = f"evaluation failed: {reason}"
+                    cancellations = [Cancel((op, call.round_number, training_count)) for op in ("trained", "encoded")]
+                else:
+                    reason = f"training failed: {reason}"
+                    cancellations = []
                 return [
                     *cancellations,
                     Send(call.head, NoUpdate(call.round_number, call.lineage, reason), latest=True),
@@ -221,13 +220,18 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
     @property
     def _is_repeatable(self) -> bool:
         """Whether the update can be computed again from a call alone. A d2d consensus needs it without a new call."""
-        stateful = (
+        has_local_state = (
             self.row_queue
             or self.sharer
             or self.block_schedule.deep
             or (self.learner_state and self.learner_state.is_used)
         )
-        return self.channel.is_stateless and not stateful and self.member.call is not None and not self.member.call.d2d
+        return (
+            self.channel.is_stateless
+            and not has_local_state
+            and self.member.call is not None
+            and not self.member.call.d2d
+        )
 
     def _on_call(self, call: Call) -> list[Command]:
         if (
@@ -255,7 +259,9 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         return []
 
     def _begin_call(self, call: Call) -> list[Command]:
-        deep_blocks = None if call.is_full_model else call.base or self._deep_blocks_for(call)
+        deep_blocks = None
+        if not call.is_full_model:
+            deep_blocks = call.base or self._deep_blocks_for(call)  # `base` is a full model, sent on request
         self.awaits_full_model = not call.is_full_model and deep_blocks is None
         # The head will repeat this call with a full model. The repeat must not be dropped as outdated, even if this
         # task has done a later round for an earlier head.
@@ -275,9 +281,9 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         refs = {"weights": call.weights} if deep_blocks is None else {"weights": call.weights, "own": deep_blocks}
         if call.evaluate is UNSET:
             return self._training_ops(call, refs)
-        state_inputs = (
-            self.learner_state.inputs_before(call.root_round, call.round_number) if self.learner_state else {}
-        )
+        state_inputs = {}
+        if self.learner_state:
+            state_inputs = self.learner_state.inputs_before(call.root_round, call.round_number)
         final_params = {FINAL_PARAM: 1} if call.evaluate == "only" else {}
         evaluation_op = RunOp(
             "evaluate_local",
@@ -307,13 +313,15 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
             refs |= self.sharer.training_inputs()
         if self.learner_state:
             refs |= self.learner_state.begin(call.root_round, call.round_number)
+        # Importance sampling scales the update by a gain.
+        gain = UNSET if call.gains is UNSET else call.gains.get(self.slot, UNSET)
         params: dict[str, float | int | str] = {
             "round": call.round_number,
             "slot": self.slot,
             **step_params(call.steps, self.plan.nominal_steps),
             "prox_mu": self.plan.prox_mu,
             "without": self.block_schedule.excluded_blocks(call.root_round),
-            **gain_params(UNSET if call.gains is UNSET else call.gains.get(self.slot, UNSET)),
+            **gain_params(gain),
         }
         return [RunOp("train", refs, ("trained", call.round_number, self.training_count), params)]
 
@@ -328,18 +336,20 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         return self.deep_blocks_after if is_new_round else self.deep_blocks_before
 
     def _on_trained(self, weights: Ref, deep_blocks_after: Ref | None, metrics: Metrics, now: float) -> list[Command]:
-        call, deep_blocks = self.current_call, self.deep_blocks_in_use
+        call = self.current_call
+        deep_blocks = self.deep_blocks_in_use
         if call is None:
             return []
         examples = int(metrics["examples"])
         tag = ("encoded", call.round_number, self.training_count)
         if encode_op := self.channel.encode(call, weights, tag, examples, reported_metrics(metrics)):
             return [encode_op]
-        generation, borrowed_rows, row_commands = (
-            (0, (), [])
-            if self.row_queue is None
-            else (self.row_queue.generation, *self.row_queue.finish_training(examples))
-        )
+        generation = 0  # rises when the head declares this trainer lost
+        borrowed_rows: RowPortions = ()  # the rows of other nodes that the training used
+        row_commands: list[Command] = []
+        if self.row_queue is not None:
+            generation = self.row_queue.generation
+            borrowed_rows, row_commands = self.row_queue.finish_training(examples)
         next_call_commands = self._begin_next_call(now)
         if next_call_commands:  # the head has closed or restarted this round, so the update would not count
             return [ReportMetric("updates", 1, "late"), *next_call_commands]
@@ -364,7 +374,8 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         # worth it for a large update that can be computed again.
         if self._is_repeatable and isinstance(call.weights, Blob) and is_large(call.weights.size):
             answer_commands = [
-                replace(each, keep=None, latest=True) if isinstance(each, Send) else each for each in answer_commands
+                replace(command, keep=None, latest=True) if isinstance(command, Send) else command
+                for command in answer_commands
             ]
         return [
             SaveCheckpoint(self.checkpoint_label),
@@ -390,11 +401,14 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
             self.learner_state.commit()
         sent_update.evaluation = self.evaluation_metrics or {}
         is_late = self.next_call is not None
-        answer_commands = (
-            [ReportMetric("updates", 1, "late")]
-            if is_late
-            else [*self._send_coded_update(call, sent_update), *self.channel.metric_commands(sent_update.metrics)]
-        )
+        answer_commands: list[Command]
+        if is_late:
+            answer_commands = [ReportMetric("updates", 1, "late")]
+        else:
+            answer_commands = [
+                *self._send_coded_update(call, sent_update),
+                *self.channel.metric_commands(sent_update.metrics),
+            ]
         self.checkpoint_label = max(self.checkpoint_label + 1, call.round_number)
         return [SaveCheckpoint(self.checkpoint_label), *answer_commands, *self._begin_next_call(now)]
 

@@ -90,12 +90,13 @@ class FinalModelCollector(Struct):
         """Handle the end of the op for the first model in the queue. Return why the job cannot continue, or None."""
         name = self.queue[0]
         self.is_op_running = False
-        if isinstance(event, OpCompleted) and event.tag[1] == "like":
+        is_template_op = event.tag[1] == "like"
+        if isinstance(event, OpCompleted) and is_template_op:
             self.template = event.refs["weights"]
             return None
         if isinstance(event, OpCompleted):
             self.running_sum = event.refs["sum"]
-        elif event.tag[1] == "like" and not self.template_from_peer:
+        elif is_template_op and not self.template_from_peer:
             return f"creating the initial weights failed: {event.why}"
         else:
             self.first_refusal = self.first_refusal or f"the model of {name} was refused: {printable(event.why, 300)}"
@@ -106,7 +107,8 @@ class FinalModelCollector(Struct):
 
     def advance(self, now: float) -> list[Command]:
         """Give up on overdue peers, ask the next ones, and start the next op. The last op computes the mean."""
-        for name in [name for name, deadline_at in self.request_deadlines.items() if now >= deadline_at]:
+        overdue_peers = [name for name, deadline_at in self.request_deadlines.items() if now >= deadline_at]
+        for name in overdue_peers:
             self._record_outcome(name, "silent")
         self.return_deadlines = {
             name: deadline_at for name, deadline_at in self.return_deadlines.items() if now < deadline_at
@@ -131,9 +133,9 @@ class FinalModelCollector(Struct):
         if self.is_closed:
             return None
         averaged_count = sum(outcome == "averaged" for outcome in self.outcomes.values())
-        awaited_tasks = (*self.request_deadlines, *self.return_deadlines) or tuple(
-            name for name in self.outcomes if self._needs_model_of(name)
-        )
+        awaited_tasks = (*self.request_deadlines, *self.return_deadlines)
+        if not awaited_tasks:
+            awaited_tasks = tuple(name for name in self.outcomes if self._needs_model_of(name))
         needed_count = max(1, averaged_count + len(self.queue) + len(self.return_deadlines))
         return Waiting(
             "the peers' last models",
@@ -163,25 +165,20 @@ class FinalModelCollector(Struct):
             return []
         if not self.queue and not self.return_deadlines and self.running_sum is not None:
             # `off_grid` turns off the op's rounding of the mean to multiples of 2^-32.
-            run = RunOp("mean", {"sum": self.running_sum}, (RESULT_TAG, "mean"), {"off_grid": 1})
+            mean_op = RunOp("mean", {"sum": self.running_sum}, (RESULT_TAG, "mean"), {"off_grid": 1})
             self.is_closed = True
             self.template = None
             self.running_sum = None
-            return [run]
+            return [mean_op]
         if not self.queue or self.queue[0] not in self.received_models:
             return []
         self.is_op_running = True
-        (weights, examples) = self.received_models[self.queue[0]]
+        weights, examples = self.received_models[self.queue[0]]
         if self.template is None:
-            return [
-                RunOp(
-                    "init", {"first": weights} if self.template_from_peer else {}, (RESULT_TAG, "like"), {"layers": ""}
-                )
-            ]
-        sum_handle = Handle("result")
-        refs = {
-            "add": weights,
-            "like": self.template,
-            **({} if self.running_sum is None else {"sum": self.running_sum}),
-        }
+            init_inputs = {"first": weights} if self.template_from_peer else {}
+            return [RunOp("init", init_inputs, (RESULT_TAG, "like"), {"layers": ""})]  # "" means all layers
+        sum_handle = Handle("result")  # names a sum that stays in this process and is updated in place
+        refs = {"add": weights, "like": self.template}
+        if self.running_sum is not None:
+            refs["sum"] = self.running_sum
         return [RunOp("accumulate", refs, (RESULT_TAG, "added"), {"n": examples}, {"sum": sum_handle})]

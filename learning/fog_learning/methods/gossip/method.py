@@ -97,7 +97,9 @@ from fog_learning.protocols.tree.share_channel import PublicCopies, default_cons
 
 
 def _compression_scheme(job: JobFile) -> Scheme | None:
-    return None if job.compression is None or job.compression.up == "none" else job.compression.up_scheme
+    if job.compression is None or job.compression.up == "none":
+        return None
+    return job.compression.up_scheme
 
 
 def build_public_copies(job: JobFile, plan: Plan, slot: int) -> PublicCopies | None:
@@ -191,16 +193,19 @@ def check(job: JobFile, plan: Plan) -> None:
             ("schedule", "local_epochs", "clip_norm"),
             "method.tracking corrects plain gradient steps of one size and number",
         )
-    defaults, settings = Consensus(), plan.consensus
+    defaults = Consensus()
+    settings = plan.consensus
     if settings.turns == "auto":
         raise ConfigError(
             "method.consensus.turns: gossip has no head that could measure the error and add turns; give a number"
         )
-    if unused := [
+    unsupported_keys = [
         key for key in ("shrink", "max_error", "max_turns") if getattr(settings, key) != getattr(defaults, key)
-    ]:
+    ]
+    if unsupported_keys:
         raise ConfigError(
-            f"method.consensus.{unused[0]}: gossip exchanges for a fixed number of turns; set turns, and remove the key"
+            f"method.consensus.{unsupported_keys[0]}: gossip exchanges for a fixed number of turns; "
+            "set turns, and remove the key"
         )
     check_compression(job, plan)
 

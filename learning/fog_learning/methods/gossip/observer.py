@@ -82,10 +82,9 @@ class PeerData(Struct, array_like=True):
 
     def weight(self, claimed_examples: int) -> int:
         """Return the example count by which the peer's model is weighted, which is capped at its declared rows."""
-        return min(
-            claimed_examples or self.reported_examples or self.declared_rows or 1,
-            self.declared_rows or MAX_EXAMPLES - 1,
-        )
+        examples = claimed_examples or self.reported_examples or self.declared_rows or 1
+        limit = self.declared_rows or MAX_EXAMPLES - 1
+        return min(examples, limit)
 
 
 class Observer(Machine):
@@ -137,23 +136,24 @@ class Observer(Machine):
         if self.remote_evaluation is not None:
             self.remote_evaluation.set_roster(roster)
             self.remote_evaluation.requests = []
-            self.remote_evaluation.request_count = self.remote_evaluation.request_count + REQUEST_ID_GAP
+            self.remote_evaluation.request_count += REQUEST_ID_GAP
         self.round_log.rounds = self.round
         self.model_requests = {}
         self.evaluations = None
         reopen_commands = self.round_log.reopen(self.round, now)
         # The record may hold the evaluation of a single peer's model, so keep only its training metrics.
         record = self.round_log.unrated[self.round]
-        training_metrics = {
-            name: value for name, value in record.numbers.items() if name in (LOSS, CONSENSUS_ERROR)
-        } | train_metrics(record.numbers)
+        training_metrics = {name: value for name, value in record.numbers.items() if name in (LOSS, CONSENSUS_ERROR)}
+        training_metrics |= train_metrics(record.numbers)
         self.round_log.unrated[self.round] = replace(record, numbers=training_metrics)
         self._start_final_collection(now)
         return [*reopen_commands, *self._advance_pending_work(now)]
 
     @evaluated_remotely
     def step(self, event: Event, now: float) -> list[Command]:
-        return [] if self.round_log.over else [*self._handle_event(event, now), *self._advance_pending_work(now)]
+        if self.round_log.over:
+            return []
+        return [*self._handle_event(event, now), *self._advance_pending_work(now)]
 
     def _handle_event(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -165,22 +165,17 @@ class Observer(Machine):
                 # In a checkpoint of an older foglearn release, one peer may have been asked for the last round's model.
                 self.model_requests.pop(self.round_log.rounds, None)
                 self.evaluations = None
-                repeated_requests = [
-                    command
-                    for round_number in list(self.model_requests)
-                    for command in self._request_model(round_number)
-                ]
+                repeated_requests: list[Command] = []
+                for round_number in list(self.model_requests):
+                    repeated_requests += self._request_model(round_number)
                 # The ops for rounds before the checkpoint are lost, so those rounds get no consensus error.
-                awaited_rounds = {
-                    *self.model_requests,
-                    *(request.round for request in (self.remote_evaluation.requests if self.remote_evaluation else ())),
-                }
-                lost_round_commands = [
-                    command
-                    for round_number in list(self.round_log.unrated)
-                    if round_number < self.round and round_number not in awaited_rounds
-                    for command in self._on_error_measured(round_number, None, now)
-                ]
+                awaited_rounds = set(self.model_requests)
+                if self.remote_evaluation:
+                    awaited_rounds.update(request.round for request in self.remote_evaluation.requests)
+                lost_round_commands: list[Command] = []
+                for round_number in list(self.round_log.unrated):
+                    if round_number < self.round and round_number not in awaited_rounds:
+                        lost_round_commands += self._on_error_measured(round_number, None, now)
                 if self.round_log.is_last_round:
                     self._start_final_collection(now)
                 return [*repeated_requests, *lost_round_commands, *self._close_finished_rounds(now)]
@@ -191,11 +186,9 @@ class Observer(Machine):
                 )
                 if self.collector is not None:
                     self.collector.on_joined(peer.task)
-                repeated_evaluations = (
-                    self.evaluations.ask_again(peer.task, self.round, self.result, now)
-                    if self.evaluations and self.result
-                    else []
-                )
+                repeated_evaluations = []
+                if self.evaluations and self.result:
+                    repeated_evaluations = self.evaluations.ask_again(peer.task, self.round, self.result, now)
                 return [*self._repeat_lost_requests(), *repeated_evaluations]
             case Left(peer) if peer.role == "peer":
                 self.live_peer_progress = {
@@ -226,9 +219,8 @@ class Observer(Machine):
                 self.model_requests.get(round_number) == sender
             ):
                 del self.model_requests[round_number]
-                if last_trained_round - round_number > MAX_EVALUATION_LAG or not self.round_log.awaits_evaluation(
-                    round_number
-                ):
+                is_model_too_new = last_trained_round - round_number > MAX_EVALUATION_LAG
+                if is_model_too_new or not self.round_log.awaits_evaluation(round_number):
                     return self._on_evaluated(round_number, {})
                 # These values only say whose model is evaluated, so the commands that would report them are dropped.
                 self.round_log.add_metrics(
@@ -249,29 +241,30 @@ class Observer(Machine):
                 unanswered = self.model_requests
                 self.model_requests = {}
                 self.result = refs["weights"]
-                skipped_evaluations = [
-                    command for round_number in unanswered for command in self._on_evaluated(round_number, {})
-                ]
+                skipped_evaluations: list[Command] = []
+                for round_number in unanswered:
+                    skipped_evaluations += self._on_evaluated(round_number, {})
                 return [*skipped_evaluations, *self._start_evaluation(self.round, self.result, now)]
             case OpCompleted(tag) | OpFailed(tag) if (
                 tag[0] == RESULT_TAG and self.collector is not None and not self.collector.is_closed
             ):
-                return self.round_log.fail(problem) if (problem := self.collector.on_op_ended(event)) else []
+                if problem := self.collector.on_op_ended(event):
+                    return self.round_log.fail(problem)
             case OpFailed((op_kind, *_), reason):
-                activity = {"rated": "the evaluation", RESULT_TAG: "averaging the peers' models"}.get(
-                    str(op_kind), "measuring the disagreement"
-                )
+                activities = {"rated": "the evaluation", RESULT_TAG: "averaging the peers' models"}
+                activity = activities.get(str(op_kind), "measuring the disagreement")
                 return self.round_log.fail(f"{activity} failed: {reason}")
         return []
 
     def waiting(self, now: float) -> Waiting | None:
-        if self.collector is not None and (collector_status := self.collector.waiting()) is not None:
-            return collector_status
-        if (
-            self.remote_evaluation is not None
-            and (evaluation_status := self.remote_evaluation.waiting(self.round_log)) is not None
-        ):
-            return evaluation_status
+        if self.collector is not None:
+            collector_status = self.collector.waiting()
+            if collector_status is not None:
+                return collector_status
+        if self.remote_evaluation is not None:
+            evaluation_status = self.remote_evaluation.waiting(self.round_log)
+            if evaluation_status is not None:
+                return evaluation_status
         if self.round_log.is_last_round:
             return self.evaluations.waiting() if self.evaluations else None
         if not self.live_peer_progress:
@@ -321,7 +314,7 @@ class Observer(Machine):
                 newest = max(newest, last)
         self.progress_by_peer[name] = self.live_peer_progress[name] = newest
         self.peer_data[name].reported_examples = report.examples or self.peer_data[name].reported_examples
-        self.early_spans[name] = [span for span in spans if span[1] > newest]
+        self.early_spans[name] = [(first, last) for first, last in spans if last > newest]
 
     def _close_finished_rounds(self, now: float) -> list[Command]:
         """Close the rounds that all live peers have finished."""
@@ -336,7 +329,8 @@ class Observer(Machine):
             reports = [report for _, report in sorted(self.reports.pop(self.round, {}).items()) if report.examples]
             total_examples = sum(report.examples for report in reports)
             metrics = mean_metrics((report.examples, report.metrics) for report in reports)
-            self.round_log.close(RoundRecord(self.round, now, len(reports), total_examples, metrics), rate=True)
+            record = RoundRecord(self.round, now, len(reports), total_examples, metrics)
+            self.round_log.close(record, rate=True)  # the record awaits an evaluation
             sketched_reports = [report for report in reports if report.sketch is not None]
             commands.append(SaveCheckpoint(self.round))
             if len(sketched_reports) > 1 and len(sketched_reports) == len(reports):
@@ -360,9 +354,9 @@ class Observer(Machine):
     def _on_error_measured(self, round_number: int, error: float | None, now: float) -> list[Command]:
         if not self.round_log.awaits_evaluation(round_number):
             return []
-        metric_commands: list[Command] = (
-            [] if error is None else self.round_log.add_metrics(round_number, {CONSENSUS_ERROR: error})
-        )
+        metric_commands: list[Command] = []
+        if error is not None:
+            metric_commands = self.round_log.add_metrics(round_number, {CONSENSUS_ERROR: error})
         if round_number < self.round_log.rounds:
             if self.round_log.is_evaluated(round_number):
                 return [*metric_commands, *self._request_model(round_number)]
@@ -381,10 +375,13 @@ class Observer(Machine):
         return [Send(self.model_requests[round_number], ModelRequest(round_number))]
 
     def _repeat_lost_requests(self) -> list[Command]:
-        lost = [
+        lost_rounds = [
             round_number for round_number, name in self.model_requests.items() if name not in self.live_peer_progress
         ]
-        return [command for round_number in lost for command in self._request_model(round_number)]
+        commands: list[Command] = []
+        for round_number in lost_rounds:
+            commands += self._request_model(round_number)
+        return commands
 
     def _start_final_collection(self, now: float) -> None:
         """Start collecting the result. Peers that finished the last round and then left are awaited for a while."""
@@ -424,13 +421,13 @@ class Observer(Machine):
                 and all(collector.outcomes.get(name) == "untrained" for name in self.progress_by_peer)
             ):
                 return self.round_log.fail("no peer has a model for the result: all have lost their checkpoints")
-        times = [
+        wake_times = [
             time
             for pending_work in (self.collector, self.evaluations)
             if pending_work is not None
             for time in pending_work.wake_times()
         ]
-        return [*commands, SetTimer(min(times))] if times else commands
+        return [*commands, SetTimer(min(wake_times))] if wake_times else commands
 
     def _start_evaluation(self, round_number: int, weights: Ref, now: float) -> list[Command]:
         match self.round_log.evaluation.where:
@@ -449,22 +446,23 @@ class Observer(Machine):
 
     def _on_evaluated(self, round_number: int, metrics: Metrics) -> list[Command]:
         # If no model was evaluated, drop the breakdowns (per-node details), which name the peer whose model it was.
-        if not metrics and (record := self.round_log.unrated.get(round_number)) is not None:
+        record = self.round_log.unrated.get(round_number)
+        if not metrics and record is not None:
             self.round_log.unrated[round_number] = replace(record, numbers=without_breakdowns(record.numbers))
         commands = self.round_log.record_evaluation(round_number, metrics)
         if not commands or self.round_log.unrated or self.result is None or self.collector is None:
             return commands
         # Per-class results of an earlier round describe one peer's model, not the job's result.
-        if self.round_log.classes is not UNSET and self.round_log.classes[0] != self.round:
-            self.round_log.classes = UNSET
+        if self.round_log.classes is not UNSET:
+            per_class_round = self.round_log.classes[0]
+            if per_class_round != self.round:
+                self.round_log.classes = UNSET
         (finish,) = self.round_log.finish(self.result)
         assert isinstance(finish, Finish)
         outcome_values = result_origin.encode_peer_parts(
             {self.peer_data[name].slot: outcome for name, outcome in self.collector.outcomes.items()}
         )
-        final_metrics = (
-            finish.numbers
-            if len(finish.numbers) + len(outcome_values) <= MAX_ITEMS
-            else without_breakdowns(finish.numbers)
-        )
+        final_metrics = finish.numbers
+        if len(final_metrics) + len(outcome_values) > MAX_ITEMS:
+            final_metrics = without_breakdowns(final_metrics)
         return [*commands, replace(finish, numbers=final_metrics | outcome_values)]

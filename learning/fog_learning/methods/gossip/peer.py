@@ -217,7 +217,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
                 return self._on_reported_silent(sender, silent, now)
             case Nearby():
                 self.nearby = event
-            case Delivered(sender, ContactReport() as report) if report.epoch[1:] == self._epoch()[1:]:
+            case Delivered(sender, ContactReport() as report) if self._is_current_except_round(report.epoch):
                 return self._on_contact_report(sender, report, now)
             case TimerFired():
                 return self._on_timer(now)
@@ -226,23 +226,22 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             ):
                 self.received_model = model
                 return self._start_training(now) if self.phase == "fetching" else []
-            case Delivered(sender, ConsensusShare() as share) if share.epoch[1:] == self._epoch()[1:]:
+            case Delivered(sender, ConsensusShare() as share) if self._is_current_except_round(share.epoch):
                 return self._after_consensus_step(self.consensus.receive_share(sender, share), now)
             case Delivered(sender, ModelRequest(round_number)):
                 if self.weights is not None:
                     return [self._reply_with_model(sender, round_number)]
                 self.early_model_requests[round_number] = sender
             case Delivered(sender, EvaluationRequest(request_id, _, weights)) if sender == self.observer:
-                state_inputs = (
-                    {"own": self.learner_state.latest}
-                    if self.learner_state and self.learner_state.latest is not None
-                    else {}
-                )
-                final_params = {FINAL_PARAM: 1} if request_id[1] == 0 else {}  # the id 0 stands for the job's result
+                inputs = {"weights": weights}
+                if self.learner_state and self.learner_state.latest is not None:
+                    inputs["own"] = self.learner_state.latest
+                is_job_result = request_id[1] == 0  # the id is (observer instance, round), with round 0 for the result
+                final_params = {FINAL_PARAM: 1} if is_job_result else {}
                 return [
                     RunOp(
                         "evaluate_local",
-                        {"weights": weights, **state_inputs},
+                        inputs,
                         ("evaluated", *request_id),
                         {"slot": self.slot, "layers": "", **final_params},
                     )
@@ -355,11 +354,12 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         `sync_number` is that of another peer's sync to join, or 0 to start a new one.
         """
         instance_by_task = {peer.task: (peer.since, peer.incarnation) for peer in self.peers.values()}
-        self.dead_links = [
-            dead_link
-            for dead_link in self.dead_links
-            if not any(end[0] in instance_by_task and instance_by_task[end[0]] > end[1:] for end in dead_link)
-        ]
+
+        def is_superseded(end: PeerInstance) -> bool:
+            task, since, incarnation = end
+            return task in instance_by_task and instance_by_task[task] > (since, incarnation)
+
+        self.dead_links = [dead_link for dead_link in self.dead_links if not any(map(is_superseded, dead_link))]
         membership_id = membership_id_of(self.peers.values(), self._active_dead_links())
         if membership_id != self.membership_id:
             self.membership_id = membership_id
@@ -391,15 +391,16 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
 
     def _on_announcement(self, sender: str, announcement: SyncAnnouncement, now: float) -> list[Command]:
         """Record an announcement, and join its sync if it is later. Perhaps only the sender saw the change."""
-        if announcement.sync_number < self.sync_number or (
-            announcement.sync_number == self.sync_number and sender in self.announcements
-        ):
+        is_repeat = announcement.sync_number == self.sync_number and sender in self.announcements
+        if announcement.sync_number < self.sync_number or is_repeat:
             return []
-        commands = (
-            self._start_sync(now, announcement.sync_number) if announcement.sync_number > self.sync_number else []
-        )
+        commands: list[Command] = []
+        if announcement.sync_number > self.sync_number:
+            commands += self._start_sync(now, announcement.sync_number)
         self.announcements[sender] = announcement
-        return [*commands, *(self._finish_sync_if_ready(now) if self.phase == "meeting" else [])]
+        if self.phase == "meeting":
+            commands += self._finish_sync_if_ready(now)
+        return commands
 
     def _finish_sync_if_ready(self, now: float) -> list[Command]:
         """Continue from the newest round, once all peers have announced theirs."""
@@ -423,9 +424,10 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             self.weights = trained_weights or self.weights
             self.unmixed_weights = None
             self.is_training = False
-            self.skipped_rounds = (
-                self.rounds_done - first_skipped_round + (0 if trained_weights else self.skipped_rounds + 1)
-            )
+            if trained_weights:
+                self.skipped_rounds = self.rounds_done - first_skipped_round
+            else:
+                self.skipped_rounds += self.rounds_done - first_skipped_round + 1
             commands += self._send_report(
                 RoundReport(self.rounds_done, 0, Slots(), {}, first_skipped_round=first_skipped_round)
             )
@@ -442,10 +444,9 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             self.phase = "fetching"
             self.waiting_since = now
             return commands
-        return [
-            *commands,
-            *(self._prepare_exchange(now) if self.unmixed_weights is not None else self._start_training(now)),
-        ]
+        if self.unmixed_weights is not None:
+            return [*commands, *self._prepare_exchange(now)]
+        return [*commands, *self._start_training(now)]
 
     # -- dead links ------------------------------------------------------------------------
 
@@ -472,10 +473,9 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         slowest_bytes_s = min(
             (peer.link.bandwidth_bytes_s or math.inf for peer in self.peers.values()), default=math.inf
         )
-        return max(
-            self.plan.consensus.stall_s,
-            TRANSFER_TIMEOUT_FACTOR * len(self.consensus.link_weights) * (self.size_bytes or 0) / slowest_bytes_s,
-        )
+        neighbour_count = len(self.consensus.link_weights)
+        transfer_timeout_s = TRANSFER_TIMEOUT_FACTOR * neighbour_count * (self.size_bytes or 0) / slowest_bytes_s
+        return max(self.plan.consensus.stall_s, transfer_timeout_s)
 
     def _on_timer(self, now: float) -> list[Command]:
         """Report silent neighbours to all peers, and repeat the report while they stay silent."""
@@ -520,14 +520,14 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         self.phase = "training"
         if self.is_training:
             return []
-        self.training_count = self.training_count + 1
+        self.training_count += 1
         self.is_training = True
         params: dict[str, float | int | str] = {
             "round": self.rounds_done + 1,
             "slot": self.slot,
             "steps": self.plan.local_steps,
             "prox_mu": self.plan.prox_mu,
-            "layers": "",
+            "layers": "",  # all layers
             "tracking": int(self.plan.tracking),
         }
         refs = {"weights": self.weights}
@@ -541,18 +541,19 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         if self.nearby:
             self.phase = "linking"
             link = self.nearby.link
-            own_report = ContactReport(
-                self._epoch(),
-                self.nearby.seconds,
-                (link.rtt_s or 0.0) + (self.size_bytes or 0) / (link.bandwidth_bytes_s or math.inf),
-            )
+            share_s = (link.rtt_s or 0.0) + (self.size_bytes or 0) / (link.bandwidth_bytes_s or math.inf)
+            own_report = ContactReport(self._epoch(), self.nearby.seconds, share_s)
             return [Broadcast("peer", own_report), *self._on_contact_report(self.task_id, own_report, now)]
-        names, settings = list(self.peers), self.plan.consensus
+        names = list(self.peers)
+        settings = self.plan.consensus
         sites = [peer.site for peer in self.peers.values()]
         graph = multi_site_graph(
             sites, lambda n: make_graph(settings.graph, n, self.seed, settings.radius, settings.degree, settings.rewire)
         )
-        dead_pairs = [(names.index(one[0]), names.index(other[0])) for one, other in self._active_dead_links()]
+        dead_pairs = [
+            (names.index(task), names.index(other_task))
+            for (task, _, _), (other_task, _, _) in self._active_dead_links()
+        ]
         graph = remove_edges(graph, {(min(pair), max(pair)) for pair in dead_pairs})
         return self._start_exchange(graph, now)
 
@@ -567,37 +568,48 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
     def _on_contact_report(self, sender: str, report: ContactReport, now: float) -> list[Command]:
         """Record a contact report, and start the exchange once all peers have sent theirs."""
         self.contact_reports = self.contact_reports or {}
-        self.contact_reports[sender] = [
-            *(each for each in self.contact_reports.get(sender, ()) if each.epoch != report.epoch),
-            report,
-        ][-2:]
-        if self.phase != "linking" or len(reports := self._current_contact_reports()) < len(self.peers):
+        other_reports = [other for other in self.contact_reports.get(sender, ()) if other.epoch != report.epoch]
+        self.contact_reports[sender] = [*other_reports, report][-2:]  # for this exchange and the next
+        if self.phase != "linking":
             return []
-        contacts = {name: dict(each.contacts) for name, each in reports.items()}
-        link_s = self._iterations * max(each.share_s for each in reports.values())
-        for one, other in self._active_dead_links():
-            contacts[one[0]].pop(other[0], None)
-        return self._start_exchange(
-            contact_graph(list(self.peers), contacts, 0.0, lambda graph: link_s * max(map(len, graph))), now
-        )
+        reports = self._current_contact_reports()
+        if len(reports) < len(self.peers):
+            return []
+        contacts = {name: dict(peer_report.contacts) for name, peer_report in reports.items()}
+        link_s = self._iterations * max(peer_report.share_s for peer_report in reports.values())
+        for (task, _, _), (other_task, _, _) in self._active_dead_links():
+            contacts[task].pop(other_task, None)
+
+        def exchange_seconds(graph: Graph) -> float:
+            max_degree = max(map(len, graph))
+            return link_s * max_degree
+
+        return self._start_exchange(contact_graph(list(self.peers), contacts, 0.0, exchange_seconds), now)
 
     @property
     def _iterations(self) -> int:
-        return (int(self.plan.consensus.turns) or 1) if len(self.peers) > 1 else 0
+        if len(self.peers) <= 1:
+            return 0
+        return int(self.plan.consensus.turns) or 1
 
     def _start_exchange(self, graph: Graph, now: float) -> list[Command]:
         assert self.unmixed_weights is not None
         self.phase = "mixing"
         names = list(self.peers)
         own_index = names.index(self.task_id)
-        row = metropolis_weights(graph, self._masses())[own_index]
-        link_weights = {names[j]: row[j] for j in graph[own_index]}
-        return self._after_consensus_step(
-            self.consensus.begin_epoch(
-                self._epoch(), link_weights, self._iterations, self.unmixed_weights, 1, 1, self.weights, self._gain()
-            ),
-            now,
+        mixing_weights = metropolis_weights(graph, self._masses())[own_index]
+        link_weights = {names[j]: mixing_weights[j] for j in graph[own_index]}
+        commands = self.consensus.begin_epoch(
+            self._epoch(),
+            link_weights,
+            self._iterations,
+            self.unmixed_weights,
+            n=1,
+            max_examples=1,
+            weights_before=self.weights,
+            gain=self._gain(),
         )
+        return self._after_consensus_step(commands, now)
 
     def _epoch(self) -> Epoch:
         """Return the id of the current exchange, which its shares carry.
@@ -608,6 +620,10 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         if self.consensus.channel.is_stateless and not self.nearby:
             return (self.rounds_done + 1, self.membership_id)
         return (self.rounds_done + 1, self.sync_number, self.membership_id)
+
+    def _is_current_except_round(self, epoch: Epoch) -> bool:
+        """Whether the id of an exchange equals the current one, apart from its round."""
+        return epoch[1:] == self._epoch()[1:]
 
     def _masses(self) -> list[float]:
         """Return every peer's mass, which is its weight in the mean that mixing preserves, in the order of `peers`.
@@ -622,7 +638,9 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
 
     def _gain(self) -> float:
         """Return the factor that scales this peer's training step: its example count over its mass. It is below 2."""
-        return self.announcements[self.task_id].examples / self._masses()[list(self.peers).index(self.task_id)]
+        examples = self.announcements[self.task_id].examples
+        mass = self._masses()[list(self.peers).index(self.task_id)]
+        return examples / mass
 
     def _after_consensus_step(self, commands: list[Command], now: float) -> list[Command]:
         position = (self.sync_number, self.rounds_done + 1, self.consensus.iteration)
@@ -668,7 +686,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         return [RunOp("sketch", {"value": self.consensus.value}, ("sketched", *self.consensus.epoch), params)]
 
     def _finish_round(self, sketch: Ref | None, is_exact: bool, now: float) -> list[Command]:
-        self.rounds_done = self.rounds_done + 1
+        self.rounds_done += 1
         self.skipped_rounds = 0
         self.unmixed_weights = None
         self.received_model = None
@@ -676,11 +694,12 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         self.waiting_since = now
         self.consensus.value = None
         self.consensus.sent_value = None
-        metrics = {**({} if self.loss is None else {"loss": self.loss}), **(self.metrics or {})}
-        report = self._send_report(
+        metrics: Metrics = {} if self.loss is None else {"loss": self.loss}
+        metrics |= self.metrics or {}
+        report_commands = self._send_report(
             RoundReport(self.rounds_done, self.examples, Slots.of(self.slot), metrics, sketch, is_exact)
         )
-        return [SaveCheckpoint(self.rounds_done), *report, *report_loss(metrics), *self._start_training(now)]
+        return [SaveCheckpoint(self.rounds_done), *report_commands, *report_loss(metrics), *self._start_training(now)]
 
     def _send_report(self, report: RoundReport) -> list[Command]:
         return [Send(self.observer, report, keep=report.round)]

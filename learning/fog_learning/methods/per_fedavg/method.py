@@ -25,7 +25,7 @@ from fog_learning.models import ModelSpec
 from fog_learning.protocols.buffered.descriptor import with_asynchronous_variant
 from fog_learning.protocols.star import descriptor as star
 from fog_learning.protocols.star import personalised
-from fog_learning.protocols.star.requirements import requirements as star_demands
+from fog_learning.protocols.star.requirements import requirements as star_requirements
 from fog_learning.protocols.star.trainer import TrainerOps
 
 GRADIENTS_PER_STEP: Final = {"first_order": 2, "hessian_free": 4}
@@ -54,6 +54,7 @@ TRAIN_OP: Final = replace(
     name="train_meta",
     function="fog_learning.methods.per_fedavg.ops:train_meta",
     trial="",  # no dry run before the job starts
+    # A forward and a backward pass together cost about three forward passes.
     flops=lambda workload, params: (
         3.0 * workload.batch * steps_from_params(params) * GRADIENTS_PER_STEP[str(params["form"])]
     ),
@@ -80,7 +81,7 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
 
 def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
     """Return the resources that the job needs, where `slots` is the number of nodes with data."""
-    return star_demands(job, plan, spec, slots, test_examples, passes=GRADIENTS_PER_STEP[plan.form])
+    return star_requirements(job, plan, spec, slots, test_examples, passes=GRADIENTS_PER_STEP[plan.form])
 
 
 SYNCHRONOUS = replace(

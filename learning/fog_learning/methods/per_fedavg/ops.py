@@ -33,20 +33,18 @@ def train_meta(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     adapted weights. With `form: hessian_free`, a finite difference estimates the Hessian term, and the gradient is
     g - adapt_lr (∇f(w + delta g; D'') - ∇f(w - delta g; D'')) / (2 delta).
     """
-    slot, steps, round_number = backend.slot_of(task, params), int(params["steps"]), int(params["round"])
-    alpha, delta, module = float(params["adapt_lr"]), float(params["delta"]), backend.models.training_module()
-    step_range, values_per_example = (
-        steps_of_round(backend, slot, round_number, steps),
-        prod(backend.models.spec.input_shape),
-    )
-    outer_batches, hessian_batches = (
-        backend.batches.iter_batches(slot, step_range, values_per_example, stream_name=lane)
-        for lane in (OUTER_STREAM, HESSIAN_STREAM)
-    )
-    base_gradient_fn, step_counter = (
-        make_gradient_fn(backend, module, backend.rows.train(slot).y),
-        count(step_range.start),
-    )
+    slot = backend.slot_of(task, params)
+    steps = int(params["steps"])
+    round_number = int(params["round"])
+    adapt_lr = float(params["adapt_lr"])
+    delta = float(params["delta"])
+    module = backend.models.training_module()
+    step_range = steps_of_round(backend, slot, round_number, steps)
+    values_per_example = prod(backend.models.spec.input_shape)
+    outer_batches = backend.batches.iter_batches(slot, step_range, values_per_example, stream_name=OUTER_STREAM)
+    hessian_batches = backend.batches.iter_batches(slot, step_range, values_per_example, stream_name=HESSIAN_STREAM)
+    base_gradient_fn = make_gradient_fn(backend, module, backend.rows.train(slot).y)
+    step_counter = count(step_range.start)
 
     def gradient_at_offset(
         direction: Gradients, factor: float, x: Tensor, y: Tensor, *seed_parts: int | str
@@ -64,8 +62,9 @@ def train_meta(backend: TensorBackend, task: str, inputs: dict[str, Any], params
 
     def meta_gradient(x: Tensor, y: Tensor) -> tuple[Tensor, Gradients]:
         step = next(step_counter)
+        # A gradient function returns (loss, gradients). The inner gradients give the direction in which to adapt.
         loss, gradients = gradient_at_offset(
-            base_gradient_fn(x, y)[1], -alpha, *next(outer_batches), OUTER_STREAM, slot, step
+            base_gradient_fn(x, y)[1], -adapt_lr, *next(outer_batches), OUTER_STREAM, slot, step
         )
         if params["form"] == "hessian_free":
             # Both gradients use the same dropout. Each gets a copy of the batch, because a module may write to it.
@@ -76,7 +75,7 @@ def train_meta(backend: TensorBackend, task: str, inputs: dict[str, Any], params
             )
             with torch.no_grad():
                 _add_scaled(gradients_plus, gradients_minus, -1.0)
-                _add_scaled(gradients, gradients_plus, -alpha / (2 * delta))
+                _add_scaled(gradients, gradients_plus, -adapt_lr / (2 * delta))
         return loss, gradients
 
     return train(backend, task, inputs, params, meta_gradient)

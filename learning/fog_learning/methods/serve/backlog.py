@@ -84,16 +84,16 @@ class RequestQueue(Struct):
     def requeue(self, requests: list[AdmittedRequest]) -> None:
         """Put requests back into the queue, in their original order of arrival."""
         if requests:
-            self.waiting = sorted([*requests, *self.waiting], key=lambda each: each.arrived_at)
-            self.size_bytes += sum(each.size_bytes for each in requests)
+            self.waiting = sorted([*requests, *self.waiting], key=lambda admitted: admitted.arrived_at)
+            self.size_bytes += sum(admitted.size_bytes for admitted in requests)
 
     def remove(self, condition: Callable[[AdmittedRequest], bool]) -> list[AdmittedRequest]:
-        return self.take([index for index, each in enumerate(self.waiting) if condition(each)])
+        return self.take([index for index, admitted in enumerate(self.waiting) if condition(admitted)])
 
     def take(self, indices: list[int]) -> list[AdmittedRequest]:
         """Remove and return the requests at these indices, which must be in ascending order."""
         taken = [self.waiting.pop(index - removed_count) for removed_count, index in enumerate(indices)]
-        self.size_bytes -= sum(each.size_bytes for each in taken)
+        self.size_bytes -= sum(admitted.size_bytes for admitted in taken)
         return taken
 
     def next_batch(self, max_batch: int, start: int = 0) -> tuple[list[int], bool]:
@@ -102,7 +102,8 @@ class RequestQueue(Struct):
         Return their indices, and whether the batch is full, meaning that waiting could not make it larger.
         """
         first = self.waiting[start]
-        indices, rows = [start], first.rows
+        indices = [start]
+        rows = first.rows
         if not first.running_version.supports_batching:
             return indices, True
         for index in range(start + 1, len(self.waiting)):

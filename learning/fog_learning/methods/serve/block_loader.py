@@ -45,7 +45,8 @@ class BlockSpan(Struct, frozen=True, array_like=True, gc=False):
     @classmethod
     def of(cls, chain: SegmentChain, task: str, release: Release) -> BlockSpan:
         """Return the span that `task` computes in `chain`, the sequence of tasks that together run the model."""
-        blocks = chain.blocks_of(task, len(release.export.borders))
+        block_count = len(release.export.borders)  # there is one cut point after each block
+        blocks = chain.blocks_of(task, block_count)
         return cls(chain.version, blocks.start, blocks.stop)
 
 
@@ -115,13 +116,15 @@ class BlockLoader(Struct):
             for span, reason in self.failed.items()
             if span.version in unchanged_versions and attempt == self.attempt and self._has_files(span)
         }
-        self.op_is_outdated |= self.busy_span is not None and self.busy_span.version not in unchanged_versions
+        if self.busy_span is not None and self.busy_span.version not in unchanged_versions:
+            self.op_is_outdated = True
         self.attempt = attempt
         self._drop_unneeded(unchanged_versions)
 
     def retime_if_due(self, plan: Plan, every_s: float, now: float) -> list[RunOpOnMessage]:
         """Time each version's reference block again if `every_s` seconds have passed. An `every_s` of 0 means never."""
-        if not 0 < every_s <= now - self.timed_at:
+        is_due = every_s > 0 and now - self.timed_at >= every_s
+        if not is_due:
             return []
         self.timed_at = now
         for times in self.times.values():
@@ -132,15 +135,16 @@ class BlockLoader(Struct):
         """Return the next op, if one is due and none is running. Desired spans are loaded before any block is timed."""
         if self.busy_span is not None:
             return []
-        spans = (
+        loadable_spans = (
             span
             for span in self.desired_spans
             if span not in self.loaded and span not in self.failed and self._has_files(span)
         )
-        span = next(spans, None) or next(self._spans_to_time(), None)
+        span = next(loadable_spans, None) or next(self._spans_to_time(), None)
         if span is None:
             return []
-        self.busy_span, release = span, self.releases[span.version]
+        release = self.releases[span.version]
+        self.busy_span = span
         if (loaded := self.loaded.get(span)) is not None:
             measures_overhead = span == self.span_being_timed and len(self.timing_samples) >= TIMING_SAMPLES
             runs = 0 if measures_overhead else self._timing_runs(span)
@@ -154,6 +158,7 @@ class BlockLoader(Struct):
                     concurrent=True,
                 )
             ]
+        # The cost of loading is estimated from the size of the files.
         flops = WEIGHT_PASS_FLOPS * sum(file.size_bytes for file in release.files_of(range(span.first, span.end)))
         params: OpParams = {"first": span.first, "end": span.end, "max_batch": plan.max_batch, "flops": flops}
         return [RunOpOnMessage("load_blocks", {}, (BLOCK_OP_TAG, "load"), params, argument=release, concurrent=True)]
@@ -177,9 +182,8 @@ class BlockLoader(Struct):
         elif (session := event.refs.get("session")) is None:
             self.failed[span] = event.result
         else:
-            self.loaded[span] = LoadedSpan(
-                session, sum(block_flops(self.releases[span.version].export)[span.first : span.end])
-            )
+            flops_by_block = block_flops(self.releases[span.version].export)
+            self.loaded[span] = LoadedSpan(session, sum(flops_by_block[span.first : span.end]))
             self._drop_unneeded(self.releases)
         return True
 
@@ -204,16 +208,16 @@ class BlockLoader(Struct):
     def block_seconds(self) -> dict[int, dict[int, float]]:
         """Return the current estimate of each block's time for one row, by version and block."""
         return {
-            version: {block: each * times.slowdown for block, each in times.seconds.items()}
+            version: {block: seconds * times.slowdown for block, seconds in times.seconds.items()}
             for version, times in self.times.items()
         }
 
-    def _present_blocks(self, version: int) -> tuple[int, ...]:
+    def _stored_blocks(self, version: int) -> tuple[int, ...]:
         split = self.releases[version].split
         return () if split is None else split.stored_blocks
 
     def _has_files(self, span: BlockSpan) -> bool:
-        return set(range(span.first, span.end)).issubset(self._present_blocks(span.version))
+        return set(range(span.first, span.end)).issubset(self._stored_blocks(span.version))
 
     def _timing_runs(self, span: BlockSpan) -> int:
         flops = block_flops(self.releases[span.version].export)[span.first]
@@ -224,7 +228,7 @@ class BlockLoader(Struct):
         for version, times in self.times.items():
             spans = [
                 BlockSpan(version, block, block + 1)
-                for block in self._present_blocks(version)
+                for block in self._stored_blocks(version)
                 if block not in times.seconds
             ]
             if times.stale:
@@ -239,7 +243,7 @@ class BlockLoader(Struct):
         seconds = self.times[version].seconds
         files = list(self.releases[version].export.blocks.values())
         blocks = sorted(
-            (block for block in self._present_blocks(version) if block in seconds),
+            (block for block in self._stored_blocks(version) if block in seconds),
             key=lambda block_index: -seconds[block_index] / (1 + files[block_index].size_bytes),
         )
         return [BlockSpan(version, block, block + 1) for block in blocks[:1]]

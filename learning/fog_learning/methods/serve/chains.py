@@ -22,6 +22,8 @@ from fog_learning.serving.inference.split_settings import row_bytes, tensor_befo
 
 MIN_TIMEOUT_S: Final = 1.0
 INITIAL_LATENCY_S: Final = 0.5
+LATENCY_DECAY: Final = 0.9
+"""The factor by which a chain's recent worst latency shrinks with each faster batch."""
 TIMEOUT_FACTOR: Final = 4
 """A batch times out after this multiple of its chain's recent worst latency."""
 URGENT_TIMEOUT_FACTOR: Final = 1.5
@@ -104,17 +106,16 @@ class RouteTable(Struct):
         health = self.health.get(chain.key)
         latency_s = health.slow_latency_s if health is not None else INITIAL_LATENCY_S
         timeout_s = max(MIN_TIMEOUT_S, TIMEOUT_FACTOR * latency_s)
-        if (
-            timeout_s <= remaining_s / 2
-            or chain.version not in self.local_only
-            or rows * sum(blocks.block_seconds()[chain.version].values()) > remaining_s / 2
-        ):
+        if timeout_s <= remaining_s / 2 or chain.version not in self.local_only:
+            return timeout_s
+        fallback_s = rows * sum(blocks.block_seconds()[chain.version].values())
+        if fallback_s > remaining_s / 2:
             return timeout_s
         return max(remaining_s / 2, URGENT_TIMEOUT_FACTOR * latency_s, MIN_URGENT_TIMEOUT_S)
 
     def record_success(self, chain: SegmentChain, elapsed_s: float) -> None:
         if (health := self.health.get(chain.key)) is not None:
-            health.slow_latency_s = max(elapsed_s, 0.9 * health.slow_latency_s)
+            health.slow_latency_s = max(elapsed_s, LATENCY_DECAY * health.slow_latency_s)
             health.backoff_s = 0.0
             health.fast_latency_s = min(elapsed_s, 2 * health.fast_latency_s)
 
@@ -126,7 +127,8 @@ class RouteTable(Struct):
 
         `elapsed_s` is how long the entry has waited, if it is giving up on a batch.
         """
-        if (health := self.health.get(chain.key)) is not None and now >= health.backoff_until:
+        health = self.health.get(chain.key)
+        if health is not None and now >= health.backoff_until:
             health.backoff_s = min(MAX_BACKOFF_S, max(INITIAL_BACKOFF_S, 2 * health.backoff_s))
             health.backoff_until = now + health.backoff_s
             health.backoff_reason = reason
@@ -145,7 +147,8 @@ class RouteTable(Struct):
             problems = [release.split.reason] if release.split.reason else []
             reason: str | None
             for chain in release.split.chains:
-                health = self.health[chain.key] = previous_health.get(chain.key) or ChainHealth()
+                health = previous_health.get(chain.key) or ChainHealth()
+                self.health[chain.key] = health
                 span = BlockSpan.of(chain, chain.entry, release)
                 if (loaded := blocks.loaded.get(span)) is None:
                     reason = blocks.failed.get(span, "its own blocks are not loaded yet")
@@ -158,13 +161,8 @@ class RouteTable(Struct):
                         ),
                         default=0,
                     )
-                    route = ChainRoute(
-                        chain,
-                        loaded.session,
-                        loaded.flops,
-                        score_bytes,
-                        MAX_TENSOR_BYTES // max(1, sent_row_bytes + score_bytes),
-                    )
+                    max_rows = MAX_TENSOR_BYTES // max(1, sent_row_bytes + score_bytes)
+                    route = ChainRoute(chain, loaded.session, loaded.flops, score_bytes, max_rows)
                     if not chain.hops:
                         self.local_only[version] = route
                     reason = health.backoff_reason if now < health.backoff_until else self._not_ready_reason(chain)

@@ -80,7 +80,8 @@ class ShadowComparison(Struct):
 
     def set_versions(self, pair: tuple[RunningVersion, RunningVersion] | None) -> None:
         if pair != self.version_pair:
-            self.version_pair, self.queue = pair, RequestQueue()
+            self.version_pair = pair
+            self.queue = RequestQueue()
 
     def offer(self, admitted: AdmittedRequest) -> None:
         """Queue a request for shadowing, if it ran on the active version and the queue has room."""
@@ -97,7 +98,8 @@ class ShadowComparison(Struct):
     def next_op(self, plan: Plan) -> RunOpOnMessage:
         """Take the oldest request from the queue, and return the op that shadows it."""
         assert self.version_pair is not None
-        (active, standby), (request,) = self.version_pair, self.queue.take([0])
+        active, standby = self.version_pair
+        (request,) = self.queue.take([0])
         assert active.session is not None and standby.session is not None
         return RunOpOnMessage(
             "shadow",
@@ -113,8 +115,10 @@ class ShadowComparison(Struct):
     def record_result(self, result: ShadowResult) -> None:
         self.requests += 1
         self.agreed += result.agreed
-        self.active_errors += result.active_s is None
-        self.standby_errors += result.standby_s is None
+        if result.active_s is None:
+            self.active_errors += 1
+        if result.standby_s is None:
+            self.standby_errors += 1
         if result.active_s is not None and result.standby_s is not None:
             self.active_s.append(result.active_s)
             self.standby_s.append(result.standby_s)
@@ -170,21 +174,25 @@ class AnswerCache(Struct):
 
     def store(self, plan: Plan, caller: Caller, answer: CachedAnswer) -> None:
         """Cache an answer, and evict others to stay within `plan.remember` answers and `plan.remember_mb` MB."""
-        user, key = caller.user, caller.cache_key
+        user = caller.user
+        key = caller.cache_key
+        max_bytes = plan.remember_mb << 20
         if key in self.answers.get(user, ()):
             self._evict(user, key)
-        if (size := tensor_bytes(answer.outputs)) <= plan.remember_mb << 20:
+        size = tensor_bytes(answer.outputs)
+        if size <= max_bytes:
             self.answers.setdefault(user, {})[key] = answer
             self.size_bytes[user] = self.size_bytes.get(user, 0) + size
-        while sum(self.size_bytes.values()) > plan.remember_mb << 20:
+        while sum(self.size_bytes.values()) > max_bytes:
             self._evict(max(self.size_bytes, key=self.size_bytes.__getitem__))
         if sum(map(len, self.answers.values())) > plan.remember:
-            self._evict(max(self.answers, key=lambda each: len(self.answers[each])))
+            self._evict(max(self.answers, key=lambda name: len(self.answers[name])))
 
     def _evict(self, user: str, key: str = "") -> None:
         """Remove the user's answer with this key, or the oldest one if no key is given."""
         answers = self.answers[user]
-        self.size_bytes[user] -= tensor_bytes(answers.pop(key or next(iter(answers))).outputs)
+        evicted = answers.pop(key or next(iter(answers)))
+        self.size_bytes[user] -= tensor_bytes(evicted.outputs)
         if not answers:
             del self.answers[user], self.size_bytes[user]
 
@@ -293,10 +301,10 @@ class EntryTask(Machine, kw_only=True):
                 return self._on_versions_changed(now)
             case ShuttingDown():
                 commands = [
-                    self._abandon(each, "not_ready", "the node is shutting down this service; try another node")
-                    for each in list(self._unanswered_requests())
+                    self._abandon(admitted, "not_ready", "the node is shutting down this service; try another node")
+                    for admitted in list(self._unanswered_requests())
                 ]
-                self.queue.remove(lambda each: True)
+                self.queue.remove(lambda admitted: True)
                 return commands
         return []
 
@@ -316,7 +324,7 @@ class EntryTask(Machine, kw_only=True):
                 if isinstance(event, OpCompleted):
                     result, seconds = event.result, event.seconds
                 else:  # a failed shadow op counts as an error of the standby version
-                    result, seconds = ShadowResult(0.0, 0.0, None), 1.0
+                    result, seconds = ShadowResult(agreed=0.0, active_s=0.0, standby_s=None), 1.0
                 self.next_shadow_at = now + seconds * (1 / self.plan.shadow_budget - 1)
                 if event.tag == ("shadow", self.shadow.attempt):
                     self.shadow.record_result(result)
@@ -338,7 +346,8 @@ class EntryTask(Machine, kw_only=True):
                     f"the inputs have {size} bytes, but the limit is {plan.request_bytes}; send fewer rows",
                 )
             ]
-        if (loaded := self.versions.loaded.get(request.version or self.versions.default_version)) is None:
+        loaded = self.versions.loaded.get(request.version or self.versions.default_version)
+        if loaded is None:
             return [self._refuse(caller, *self._unavailable_reason(request.version))]
         release, running_version = loaded
         cached = self.answer_cache.lookup(caller, running_version.signature_digest, now) if caller.id else None
@@ -371,7 +380,8 @@ class EntryTask(Machine, kw_only=True):
             return "not_ready", "the node has no model yet; try again later"
         version = version or desired_versions[0]
         if version in self.versions.failed:
-            return "not_ready", f"version {version} cannot run on this node: {self.versions.failed[version][1]}"
+            _, load_error = self.versions.failed[version]
+            return "not_ready", f"version {version} cannot run on this node: {load_error}"
         if version in desired_versions:
             return "not_ready", f"version {version} is not loaded yet; try again later"
         known_versions = sorted({*desired_versions, *self.versions.loaded})
@@ -383,12 +393,13 @@ class EntryTask(Machine, kw_only=True):
         indices, is_full = self.queue.next_batch(self._max_rows(first_index), first_index)
         if self.plan.batch_wait_s and not (immediately or is_full):
             wait_until = min(
-                each.arrived_at + min(self.plan.batch_wait_s, (each.deadline - each.arrived_at) / 2)
-                for each in self.queue.waiting
+                admitted.arrived_at + min(self.plan.batch_wait_s, (admitted.deadline - admitted.arrived_at) / 2)
+                for admitted in self.queue.waiting
             )
             if now < wait_until:
                 return self._set_timer(wait_until)
-        self.batch, self.batch_started_at = self.queue.take(indices), now
+        self.batch = self.queue.take(indices)
+        self.batch_started_at = now
         self.batch_count += 1
         return self._run_batch(now)
 
@@ -403,7 +414,9 @@ class EntryTask(Machine, kw_only=True):
     @property
     def _max_batch(self) -> int:
         deployment = self.versions.deployment
-        return min(self.plan.max_batch, (deployment and deployment.max_batch) or self.plan.max_batch)
+        if deployment and deployment.max_batch:
+            return min(self.plan.max_batch, deployment.max_batch)
+        return self.plan.max_batch
 
     def _run_batch(self, now: float) -> list[Command]:
         self.session = self.batch[0].running_version.session
@@ -412,11 +425,12 @@ class EntryTask(Machine, kw_only=True):
     def _infer_op(self) -> RunOpOnMessage:
         """Return the op that runs the batch through the full model."""
         assert self.session is not None
-        flops = self.batch[0].running_version.flops * sum(each.rows for each in self.batch)
-        inputs = [each.request.inputs for each in self.batch]
+        flops = self.batch[0].running_version.flops * sum(admitted.rows for admitted in self.batch)
+        inputs = [admitted.request.inputs for admitted in self.batch]
         # Cheap ops run inline on the server's thread. 0 declares the cost as unknown, so that decoding media (files or
         # texts) never does.
-        flops = 0.0 if self.batch[0].has_undecoded_media else flops
+        if self.batch[0].has_undecoded_media:
+            flops = 0.0
         return RunOpOnMessage(
             "infer",
             {"session": self.session},
@@ -430,7 +444,7 @@ class EntryTask(Machine, kw_only=True):
         if (
             self.session is None
             or self.interrupted_batch == self.batch_count
-            or not all(each.refused for each in self.batch)
+            or not all(admitted.refused for admitted in self.batch)
         ):
             return []
         self.interrupted_batch = self.batch_count
@@ -453,11 +467,17 @@ class EntryTask(Machine, kw_only=True):
         Its rows are counted under `exit_kind`, a key of ROW_COUNTERS that says where in the model they finished.
         """
         commands = self._expire_if_due(now)
-        batch, self.batch, self.session = self.batch, [], None
+        batch = self.batch
+        self.batch = []
+        self.session = None
         pairs = list(zip(batch, results, strict=True))
         self._count_rows(
             exit_kind,
-            sum(each.rows for each, result in pairs if not (each.refused or isinstance(result, InferRefusal))),
+            sum(
+                admitted.rows
+                for admitted, result in pairs
+                if not (admitted.refused or isinstance(result, InferRefusal))
+            ),
         )
         return commands + self._reply_to_computed(pairs, self.batch_started_at, now)
 
@@ -478,21 +498,23 @@ class EntryTask(Machine, kw_only=True):
                 commands.append(self._answer(admitted, result, started_at, now))
             if not isinstance(result, InferRefusal) or result.reason == "failed":
                 self.shadow.offer(admitted)
-        if self.queue.waiting and (ids := {each.caller.id for each, _ in results if each.caller.id}):
-            commands += self._answer_queued_duplicates(ids, now)
+        if self.queue.waiting:
+            ids = {admitted.caller.id for admitted, _ in results if admitted.caller.id}
+            if ids:
+                commands += self._answer_queued_duplicates(ids, now)
         return commands
 
     def _answer_queued_duplicates(self, ids: set[str], now: float) -> list[Command]:
         """Answer from the cache the queued requests that repeat one of these ids, which were just computed."""
-        cached = {
-            index: answer
-            for index, each in enumerate(self.queue.waiting)
-            if each.caller.id in ids
-            and (answer := self.answer_cache.lookup(each.caller, each.running_version.signature_digest, now))
-        }
+        cached: dict[int, CachedAnswer] = {}  # by index in the queue
+        for index, admitted in enumerate(self.queue.waiting):
+            if admitted.caller.id not in ids:
+                continue
+            if answer := self.answer_cache.lookup(admitted.caller, admitted.running_version.signature_digest, now):
+                cached[index] = answer
         return [
-            self._reply_from_cache(each.caller, answer)
-            for each, answer in zip(self.queue.take([*cached]), cached.values(), strict=True)
+            self._reply_from_cache(admitted.caller, answer)
+            for admitted, answer in zip(self.queue.take([*cached]), cached.values(), strict=True)
         ]
 
     def _reply_from_cache(self, caller: Caller, cached: CachedAnswer) -> Command:
@@ -521,20 +543,24 @@ class EntryTask(Machine, kw_only=True):
 
     def _unanswered_requests(self) -> Iterator[AdmittedRequest]:
         """Iterate over the admitted requests that have not had a reply yet."""
-        return (each for each in (*self.batch, *self.queue.waiting) if not each.refused)
+        return (admitted for admitted in (*self.batch, *self.queue.waiting) if not admitted.refused)
 
     def _expire_if_due(self, now: float) -> list[Command]:
         return self._expire(now) if self.timer_at is not None and now >= self.timer_at else []
 
     def _expire(self, now: float) -> list[Command]:
         """Refuse the requests whose deadline has passed, and set the timer for the next deadline."""
-        expired = [each for each in self._unanswered_requests() if each.deadline <= now]
+        expired = [admitted for admitted in self._unanswered_requests() if admitted.deadline <= now]
         commands = [
-            self._abandon(each, "deadline", f"no answer within the deadline of {each.deadline - each.arrived_at:.3g} s")
-            for each in expired
+            self._abandon(
+                admitted,
+                "deadline",
+                f"no answer within the deadline of {admitted.deadline - admitted.arrived_at:.3g} s",
+            )
+            for admitted in expired
         ]
-        self.queue.remove(lambda each: each.refused)
-        deadlines = [each.deadline for each in self._unanswered_requests()]
+        self.queue.remove(lambda admitted: admitted.refused)
+        deadlines = [admitted.deadline for admitted in self._unanswered_requests()]
         return commands + (self._set_timer(min(deadlines)) if deadlines else [])
 
     def _set_timer(self, wake_at: float) -> list[Command]:
@@ -568,6 +594,7 @@ class EntryTask(Machine, kw_only=True):
         self.is_draining_version = self._holds_dropped_version()
         if (release := self.versions.begin_load()) is None:
             return [self._served_versions()]
+        # The cost of loading is estimated from the size of the unsplit model's file.
         flops = WEIGHT_PASS_FLOPS * release.export.whole.size_bytes
         return [
             self._served_versions(),
@@ -584,7 +611,7 @@ class EntryTask(Machine, kw_only=True):
     def _holds_dropped_version(self) -> bool:
         running_versions = [running_version for _, running_version in self.versions.loaded.values()]
         return self.next_shadow_at is None or any(
-            each.running_version not in running_versions for each in (*self.batch, *self._unanswered_requests())
+            admitted.running_version not in running_versions for admitted in (*self.batch, *self._unanswered_requests())
         )
 
     def _served_versions(self) -> ServedVersions:

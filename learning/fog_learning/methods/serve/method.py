@@ -39,10 +39,13 @@ def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     probe_interval_s = plan.probe_s if plan.cut == AUTO and _optimises_for_time(job) else 0.0
     if peer.slot < 0:
         return HelperTask(plan=plan, name=peer.task, prober=LinkProber(probe_interval_s))
+    # Each instance of an entry has its own range of batch ids. `since` changes when the task is placed anew, and
+    # `incarnation` when its process restarts.
+    instance_id = (peer.since % 4096) << 8 | peer.incarnation % 256
     return SplitEntryTask(
         plan=plan,
         prober=LinkProber(probe_interval_s, MIN_REQUESTS_PER_PROBE),
-        last_batch_id=(peer.since % 4096 << 8 | peer.incarnation % 256) << 32,
+        last_batch_id=instance_id << 32,
     )
 
 

@@ -70,7 +70,8 @@ class LinkEstimator(Struct):
         self.samples = [*self.samples, sample][-SAMPLE_WINDOW:]
         if self.samples_due:
             return False
-        previous, self.reported = self.reported, estimate_link(self.samples)
+        previous = self.reported
+        self.reported = estimate_link(self.samples)
         return previous is None or _differ_significantly(previous, self.reported)
 
     def long_ping_bytes(self) -> int:
@@ -78,11 +79,10 @@ class LinkEstimator(Struct):
         if not self.samples:
             return INITIAL_PING_BYTES
         slowest = min(
-            (estimate_link(self.samples), estimate_link(self.samples[-1:])), key=lambda each: each.bytes_per_s
+            (estimate_link(self.samples), estimate_link(self.samples[-1:])), key=lambda estimate: estimate.bytes_per_s
         )
-        return int(
-            min(MAX_PING_BYTES, max(MIN_PING_BYTES, slowest.bytes_per_s * max(TARGET_PING_S, slowest.rtt_s / 2)))
-        )
+        target_bytes = slowest.bytes_per_s * max(TARGET_PING_S, slowest.rtt_s / 2)
+        return int(min(MAX_PING_BYTES, max(MIN_PING_BYTES, target_bytes)))
 
     def is_expected_rtt(self, rtt_s: float) -> bool:
         """Whether this round-trip time agrees with the samples, and no series is in progress."""
@@ -95,14 +95,14 @@ class LinkEstimator(Struct):
 def estimate_link(samples: Sequence[PingSample]) -> LinkMeasurement:
     """Return the shortest round-trip time and the highest bandwidth of these samples."""
     rtt_s = min(sample.rtt_s for sample in samples)
-    return LinkMeasurement(
-        rtt_s, max(1.0, *(sample.size_bytes / max(sample.long_ping_s - rtt_s, TIME_RESOLUTION_S) for sample in samples))
-    )
+    bandwidths = (sample.size_bytes / max(sample.long_ping_s - rtt_s, TIME_RESOLUTION_S) for sample in samples)
+    return LinkMeasurement(rtt_s, max(1.0, *bandwidths))
 
 
 def _differ_significantly(one: LinkMeasurement, other: LinkMeasurement) -> bool:
-    ratios = (one.rtt_s + TIME_RESOLUTION_S) / (other.rtt_s + TIME_RESOLUTION_S), one.bytes_per_s / other.bytes_per_s
-    return any(not 1 / CHANGE_RATIO < ratio < CHANGE_RATIO for ratio in ratios)
+    rtt_ratio = (one.rtt_s + TIME_RESOLUTION_S) / (other.rtt_s + TIME_RESOLUTION_S)
+    bandwidth_ratio = one.bytes_per_s / other.bytes_per_s
+    return any(not 1 / CHANGE_RATIO < ratio < CHANGE_RATIO for ratio in (rtt_ratio, bandwidth_ratio))
 
 
 class PendingPing(Struct):
@@ -139,9 +139,8 @@ class LinkProber(Struct):
         for task, estimator in self.estimators.items():
             waited_s = now - estimator.measured_at
             uses_needed = 1 if waited_s >= IDLE_S else self.min_uses
-            is_periodic_due = (
-                0 < self.interval_s <= waited_s and self.uses - estimator.uses_when_measured >= uses_needed
-            )
+            has_interval_passed = self.interval_s > 0 and waited_s >= self.interval_s
+            is_periodic_due = has_interval_passed and self.uses - estimator.uses_when_measured >= uses_needed
             if is_periodic_due or estimator.samples_due or estimator.pending_rtt_s is not None:
                 return task
         return ""
@@ -176,8 +175,10 @@ class LinkProber(Struct):
         A ping that has timed out counts as if its LinkPong arrived now.
         """
         assert self.pending is not None
-        ping, self.pending = self.pending, None
-        estimator, elapsed_s = self.estimators[ping.task], now - ping.sent_at
+        ping = self.pending
+        self.pending = None
+        estimator = self.estimators[ping.task]
+        elapsed_s = now - ping.sent_at
         rtt_s = estimator.pending_rtt_s
         estimator.pending_rtt_s = None
         estimator.measured_at = now
@@ -186,7 +187,7 @@ class LinkProber(Struct):
             estimator.long_ping_at = now
             return estimator.add(PingSample(rtt_s, ping.size_bytes, elapsed_s))
         if now >= ping.sent_at + PING_TIMEOUT_S:
-            self.estimators[ping.task] = self.estimators.pop(ping.task)
+            self.estimators[ping.task] = self.estimators.pop(ping.task)  # other links go first
             return estimator.add(PingSample(elapsed_s, estimator.long_ping_bytes(), 2 * elapsed_s))
         if (
             not estimator.is_expected_rtt(elapsed_s)

@@ -98,8 +98,10 @@ class HelperTask(Machine, kw_only=True):
         commands = self._handle_event(event, now)
         if self.queue and not self.batch:
             commands.append(self._begin_batch())
-        if self.prober.estimators and self.blocks.is_idle and (task := self.prober.due_target(now)):
-            commands += [*self.prober.send_ping(task, now), SetTimer(self.prober.timeout_at or now)]
+        if self.prober.estimators and self.blocks.is_idle:
+            task = self.prober.due_target(now)
+            if task:
+                commands += [*self.prober.send_ping(task, now), SetTimer(self.prober.timeout_at or now)]
         return commands
 
     def serving(self) -> ServingState:
@@ -127,13 +129,17 @@ class HelperTask(Machine, kw_only=True):
             case OpFailed(("advance",)):
                 batch, self.batch = self.batch, []
                 return [
-                    _decline(each.position.entry, each.forwarded, "has failed to compute its blocks") for each in batch
+                    _decline(queued.position.entry, queued.forwarded, "has failed to compute its blocks")
+                    for queued in batch
                 ]
             case OpCompleted() | OpFailed() if event.tag[0] == BLOCK_OP_TAG:
                 should_report = self.blocks.on_op_ended(event)
                 return self._on_chains_changed() if should_report else [*self.blocks.next_op(self.plan)]
             case Delivered(sender, LinkPing(ping_number)):
-                return [self._pong(sender, ping_number), *(self._on_probed(sender, now) if ping_number else ())]
+                pong = self._pong(sender, ping_number)
+                if not ping_number:  # the sender only asks which chains are ready, and measures nothing
+                    return [pong]
+                return [pong, *self._on_probed(sender, now)]
             case Delivered(sender, LinkPong(ping_number)):
                 return [self._served_versions()] if self.prober.on_pong(sender, ping_number, now) else []
             case Deployed(deployment):
@@ -142,11 +148,13 @@ class HelperTask(Machine, kw_only=True):
                 self.live_tasks = {peer.task for peer in roster}
             case Joined(peer):
                 self.live_tasks.add(peer.task)
-                return self._on_chains_changed() if peer.slot < 0 else [self._pong(peer.task)]
+                is_helper = peer.slot < 0  # only entries have a slot number
+                return self._on_chains_changed() if is_helper else [self._pong(peer.task)]
             case Left(peer):
                 self.live_tasks.discard(peer.task)
-                self.queue = [each for each in self.queue if each.position.entry != peer.task]
-                return self._on_chains_changed() if peer.slot < 0 else []
+                self.queue = [queued for queued in self.queue if queued.position.entry != peer.task]
+                is_helper = peer.slot < 0
+                return self._on_chains_changed() if is_helper else []
             case RequestReceived(request_id):  # only entries answer clients
                 return [Respond(request_id, None)]
         return []
@@ -154,7 +162,8 @@ class HelperTask(Machine, kw_only=True):
     # -- rows ------------------------------------------------------------------------------
 
     def _admit(self, sender: str, forwarded: ForwardedRows) -> list[Command]:
-        if (position := self.positions.get(forwarded.chain_key)) is None or position.previous_task != sender:
+        position = self.positions.get(forwarded.chain_key)
+        if position is None or position.previous_task != sender:
             return [_decline(sender, forwarded, "is not assigned to this chain")]
         if (loaded := self.blocks.loaded.get(position.span)) is None:
             return [_decline(position.entry, forwarded, "has not loaded its blocks")]
@@ -162,6 +171,7 @@ class HelperTask(Machine, kw_only=True):
         rows = forwarded.rows
         outcomes = forwarded.outcomes
         score_bytes = row_bytes(export.signature.outputs[0])
+        # `outcomes` records which rows have finished in earlier helpers, so it is empty if the entry is the sender.
         row_counts_match = not outcomes.statuses if sender == position.entry else outcomes.pending_count == rows.count
         if not (
             row_counts_match
@@ -174,8 +184,8 @@ class HelperTask(Machine, kw_only=True):
         if max(activation_bytes, result_bytes) > MAX_TENSOR_BYTES:
             return [_decline(position.entry, forwarded, "cannot send the outputs of so many rows")]
         sizes = [
-            (each.position.entry, len(each.forwarded.rows.data) + len(each.forwarded.outcomes.scores))
-            for each in self.queue
+            (queued.position.entry, len(queued.forwarded.rows.data) + len(queued.forwarded.outcomes.scores))
+            for queued in self.queue
         ]
         entry_sizes = [size for entry, size in sizes if entry == position.entry]
         capacity_bytes = self.plan.queue_bytes
@@ -191,14 +201,16 @@ class HelperTask(Machine, kw_only=True):
 
     def _begin_batch(self) -> RunOpOnMessage:
         """Start a batch of the oldest queued rows, and of later ones for the same blocks that fit in."""
-        (first, *others), self.queue = self.queue, []
-        self.batch, rows = [first], first.forwarded.rows.count
-        for each in others:
-            if each.loaded == first.loaded and rows + each.forwarded.rows.count <= self.plan.max_batch:
-                self.batch.append(each)
-                rows += each.forwarded.rows.count
+        first, *others = self.queue
+        self.queue = []
+        self.batch = [first]
+        rows = first.forwarded.rows.count
+        for queued in others:
+            if queued.loaded == first.loaded and rows + queued.forwarded.rows.count <= self.plan.max_batch:
+                self.batch.append(queued)
+                rows += queued.forwarded.rows.count
             else:
-                self.queue.append(each)
+                self.queue.append(queued)
         self.batch_count += 1
         params: OpParams = {
             "flops": first.loaded.flops * rows,
@@ -210,7 +222,7 @@ class HelperTask(Machine, kw_only=True):
             {"session": first.loaded.session},
             ("advance",),
             params,
-            argument=[[each.forwarded.rows] for each in self.batch],
+            argument=[[queued.forwarded.rows] for queued in self.batch],
         )
 
     def _forward_result(self, queued: QueuedRows, result: AdvanceResult) -> Send:
@@ -228,7 +240,9 @@ class HelperTask(Machine, kw_only=True):
         self.probe_targets = deployment.links
         self.positions = {}
         for release in deployment.releases:
-            for chain in release.split.chains if release.split is not None else ():
+            if release.split is None:
+                continue
+            for chain in release.split.chains:
                 tasks = (*chain.tasks, "")
                 index = tasks.index(self.name)
                 self.positions[chain.key] = ChainPosition(
@@ -243,11 +257,11 @@ class HelperTask(Machine, kw_only=True):
 
     def _on_chains_changed(self) -> list[Command]:
         """Recompute which chains are ready here, and notify the entries for which that has changed."""
-        previously_ready, self.ready_chains = self.ready_chains, {}
+        previously_ready = self.ready_chains
+        self.ready_chains = {}
         for key, position in self.positions.items():
-            if position.span in self.blocks.loaded and (
-                not position.next_task or position.next_task in self.live_tasks
-            ):
+            can_pass_on = not position.next_task or position.next_task in self.live_tasks
+            if position.span in self.blocks.loaded and can_pass_on:
                 self.ready_chains[position.entry] = (*self.ready_chains.get(position.entry, ()), key)
         self.prober.set_targets(task for task in self.probe_targets if task in self.live_tasks)
         entries = [

@@ -141,9 +141,8 @@ class SplitEntryTask(EntryTask, kw_only=True):
     def serving(self) -> ServingState:
         """Return the state that is reported to the coordinator."""
         active_chains = tuple(route.chain.key for route in self.routes.best.values())
-        draining = tuple(
-            {route.chain.key: None for route in self._routes_in_use() if route.chain.key not in active_chains}
-        )
+        chains_in_use = dict.fromkeys(route.chain.key for route in self._routes_in_use())
+        draining = tuple(key for key in chains_in_use if key not in active_chains)
         version = self.versions.default_version or next(iter(self.blocks.releases), 0)
         rows = {exit_kind: int(self.counters.get(name, 0)) for exit_kind, name in ROW_COUNTERS.items()}
         split = SplitState(
@@ -157,7 +156,10 @@ class SplitEntryTask(EntryTask, kw_only=True):
             self._route_problem(version) or "",
         )
         # A version with open requests still counts as loaded, so that a rollout does not end before they are answered.
-        loaded = {*self.versions.loaded, *(each.running_version.version for each in self._unanswered_requests())}
+        loaded = {
+            *self.versions.loaded,
+            *(admitted.running_version.version for admitted in self._unanswered_requests()),
+        }
         return replace(
             super().serving(),
             loaded_versions=tuple(sorted(loaded))[-MAX_REPORTED_VERSIONS:],
@@ -208,7 +210,12 @@ class SplitEntryTask(EntryTask, kw_only=True):
 
     def _unanswered_requests(self) -> Iterator[AdmittedRequest]:
         yield from super()._unanswered_requests()
-        yield from (each for sent_batch in self.in_flight.values() for each in sent_batch.requests if not each.refused)
+        yield from (
+            admitted
+            for sent_batch in self.in_flight.values()
+            for admitted in sent_batch.requests
+            if not admitted.refused
+        )
 
     def _routes_in_use(self) -> list[ChainRoute]:
         routes = [sent_batch.route for sent_batch in self.in_flight.values()]
@@ -223,26 +230,26 @@ class SplitEntryTask(EntryTask, kw_only=True):
             or len(self.in_flight) >= MAX_BATCHES_IN_FLIGHT
             or sum(sent_batch.size_bytes for sent_batch in self.in_flight.values()) >= self.plan.queue_bytes
         )
-        versions = {
+        runnable_versions = {
             version
             for version, route in self.routes.best.items()
             if not (route.chain.hops and (is_saturated or self._should_wait_for_more_rows(route)))
         }
-        if not versions:
+        if not runnable_versions:
             return None
-        for index, each in enumerate(self.queue.waiting):
-            if each.running_version.version in versions:
+        for index, admitted in enumerate(self.queue.waiting):
+            if admitted.running_version.version in runnable_versions:
                 return index
         return None
 
     def _max_rows(self, first_index: int) -> int:
-        return min(
-            self.plan.max_batch, self.routes.best[self.queue.waiting[first_index].running_version.version].max_rows
-        )
+        version = self.queue.waiting[first_index].running_version.version
+        return min(self.plan.max_batch, self.routes.best[version].max_rows)
 
     def _begin_batch(self, now: float, immediately: bool) -> list[Command]:
         """Start a batch. If it is refused at once, go on to the next one."""
-        commands, previous_batch_count = [], -1
+        commands = []
+        previous_batch_count = -1
         if self.unroutable_since:
             self._reassign_unroutable_requests()
         while self.queue.waiting and not self.batch and self.batch_count != previous_batch_count:
@@ -258,13 +265,13 @@ class SplitEntryTask(EntryTask, kw_only=True):
         if self.versions.default_version not in self.routes.best:
             return
         _, running_version = self.versions.loaded[self.versions.default_version]
-        for each in self.queue.waiting:
+        for admitted in self.queue.waiting:
             if (
-                each.running_version.version in self.unroutable_since
-                and not each.request.version
-                and each.running_version.signature_digest == running_version.signature_digest
+                admitted.running_version.version in self.unroutable_since
+                and not admitted.request.version
+                and admitted.running_version.signature_digest == running_version.signature_digest
             ):
-                each.running_version = running_version
+                admitted.running_version = running_version
 
     def _should_wait_for_more_rows(self, route: ChainRoute) -> bool:
         """Whether to hold back a small batch from a low-latency chain that is already busy.
@@ -278,13 +285,16 @@ class SplitEntryTask(EntryTask, kw_only=True):
         rows_in_flight = sum(
             sent_batch.rows for sent_batch in self.in_flight.values() if sent_batch.route.chain == route.chain
         )
-        return sum(each.rows for each in self.queue.waiting[:max_rows]) < min(rows_in_flight, max_rows)
+        return sum(admitted.rows for admitted in self.queue.waiting[:max_rows]) < min(rows_in_flight, max_rows)
 
     def _run_batch(self, now: float) -> list[Command]:
         version = self.batch[0].running_version.version
-        rows = sum(each.rows for each in self.batch)
+        rows = sum(admitted.rows for admitted in self.batch)
         if self.batch[0].has_undecoded_media:
-            argument = self.blocks.releases[version].export.signature, [each.request.inputs for each in self.batch]
+            argument = (
+                self.blocks.releases[version].export.signature,
+                [admitted.request.inputs for admitted in self.batch],
+            )
             return [RunOpOnMessage("decode", {}, ("decode",), {"flops": 0}, argument=argument)]
         route = self.routes.best[version]
         if rows > route.max_rows:  # too large for the chain's messages, so try this node alone
@@ -295,14 +305,15 @@ class SplitEntryTask(EntryTask, kw_only=True):
                 f"send at most {route.max_rows}"
             )
             return self._end_batch([InferRefusal("too_large", reason)] * len(self.batch), now)
-        self.route, self.session = route, route.session
+        self.route = route
+        self.session = route.session
         self.prober.uses += len(self.batch)
         checks_byte_inputs = int(self.batch_count % BYTE_INPUT_CHECK_EVERY == 1)
         timing_ops = self.blocks.retime_if_due(self.plan, self.prober.interval_s, now)
         # Without helpers and early exits, use the plain op, so that this costs no more than a model that is not split.
         if not (checks_byte_inputs or route.chain.hops or self.blocks.releases[version].exits):
             return [self._infer_op(), *timing_ops]
-        inputs = [PackedRows(each.rows, "plain", each.request.inputs[0].data) for each in self.batch]
+        inputs = [PackedRows(admitted.rows, "plain", admitted.request.inputs[0].data) for admitted in self.batch]
         params: OpParams = {
             "flops": max(1.0, route.flops) * rows,
             "batch": self.batch_count,
@@ -316,19 +327,22 @@ class SplitEntryTask(EntryTask, kw_only=True):
 
     def _on_decoded(self, results: list[InferTensors | InferRefusal], now: float) -> list[Command]:
         """Put the decoded requests back into the queue, because their route may have changed during decoding."""
-        commands, batch, self.batch = [], self.batch, []
-        for each, result in zip(batch, results, strict=True):
+        commands = []
+        batch = self.batch
+        self.batch = []
+        for admitted, result in zip(batch, results, strict=True):
             if not isinstance(result, InferRefusal):
-                each.request = replace(each.request, inputs=result)
-                each.has_undecoded_media = False
-            elif not each.refused:
-                commands.append(self._abandon(each, result.reason, result.detail))
-        self.queue.requeue([each for each in batch if not each.refused])
+                admitted.request = replace(admitted.request, inputs=result)
+                admitted.has_undecoded_media = False
+            elif not admitted.refused:
+                commands.append(self._abandon(admitted, result.reason, result.detail))
+        self.queue.requeue([admitted for admitted in batch if not admitted.refused])
         return commands + self._expire_if_due(now)
 
     def _end_batch_locally(self, results: list[InferTensors | InferRefusal], now: float) -> list[Command]:
         assert self.route is not None
-        route, self.route = self.route, None
+        route = self.route
+        self.route = None
         return self._end_batch(results, now, self._exit_kind_of(route)) + self._report_if_drained(route, now)
 
     def _exit_kind_of(self, route: ChainRoute) -> str:
@@ -354,18 +368,18 @@ class SplitEntryTask(EntryTask, kw_only=True):
         self.batch = []
         if result.byte_inputs is not None:
             self.byte_inputs = result.byte_inputs
-        pairs = list(zip(batch, result.outcomes.split((each.rows for each in batch), route.score_bytes), strict=True))
-        commands += self._reply_to_finished(
-            [pair for pair in pairs if not pair[1].pending_count], route, self.batch_started_at, now
-        )
-        pairs = [pair for pair in pairs if pair[1].pending_count]
+        outcomes_per_request = result.outcomes.split((admitted.rows for admitted in batch), route.score_bytes)
+        pairs = list(zip(batch, outcomes_per_request, strict=True))
+        finished = [(admitted, outcomes) for admitted, outcomes in pairs if not outcomes.pending_count]
+        commands += self._reply_to_finished(finished, route, self.batch_started_at, now)
+        unfinished = [(admitted, outcomes) for admitted, outcomes in pairs if outcomes.pending_count]
         if not self.routes.is_ready(route.chain):
-            self.queue.requeue([each for each, _ in pairs if not each.refused])
-        elif not all(each.refused for each, _ in pairs):
+            self.queue.requeue([admitted for admitted, _ in unfinished if not admitted.refused])
+        elif not all(admitted.refused for admitted, _ in unfinished):
             self.last_batch_id += 1
-            requests = [each for each, _ in pairs]
-            local_outcomes = [row_outcomes for _, row_outcomes in pairs]
-            remaining_s = min(each.deadline for each in requests if not each.refused) - now
+            requests = [admitted for admitted, _ in unfinished]
+            local_outcomes = [row_outcomes for _, row_outcomes in unfinished]
+            remaining_s = min(admitted.deadline for admitted in requests if not admitted.refused) - now
             timeout_at = now + self.routes.timeout_s(route.chain, remaining_s, result.pending_rows.count, self.blocks)
             self.in_flight[self.last_batch_id] = InFlightBatch(
                 route,
@@ -388,7 +402,8 @@ class SplitEntryTask(EntryTask, kw_only=True):
         return commands + self._report_if_drained(route, now)
 
     def _on_chain_result(self, sender: str, batch_id: int, outcomes: RowOutcomes, now: float) -> list[Command]:
-        if (sent_batch := self.in_flight.get(batch_id)) is None or sender not in sent_batch.route.chain.tasks:
+        sent_batch = self.in_flight.get(batch_id)
+        if sent_batch is None or sender not in sent_batch.route.chain.tasks:
             return []
         route = sent_batch.route
         counts = [local_outcomes.pending_count for local_outcomes in sent_batch.local_outcomes]
@@ -411,7 +426,9 @@ class SplitEntryTask(EntryTask, kw_only=True):
         self, pairs: Iterable[tuple[AdmittedRequest, RowOutcomes]], route: ChainRoute, started_at: float, now: float
     ) -> list[Command]:
         """Reply to requests whose rows have all finished."""
-        results = [(each, self._result(each, outcomes, route)) for each, outcomes in pairs if not each.refused]
+        results = [
+            (admitted, self._result(admitted, outcomes, route)) for admitted, outcomes in pairs if not admitted.refused
+        ]
         return self._reply_to_computed(results, started_at, now)
 
     def _result(
@@ -436,23 +453,26 @@ class SplitEntryTask(EntryTask, kw_only=True):
     def _report_if_drained(self, route: ChainRoute, now: float) -> list[Command]:
         """Report to the coordinator at once if this chain has been replaced and its last batch has finished."""
         best = self.routes.best.get(route.chain.version)
-        if (best is not None and best.chain == route.chain) or any(
-            other.chain == route.chain for other in self._routes_in_use()
-        ):
+        if best is not None and best.chain == route.chain:
+            return []
+        if any(other.chain == route.chain for other in self._routes_in_use()):
             return []
         return self._on_versions_changed(now)
 
     def _on_declined(self, sender: str, batch_id: int, reason: str, now: float) -> list[Command]:
-        if (sent_batch := self.in_flight.get(batch_id)) is None or sender not in sent_batch.route.chain.tasks:
+        sent_batch = self.in_flight.get(batch_id)
+        if sent_batch is None or sender not in sent_batch.route.chain.tasks:
             return []
         self.routes.back_off(sent_batch.route.chain, f"{sender} {reason}", now)
         self._requeue_in_flight([batch_id])
         return self._on_versions_changed(now)
 
     def _requeue_in_flight(self, batch_ids: list[int]) -> None:
-        self.queue.requeue(
-            [each for batch_id in batch_ids for each in self.in_flight.pop(batch_id).requests if not each.refused]
-        )
+        requests: list[AdmittedRequest] = []
+        for batch_id in batch_ids:
+            sent_batch = self.in_flight.pop(batch_id)
+            requests += [admitted for admitted in sent_batch.requests if not admitted.refused]
+        self.queue.requeue(requests)
 
     def _abandon(self, admitted: AdmittedRequest, reason: RefusalReason, detail: str) -> Command:
         problem = self._route_problem(admitted.running_version.version) if reason == "deadline" else None
@@ -461,7 +481,8 @@ class SplitEntryTask(EntryTask, kw_only=True):
     def _unavailable_reason(self, version: int) -> tuple[RefusalReason, str]:
         reason, detail = super()._unavailable_reason(version)
         version = version or next(iter(self.blocks.releases), 0)
-        if reason == "not_ready" and version not in self.versions.failed and (problem := self._route_problem(version)):
+        problem = self._route_problem(version)
+        if reason == "not_ready" and version not in self.versions.failed and problem:
             detail = f"version {version} is not ready: {problem}; try again later"
         return reason, detail
 
@@ -476,30 +497,27 @@ class SplitEntryTask(EntryTask, kw_only=True):
         A batch is given up if this node can run the model alone, or if none of its requests is waiting any more.
         """
         any_timed_out = False
-        for sent_batch in [sent_batch for sent_batch in self.in_flight.values() if now >= sent_batch.timeout_at]:
+        overdue_batches = [sent_batch for sent_batch in self.in_flight.values() if now >= sent_batch.timeout_at]
+        for sent_batch in overdue_batches:
             chain = sent_batch.route.chain
             sent_batch.timeout_at = now + RETRY_INTERVAL_S
-            if chain.version in self.routes.local_only or all(each.refused for each in sent_batch.requests):
-                self.routes.back_off(
-                    chain,
-                    f"{' or '.join(chain.tasks[1:])} has not answered for {now - sent_batch.sent_at:.1f} s",
-                    now,
-                    now - sent_batch.sent_at,
-                )
+            if chain.version in self.routes.local_only or all(admitted.refused for admitted in sent_batch.requests):
+                elapsed_s = now - sent_batch.sent_at
+                helpers = " or ".join(chain.tasks[1:])
+                self.routes.back_off(chain, f"{helpers} has not answered for {elapsed_s:.1f} s", now, elapsed_s)
                 self.routes.reset_readiness(chain)
                 any_timed_out = True
         commands = self._reconcile(now, urgent=any_timed_out)
-        for wake_at in (
-            min((sent_batch.timeout_at for sent_batch in self.in_flight.values()), default=None),
-            self.prober.timeout_at,
-        ):
+        next_batch_timeout_at = min((sent_batch.timeout_at for sent_batch in self.in_flight.values()), default=None)
+        for wake_at in (next_batch_timeout_at, self.prober.timeout_at):
             if wake_at is not None and wake_at > now:
                 commands += self._set_timer(wake_at)
         return commands
 
     def _probe_links(self, now: float) -> list[Command]:
         """Send a due ping once no batch is in flight. Behind a batch, it would measure the queue and not the link."""
-        if not (self.blocks.is_idle and (task := self.prober.due_target(now))):
+        task = self.prober.due_target(now) if self.blocks.is_idle else ""
+        if not task:
             was_waiting = self.probe_due_since is not None
             self.probe_due_since = None
             return self._set_timer(now) if was_waiting else []
@@ -560,10 +578,11 @@ class SplitEntryTask(EntryTask, kw_only=True):
         These are the spans of the deployed versions, and of older ones that are still the default or have open
         requests.
         """
-        versions, blocks = self.versions, self.blocks
+        versions = self.versions
+        blocks = self.blocks
         versions_in_use = {
             versions.default_version,
-            *(each.running_version.version for each in self._unanswered_requests()),
+            *(admitted.running_version.version for admitted in self._unanswered_requests()),
         }
         releases = {release.version: release for release in versions.desired_releases}
         releases |= {
@@ -573,10 +592,10 @@ class SplitEntryTask(EntryTask, kw_only=True):
         }
         changed = releases.keys() != blocks.releases.keys()
         desired_spans = [
-            BlockSpan.of(chain, chain.entry, each)
-            for each in releases.values()
-            if each.split is not None
-            for chain in each.split.chains
+            BlockSpan.of(chain, chain.entry, release)
+            for release in releases.values()
+            if release.split is not None
+            for chain in release.split.chains
         ]
         blocks.set_desired(releases, desired_spans, versions.attempt)
         return changed
@@ -598,7 +617,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
             wake_times.append(self.readiness_polled_at + RETRY_INTERVAL_S)
         if (backoff_end := self.routes.next_backoff_end(now)) is not None:
             wake_times.append(backoff_end)
-        wake_at = min((each for each in wake_times if each > now), default=None)
+        wake_at = min((time for time in wake_times if time > now), default=None)
         if wake_at is not None:
             commands += self._set_timer(wake_at)
         return commands

@@ -66,12 +66,8 @@ class NodeVersions(Struct):
     @property
     def shadow_pair(self) -> tuple[RunningVersion, RunningVersion] | None:
         """The active and the standby version while copies of requests are to be run through both, or None."""
-        running_versions = [
-            self.loaded[release.version][1] for release in self.desired_releases if release.version in self.loaded
-        ]
-        running_versions = [
-            running_version for running_version in running_versions if running_version.session is not None
-        ]
+        loaded = [self.loaded[release.version] for release in self.desired_releases if release.version in self.loaded]
+        running_versions = [running_version for _, running_version in loaded if running_version.session is not None]
         if self.deployment and self.deployment.shadow and len(running_versions) == 2:
             return running_versions[0], running_versions[1]
         return None
@@ -81,7 +77,11 @@ class NodeVersions(Struct):
             self.failed = {}
         self.deployment = deployment
         # A version whose file is being downloaded again gets another try.
-        self.failed = {version: failure for version, failure in self.failed.items() if self._is_desired(failure[0])}
+        self.failed = {
+            version: (release, reason)
+            for version, (release, reason) in self.failed.items()
+            if self._is_desired(release)
+        }
         self._choose_default_version()
 
     def begin_load(self) -> Release | None:
@@ -97,7 +97,8 @@ class NodeVersions(Struct):
     def end_load(self, reason: str, session: Ref | None) -> None:
         """Record the result of the load. If `session` is None, it has failed, and `reason` says why."""
         assert self.loading is not None
-        (release, attempt), self.loading = self.loading, None
+        release, attempt = self.loading
+        self.loading = None
         if not self._is_desired(release):
             return
         if session is not None:
@@ -124,12 +125,15 @@ class NodeVersions(Struct):
         self._choose_default_version()
 
     def _is_desired(self, release: Release) -> bool:
-        return any(each.is_stored and is_same_session(each, release) for each in self.desired_releases)
+        return any(desired.is_stored and is_same_session(desired, release) for desired in self.desired_releases)
 
     def _was_load_attempted(self, release: Release) -> bool:
-        return release.version in self.failed or (
-            release.version in self.loaded and is_same_session(self.loaded[release.version][0], release)
-        )
+        if release.version in self.failed:
+            return True
+        if release.version not in self.loaded:
+            return False
+        loaded_release, _ = self.loaded[release.version]
+        return is_same_session(loaded_release, release)
 
     def _choose_default_version(self) -> None:
         """Prefer the active version, fall back to the standby if that is allowed, and drop the unneeded versions."""
@@ -169,6 +173,7 @@ def _row_flops(export: Export) -> float:
 def is_same_session(one: Release, other: Release) -> bool:
     """Whether loading either release would give the same inference sessions."""
     first, second = (
-        (each.version, each.export.whole, each.export.signature, each.scale, each.exits) for each in (one, other)
+        (release.version, release.export.whole, release.export.signature, release.scale, release.exits)
+        for release in (one, other)
     )
     return first == second

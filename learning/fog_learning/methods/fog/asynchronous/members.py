@@ -93,7 +93,8 @@ class RootBridge(Struct):
     def from_job(cls, job: JobFile, peer: Peer) -> RootBridge:
         """Build the bridge of a task. The BufferTrainer's slot only seeds its codec, and its step count is unused."""
         slot = peer.slot if peer.slot >= 0 else zlib.crc32(peer.task.encode())
-        if (channel := CompressedBufferTrainerChannel.from_job(job, slot)) and peer.slot < 0:
+        channel = CompressedBufferTrainerChannel.from_job(job, slot)
+        if channel and peer.slot < 0:
             # A head cannot run the user's training code (the Learner), so it asks the root for the initial model.
             channel.first_model_done = job.learner is not UNSET
         return cls(peer.task, BufferTrainer(slot, 0, compressed=channel))
@@ -114,10 +115,11 @@ class RootBridge(Struct):
     def _route_event(self, task_step: StepFunction, event: Event, now: float) -> list[Command]:
         match event:
             case Started(roster) | Restored(_, roster):  # the roster lists the live tasks
-                self.lineage = next(
-                    ((peer.since, peer.incarnation, self.lineage[2]) for peer in roster if peer.task == self.task_id),
-                    self.lineage,
-                )
+                for peer in roster:
+                    if peer.task == self.task_id:
+                        call_count = self.lineage[2]
+                        self.lineage = (peer.since, peer.incarnation, call_count)
+                        break
                 self._abandon_training(now)
                 return [
                     *self._step_buffer_trainer(task_step, event, now),
@@ -157,7 +159,8 @@ class RootBridge(Struct):
                 case RunOp("train"):
                     self.training_tag = command.tag
                     self.is_cluster_empty = False
-                    self.lineage = (*self.lineage[:2], self.lineage[2] + 1)
+                    placement_version, incarnation, call_count = self.lineage
+                    self.lineage = (placement_version, incarnation, call_count + 1)
                     round_number = self.trainer.base.version + 1
                     call = Call(round_number, round_number, command.refs["weights"], SERVER, self.lineage)
                     commands += self._step_cluster_task(task_step, Delivered(SERVER, call), now)
@@ -191,7 +194,8 @@ class RootBridge(Struct):
     def _on_cluster_answer(self, task_step: StepFunction, answer: MemberUpdate | NoUpdate, now: float) -> list[Command]:
         if isinstance(answer, NoUpdate) and answer.is_empty:
             self.is_cluster_empty = True
-            return [Send(SERVER, ClusterEmpty(self.trainer.local_round, self.trainer.newest_call[1]), latest=True)]
+            _, newest_version = self.trainer.newest_call
+            return [Send(SERVER, ClusterEmpty(self.trainer.local_round, newest_version), latest=True)]
         tag = self.training_tag
         self.training_tag = ()
         self.is_cluster_empty = False
@@ -222,7 +226,8 @@ class RootBridge(Struct):
         also has.
         """
         newest_first = list(zip_longest(self.recent_updates[::-1], (self.consensus_bounds or [])[::-1]))
-        matching = (each for each in newest_first if each[0][:2] == (update.local_round, update.base.branch))
+        round_and_branch = (update.local_round, update.base.branch)
+        matching = ((info, bound) for info, bound in newest_first if info[:2] == round_and_branch)
         (*_, slots, error), bound = next(matching, newest_first[0])
         return ClusterUpdate(update, slots, error, bound)
 
@@ -249,14 +254,12 @@ class AsyncLeafTrainer(LeafTrainer, kw_only=True):
     evaluations: TrainerEvaluations | UnsetType = UNSET
 
     def step(self, event: Event, now: float) -> list[Command]:
-        state = self.learner_state.latest if self.learner_state else None
+        learner_state = self.learner_state.latest if self.learner_state else None
         if isinstance(event, Delivered) and isinstance(call := event.message, EvaluationCall):
             sender = SERVER if self.member.accepts_from(event.sender, call) else event.sender
-            return self.evaluations.step(Delivered(sender, call), state) if self.evaluations else []
-        return [
-            *(self.evaluations.step(event, state) if self.evaluations else ()),
-            *self.root_bridge.wrap_step(super().step, event, now),
-        ]
+            return self.evaluations.step(Delivered(sender, call), learner_state) if self.evaluations else []
+        evaluation_commands = self.evaluations.step(event, learner_state) if self.evaluations else []
+        return [*evaluation_commands, *self.root_bridge.wrap_step(super().step, event, now)]
 
     def _on_call(self, call: Call) -> list[Command]:
         """Decline a new head's call if its model is no newer than one that this trainer has already worked on.
@@ -264,12 +267,14 @@ class AsyncLeafTrainer(LeafTrainer, kw_only=True):
         The root would refuse that update. If the cluster is called again with such a model, the root has rolled back or
         lacks the earlier update, so the trainer takes part.
         """
-        member, call_key = self.member, (call.head, call.lineage[:3])
+        member = self.member
+        call_key = (call.head, call.lineage[:3])  # the part of the lineage that the RootBridge above has set
         if call.head != member.input_sent_to and call.root_round <= member.root_round:
-            if self.last_declined[0] != call.head or call_key <= self.last_declined:
-                self.last_declined = (
-                    max(call_key, self.last_declined) if self.last_declined[0] == call.head else call_key
-                )
+            declined_head, _ = self.last_declined
+            if declined_head != call.head:
+                self.last_declined = call_key
+                return member.decline_duplicate(call)
+            if call_key <= self.last_declined:
                 return member.decline_duplicate(call)
             member.root_round = -1
         self.last_declined = ("", ())

@@ -137,12 +137,14 @@ class AsyncRoot(BufferServer, kw_only=True):
         version = message.update.base.version
         if self._is_open and self.local_rounds.expects(member, update):
             has_foreign_slot = self.subtrees.has_foreign_slot(sender, message.slots)
+            # From now on, the sender may no longer claim slots that have moved away from it.
             self.subtrees.former_members = {
-                slot: rest
+                slot: other_names
                 for slot, names in self.subtrees.former_members.items()
-                if (rest := tuple(n for n in names if n != sender))
+                if (other_names := tuple(name for name in names if name != sender))
             }
-            if update.examples > (max_examples := self.subtrees.max_examples(message.slots)):
+            max_examples = self.subtrees.max_examples(message.slots)
+            if update.examples > max_examples:
                 self.local_rounds.finish(member)
                 return self._refuse_update(
                     member, f"it claims {update.examples} examples, its nodes have {max_examples}"
@@ -155,25 +157,23 @@ class AsyncRoot(BufferServer, kw_only=True):
                 # Acknowledge the update, or its sender may send it again as part of the next one.
                 self.channel.count_update(member, update)
                 return [ReportMetric("updates", 1, "repeated")]
-            error, bound = (
-                each if is_plausible(each, 0.0) else None for each in (message.consensus_error, message.consensus_bound)
-            )
+            error = message.consensus_error if is_plausible(message.consensus_error, 0.0) else None
+            bound = message.consensus_bound if is_plausible(message.consensus_bound, 0.0) else None
             self.update_infos[member] = UpdateInfo(message.slots, version, error, bound or error or 0.0)
         return super()._handle_event(Delivered(sender, update), now)
 
     def _may_repeat_training(self, slots: Slots, version: int) -> bool:
         """Whether a slot that has changed its cluster may already be in another update from this version."""
         pending_infos = (self.update_infos[member] for member in (*self.buffer, *self.unchecked))
-        return any(self.last_counted_version.get(slot, -1) >= version for slot in slots) or any(
-            info.version == version and info.slots & slots for info in pending_infos
-        )
+        if any(self.last_counted_version.get(slot, -1) >= version for slot in slots):
+            return True
+        return any(info.version == version and info.slots & slots for info in pending_infos)
 
     def _on_cluster_empty(self, member: int, local_round_number: int, version: int) -> None:
         local_round = self.local_rounds.by_slot[member]
-        if member in self.local_rounds.training and (local_round_number, version) == (
-            local_round.number,
-            local_round.bases[-1].version,
-        ):
+        if member not in self.local_rounds.training:
+            return
+        if (local_round_number, version) == (local_round.number, local_round.bases[-1].version):
             del self.local_rounds.training[member]
             self.parked_members[member] = version
 
@@ -220,8 +220,8 @@ class AsyncRoot(BufferServer, kw_only=True):
             self.update_infos[member].slots for member in sorted(arrival.slot for arrival in self._aggregating_updates)
         ]
         slot_params = {
-            f"slot{i}": each.members[0] if len(each) == 1 else -1
-            for i, each in enumerate(slots_per_update)
+            f"slot{i}": slots.members[0] if len(slots) == 1 else -1
+            for i, slots in enumerate(slots_per_update)
             if f"slot{i}" in command.numbers
         }
         return replace(command, numbers={**command.numbers, **slot_params, "count": sum(map(len, slots_per_update))})
@@ -235,33 +235,32 @@ class AsyncRoot(BufferServer, kw_only=True):
         """
         record = super()._round_record(arrivals, now)
         infos = [self.update_infos[arrival.slot] for arrival in arrivals]
-        for each in infos:
+        for info in infos:
             self.last_counted_version |= {
-                slot: max(each.version, self.last_counted_version.get(slot, 0)) for slot in each.slots
+                slot: max(info.version, self.last_counted_version.get(slot, 0)) for slot in info.slots
             }
-        slots = {slot for each in infos for slot in each.slots}
+        slots = {slot for info in infos for slot in info.slots}
         busy_member_bits = record.unchosen
         pending_slots = [
             slot
             for slot in self.live_trainers
             if slot not in slots and (member := self._member_of(slot)) >= 0 and Slots.in_bits(member, busy_member_bits)
         ]
-        errors = [each.consensus_error for each in infos if each.consensus_error is not None]
+        errors = [info.consensus_error for info in infos if info.consensus_error is not None]
         bound = self.settings.server_lr * weighted_mean(
-            (each.update.examples, self.update_infos[each.slot].consensus_bound) for each in arrivals
+            (arrival.update.examples, self.update_infos[arrival.slot].consensus_bound) for arrival in arrivals
         )
         order = [
             [(slot, local_round, version) for slot in self.update_infos[member].slots]
             for member, local_round, version in record.order
         ]
         max_entries_per_update = MAX_ITEMS if sum(map(len, order)) <= MAX_ITEMS else 1
+        metrics = {**record.numbers, "slots": float(len(slots))}
+        if errors:
+            metrics |= {"consensus_error": max(errors), CONSENSUS_BOUND: bound}
         return replace(
             record,
-            numbers={
-                **record.numbers,
-                "slots": float(len(slots)),
-                **({"consensus_error": max(errors), CONSENSUS_BOUND: bound} if errors else {}),
-            },
+            numbers=metrics,
             slots=Slots.of(*slots).bits(),
             unchosen=Slots.of(*pending_slots).bits(),
             order=tuple(entry for entries in order for entry in entries[:max_entries_per_update]),
@@ -275,12 +274,12 @@ class AsyncRoot(BufferServer, kw_only=True):
 
     def _start_evaluation(self, round_number: int, now: float) -> list[Command]:
         """Send the model once to each live member, which forwards it to the trainers below it."""
-        live = self.local_rounds.live_tasks(self.local_rounds.live)
-        member_by_trainer = (
-            {task: live.get(self._member_of(slot), task) for slot, task in self.live_trainers.items()}
-            if self.evaluations
-            else {}
-        )
+        live_members = self.local_rounds.live_tasks(self.local_rounds.live)
+        member_by_trainer = {}
+        if self.evaluations:
+            member_by_trainer = {
+                task: live_members.get(self._member_of(slot), task) for slot, task in self.live_trainers.items()
+            }
         commands = super()._start_evaluation(round_number, now)
         calls = {
             member_by_trainer[command.to]: replace(command, to=member_by_trainer[command.to])
